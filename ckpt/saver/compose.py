@@ -8,7 +8,7 @@ What belongs to the model goes in by name, once, whoever held it; what belongs t
 objects) is kept for each rank as it was encoded, so that the same layout gets it back exactly. Invariants:
 
 * a tied parameter becomes an alias only if every state of both copies has the same bits, or there is one copy;
-* buffers of replicas that differ are all kept; the first replica's is the model's;
+* whole tensors that differ between replicas are all kept (`of_replica`); the first replica's is the model's;
 * shares that were not made in the same generation are refused.
 """
 
@@ -115,8 +115,20 @@ def _share(taken: Taken | Description) -> Share:
 
 # ---- tensors ------------------------------------------------------------------------------------------------
 
+_REPLICA: Final = ".replica"
 _Holders = list[tuple[Taken | Description, ArenaEntry]]
 Held = dict[tuple[str, str], _Holders]
+
+
+def of_replica(state: str, replica: int) -> str:
+    """The name of a state that this replica has for itself: batch statistics, the weights of a local expert."""
+    return f"{state}{_REPLICA}{replica}"
+
+
+def _differ(*copies: tuple[Taken | Description, ArenaEntry]) -> bool:
+    """Whether each is a whole tensor, and not all are the same one."""
+    whole = all(entry.stop - entry.start == entry.elements for _, entry in copies)
+    return whole and len({(entry.shape, one.digest(entry)) for one, entry in copies}) > 1
 
 
 def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str]:
@@ -129,9 +141,9 @@ def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str
             if entry.state == "extra":
                 continue
             state = entry.state
-            first = held.get((entry.name, "buffer")) if state == "buffer" else None
-            if first and not _same(first, [(share.taken, entry)]):
-                state = f"buffer.replica{replica}"
+            first = held.get((entry.name, state))
+            if first and _differ(first[0], (share.taken, entry)):
+                state = of_replica(state, replica)
             held.setdefault((entry.name, state), []).append((share.taken, entry))
         for name, values in share.meta.get("scalars", {}).items():
             if type(values.get("step")) in (int, float):
@@ -195,7 +207,7 @@ def _role(name: str, state: str, trained: set[str]) -> Role:
         return "buffer"
     if state == "weight":
         return "param" if name in trained else "frozen"
-    return "optim"
+    return "opaque" if _REPLICA in state else "optim"
 
 
 def _extra_parts(shares: Sequence[Share]) -> Iterator[Part]:

@@ -19,6 +19,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.saver.choose import committed_steps, folder_of
+from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.latest import committed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
@@ -119,7 +120,7 @@ class Checkpoints:
             raise ConfigError(f"{where} is of a model of {old.units} layers, the script has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
         for (name, state), entry in ours.items():
-            found = self._find(checkpoint, name, state)
+            found = _own(checkpoint, old, origin, name, state) or _find(checkpoint, name, state)
             if found is None:
                 raise ConfigError(f"{where} has no {state} of {name}: it is of another model")
             mine = arena_entry(entry)
@@ -142,25 +143,22 @@ class Checkpoints:
         if self._session.identity.rank == 0:
             for difference in old.differences(origin):
                 log.warning("resumed with another %s: the run does not go on as it would have", difference)
+            apart = {of_replica("weight", replica) for replica in range(old.replicas)}
+            lost = [name for name, state in checkpoint.states if state in apart]
+            if lost and origin["replicas"] != old.replicas:
+                log.warning("%s differed between the %d ranks: all go on with rank 0's weights", lost[0], old.replicas)
         return old
-
-    @staticmethod
-    def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:
-        owner = checkpoint.aliases.get(name, name)
-        return checkpoint.states.get((owner, state))
 
     # ---- reading --------------------------------------------------------------------------------------
 
     def _tensors(self, reader: Reader, old: Old) -> dict[tuple[str, str], torch.Tensor]:
         """Every tensor that the owner's state consists of, by our names."""
         own, checkpoint = self._owner.metadata(), reader.checkpoint
-        replica, same = own["origin"]["replica"], own["origin"]["replicas"] == old.replicas
         tensors: dict[tuple[str, str], torch.Tensor] = {}
         batch: list[Any] = []
         size = 0
         for name, state in wanted(self._owner.entries(), own, old):
-            of_replica = checkpoint.states.get((name, f"buffer.replica{replica}")) if state == "buffer" else None
-            found = of_replica if same and of_replica is not None else checkpoint.tensor(name, state)
+            found = _own(checkpoint, old, own["origin"], name, state) or checkpoint.tensor(name, state)
             region = self._owner.region(name, state, found.shape)
             shape = found.shape if region is None else (region[1] - region[0],)
             tensors[name, state] = made = torch.empty(shape, dtype=TORCH[found.dtype])
@@ -173,7 +171,9 @@ class Checkpoints:
         if old.step_dtype:
             for name in trained(own):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
-                if value is not None:
+                if count := _own(checkpoint, old, own["origin"], name, "step"):
+                    tensors[name, "step"] = self._read(reader, count.name, count.state)
+                elif value is not None:
                     tensors[name, "step"] = torch.tensor(value, dtype=TORCH[old.step_dtype])
         return tensors
 
@@ -187,6 +187,16 @@ class Checkpoints:
         tensor = torch.empty(found.shape, dtype=TORCH[found.dtype])
         reader.read(name, state, None, bytes_of(tensor))
         return tensor
+
+
+def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:
+    return checkpoint.states.get((checkpoint.aliases.get(name, name), state))
+
+
+def _own(checkpoint: Checkpoint, old: Old, origin: dict[str, Any], name: str, state: str) -> TensorState | None:
+    """What this replica had for itself, if the job has as many replicas as it had."""
+    same = origin["replicas"] == old.replicas
+    return _find(checkpoint, name, of_replica(state, origin["replica"])) if same else None
 
 
 def bytes_of(tensor: torch.Tensor) -> Any:

@@ -308,3 +308,35 @@ def test_what_cannot_be_kept_is_one_line_at_once(objects: dict[str, Any], said: 
     with pytest.raises(ConfigError, match=said) as error:
         protect(**objects)
     assert "\n" not in str(error.value)
+
+
+# ---- ranks that differ ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("classes", [(4, 4, 4), (4, 3, 3)], ids=["same shapes", "uneven"])
+def test_weights_that_each_rank_has_for_itself_come_back_from_disk_to_that_rank(
+    host: Host, tmp_path: Path, classes: tuple[int, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    """A classifier that is cut by hand, local experts, local SGD."""
+
+    def script(rank: int, steps: int, world_size: int = 3) -> ScriptState:
+        torch.manual_seed(rank + 10 * steps)
+        head = nn.Linear(3, classes[rank])
+        optimizer = torch.optim.AdamW(head.parameters())
+        for _ in range(steps):
+            head(torch.randn(2, 3)).square().sum().backward()
+            optimizer.step()
+        return protect(rank, world_size, head=head, optimizer=optimizer)
+
+    before = [script(rank, 1 + rank) for rank in range(3)]
+    for rank, state in enumerate(before):
+        state.step = 3
+        Keeper(state, rank, 3, host.smp).keep()
+    save(host.smp, 3, 3, tmp_path)
+    for rank, state in enumerate(before):
+        again = script(rank, 0)
+        Keeper(again, rank, 3, "", tmp_path).from_disk(3)
+        torch.testing.assert_close(bits(again), bits(state), rtol=0, atol=0)
+    assert not caplog.text
+    Keeper(script(0, 0, 2), 0, 2, "", tmp_path).from_disk(3)
+    assert "differed between the 3 ranks" in caplog.text
