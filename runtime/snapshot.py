@@ -22,7 +22,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
 from typing import Any, Final
@@ -80,6 +80,8 @@ class CopyJob:
     """What each of its holders keeps of replicated state; empty if parity of it is not computed here."""
     half: int = -1
     protected: int = NO_STEP
+    changed: Callable[[], Collection[str]] = tuple
+    """Names of the entries that were written to since the job was made, where an owner cannot rule that out."""
 
 
 class Snapshots:
@@ -150,8 +152,7 @@ class Snapshots:
 
     def _job(self, step: int) -> CopyJob:
         """What is to be copied of the state after `step`, which is the live one; what may change soon is copied now."""
-        entries, meta, split = self._captured()
-        entries = [replace(e, tensor=e.tensor.clone()) if e.early else e for e in entries]
+        entries, meta, split = self._captured(clone=True)
         # A step that is redone need not have the same bytes unless steps are exact: replicas are not compared then.
         replicas = split if len(split) > 1 and self._exact else {}
         return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas)
@@ -162,9 +163,10 @@ class Snapshots:
         self._idle.clear()
         self._jobs.put(replace(job, half=half, protected=self.durability.protected))
 
-    def _captured(self) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
+    def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
         """What this rank keeps of the state, and each holder's share of it. ConfigError for what it cannot keep."""
-        split = shares(self._owner.entries(), self._owner.peers())
+        live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in self._owner.entries()]
+        split = shares(live, self._owner.peers())
         entries = list(split[self._slot])
         meta, extra = blob.encode(self._owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
         entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
@@ -232,6 +234,8 @@ class Snapshots:
         self._device.copy_to_host(targets[:middle], sources[:middle], job.mark)
         self._session.injector.at("snapshot", job.step)
         self._device.copy_to_host(targets[middle:], sources[middle:], job.mark)
+        if names := job.changed():
+            raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
         half.finish()
         self.connect().copied(self._slot, job.half, job.step)
         return work

@@ -366,9 +366,8 @@ def protect(*objects: Any, every: int = 1, **named: Any) -> Protected:
         known by its class. Their state is overwritten where the job has got further.
       every: steps between snapshots; a failure redoes what is since.
 
-    The weights may change only in optimizer.step(), or after it and before the end of the step. Random generators of
-    Python, numpy, torch and the device are kept too. Start the script with `holdfast run`; under `torchrun
-    --max-restarts` it goes on after the death of a process only.
+    Random generators of Python, numpy, torch and the device are kept too. Start the script with `holdfast run`; under
+    `torchrun --max-restarts` it goes on after the death of a process only.
 
     Raises ConfigError for what cannot be kept, which is one line and exit code 2 under `holdfast run`: no room for two
     copies, an object without state_dict(), an optimizer of parameters that are in no module.

@@ -15,6 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
@@ -22,9 +23,9 @@ from holdfast.proto.messages import Holds, Keep
 from holdfast.proto.recovery.durability import Durability
 
 from ..device import Device
-from ..owner import StateOwner
 from ..recovery.rejoin import Session
 from ..snapshot import CopyJob, Snapshots
+from .state import ScriptState
 
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
@@ -43,10 +44,12 @@ class ScriptSnapshots(Snapshots):
     """See the module's docstring. `kept` is called by any thread, the rest by the main thread."""
 
     def __init__(
-        self, owner: StateOwner, session: Session, device: Device, *, every: int, tell: Callable[[Holds], None]
+        self, owner: ScriptState, session: Session, device: Device, *, every: int, tell: Callable[[Holds], None]
     ) -> None:
         """`tell` gets what this rank holds, and must not wait."""
         super().__init__(owner, session, device, every=every, exact=True)
+        self._state = owner
+        self._watched: CopyJob | None = None
         self._told = tell
         self._gate = threading.Condition()
         self._waiting: CopyJob | None = None
@@ -58,7 +61,7 @@ class ScriptSnapshots(Snapshots):
         if not self.enabled or (step % self.every and not must):
             return
         self._told(self._holds(step - 1))
-        job = self._job(step)
+        self._watched = job = replace(self._job(step), changed=self._state.watch().changed)
         with self._gate:
             self._waiting = job
             self._go_on()
@@ -121,6 +124,13 @@ class ScriptSnapshots(Snapshots):
             self._session.lease.snapshot(max(self.steps()), self.skipped)
             self._session.lease.owe(False)
         super().fence()
+        job, self._watched = self._watched, None
+        if job is not None and (names := job.changed()):
+            self._state.copy_early(names)
+            with self._gate:  # a change may have begun before the copy ended; no rank counts on this step yet
+                for half in [half for half, step in self._steps.items() if step == job.step]:
+                    self._steps[half] = NO_STEP
+                    self._discard(self._halves[half].half, job.step)
 
     def goes_on_from(self, step: int) -> None:
         """All ranks go on from the state after `step`: what is newer will be done again, what is older nobody needs."""

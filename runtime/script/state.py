@@ -9,7 +9,8 @@ other number of ranks can load. Tensors are registered once: entries() looks whe
 and calls no state_dict() of modules or optimizers. Not here: when a step is committed (run.py), data (batches.py).
 
 Invariant: between two optimizer steps only entries with `early` change. A parameter that no optimizer trains and that
-was seen to change (an average, a codebook, an update by hand) is one from then on.
+was seen to change (an average, a codebook, an update by hand) is one from then on; so is any that changed while it was
+being copied (changes.py).
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from operator import is_
-from typing import Any
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -39,9 +40,11 @@ from ..device import numerics_identity
 from ..optimizer import OptimizerState, is_torchs
 from ..owner import Entry, Tensors, needed
 from ..sharded import is_sharded, local_of, replicas_of, start_of
+from .changes import Watch
 from .names import Registered, is_a, named
 
 log = logging.getLogger(__name__)
+_TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +89,7 @@ class ScriptState:
             if is_a(value, "ZeroRedundancyOptimizer"):
                 raise ConfigError(f"{name} is a ZeroRedundancyOptimizer, whose state is not kept: use fully_shard()")
         self._moving: set[str] = set()
+        self._early: set[str] = set()
         self._register()
         self._list()
         for name, value in self._others.items():
@@ -112,6 +116,10 @@ class ScriptState:
                 self._ranges[name] = _Range(tuple(tensor.shape), start, local_of(tensor).shape)
             if name in found.parameters:
                 self._parameters[name] = tensor
+        # A forward scales the rows that this rank's batch names, so replicas differ.
+        parts = [part for module in self._modules.values() for part in module.modules()]
+        scaled = {id(part.weight) for part in parts if isinstance(part, _TABLES) and part.max_norm is not None}
+        self._moving |= {name for name, parameter in self._parameters.items() if id(parameter) in scaled}
         self._kept = self._optimizers()
         trained = {id(parameter) for kept in self._kept for parameter in kept.trained.values()}
         whole = [(found.parameters[name], p) for name, p in self._parameters.items() if name not in self._ranges]
@@ -249,6 +257,17 @@ class ScriptState:
             self._entries.append(self._entry(name, "weight", parameter.detach(), early=name in self._moving))
             if name in keeps:
                 self._entries += keeps[name].entries(name)
+        self._entries = [replace(entry, early=True) if entry.name in self._early else entry for entry in self._entries]
+
+    def watch(self) -> Watch:
+        """Of the entries that must stay as they are until the next optimizer step. Call after entries()."""
+        late = [entry for entry in self._entries if not entry.early]
+        return Watch(self.step, [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in late])
+
+    def copy_early(self, names: Collection[str]) -> None:
+        """These parameters change between optimizer steps."""
+        self._early.update(names)
+        self._list()
 
     def _look(self) -> None:
         """Find parameters that change outside of the optimizers' steps."""
@@ -297,6 +316,7 @@ class ScriptState:
             "rng": rng.capture(self._device),
             "outside": [],
             "config": self._named.config,
+            "early": sorted(self._early),
         }
 
     # ---- restore ------------------------------------------------------------------------------------
@@ -336,6 +356,8 @@ class ScriptState:
                 origin["world_size"],
             )
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
+        if early := metadata.get("early"):
+            self.copy_early(early)
         self.step, self.born = step, origin["generation"]
 
     def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:

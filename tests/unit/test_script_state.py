@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +25,9 @@ from protected import Host
 
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.messages import Keep
+from holdfast.runtime.device import CpuDevice
+from holdfast.runtime.script.snapshots import ScriptSnapshots
 from holdfast.runtime.script.state import ScriptState
 
 CPU = torch.device("cpu")
@@ -340,3 +343,44 @@ def test_weights_that_each_rank_has_for_itself_come_back_from_disk_to_that_rank(
     assert not caplog.text
     Keeper(script(0, 0, 2), 0, 2, "", tmp_path).from_disk(3)
     assert "differed between the 3 ranks" in caplog.text
+
+
+# ---- weights that change while they are copied ----------------------------------------------------------------
+
+CHANGES: dict[str, Callable[[Script], object]] = {
+    "a critic is clamped": lambda script: script.critic.weight.data.clamp_(-0.01, 0.01),
+    "a momentum encoder": lambda script: script.average.bias.data.lerp_(script.critic.bias, 0.1),
+    "SAM climbs": lambda script: script.critic.weight.add_(0.1),
+    "moments are reset": lambda script: script.adam.state[script.model.module.bias]["exp_avg"].zero_(),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the_step_before(
+    host: Host, change: str
+) -> None:
+    script = Script(0)
+    session: Any = Keeper(script.state, 0, 1, host.smp).session
+    snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
+    for step in (1, 2):
+        script.train(1)
+        expected = bits(script.state)
+        snapshots.kept(Keep(decided=-2))  # no half is free: the copy begins after the change
+        snapshots.begin(step)
+        with torch.no_grad():
+            CHANGES[change](script)
+        snapshots.kept(Keep(decided=step - 1))
+        snapshots.whole()
+        assert (step in snapshots.steps()) == (step == 2), "the first one is dropped"
+        snapshots.fence()
+    again = Script(1)
+    Keeper(again.state, 0, 1, host.smp).from_memory(2)
+    torch.testing.assert_close(bits(again.state), expected, rtol=0, atol=0)
+    assert again.state.metadata()["early"] == script.state.metadata()["early"] != []
+
+
+def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> None:
+    model = DistributedDataParallel(nn.Embedding(4, 2, max_norm=1.0), init_sync=False)
+    state = protect(2, 4, model=model, optimizer=torch.optim.SGD(model.parameters()))
+    assert state.peers() == (2,)
+    assert all(entry.early for entry in state.entries())
