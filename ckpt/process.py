@@ -19,8 +19,24 @@ import resource
 import signal
 import socket
 import sys
-from collections.abc import Mapping
-from typing import NoReturn
+from collections.abc import Iterator, Mapping
+from typing import Final, NoReturn
+
+_STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+"""Signals by which people and schedulers stop a job, or tell it that its time is nearly over."""
+
+
+@contextlib.contextmanager
+def deaf_children() -> Iterator[None]:
+    """What is started in here never hears of the signals that stop a job, from its first instruction on.
+
+    Schedulers send them to every process, whatever its session. They are for the agent, which ends the others in order.
+    """
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def parser(prog: str, *, nice: int = 0) -> argparse.ArgumentParser:

@@ -29,27 +29,12 @@ from typing import IO, Any, Final
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
 _LOST_STATUS: Final = 255  # exit code when somebody else collected it
-_STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-"""Signals by which people and schedulers stop a job, or tell it that its time is nearly over."""
 
 
 def become_subreaper() -> None:
     """Orphans among our descendants become our children from now on."""
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")
-
-
-@contextlib.contextmanager
-def deaf_children() -> Iterator[None]:
-    """What is started in here never hears of the signals that stop a job, from its first instruction on.
-
-    Schedulers send them to every process, whatever its session. They are for the agent, which ends the others in order.
-    """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 @dataclass(frozen=True, slots=True)

@@ -221,6 +221,10 @@ class Member:
         """Installed modules that this rank has loaded."""
         self._link.say({"imports": modules, "environment": {**os.environ}})
 
+    def checkpoints(self, folder: str, every: int | None) -> None:
+        """The script wants them there, every so many steps."""
+        self._link.say({"checkpoints": [folder, every]})
+
     def done(self, over: bool = True) -> None:
         """This rank's training is complete; if it is lost now, all start anew. `over` False: it goes on after all."""
         self._link.say({"done": over})

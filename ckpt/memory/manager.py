@@ -70,6 +70,7 @@ class Manager:
         self._worker = DigestWorker(on_fault=lambda: self._server.wake())
         self._stores = ArenaStores(job, self._worker)
         self._server = Server(listener, self._greet, self._operations(), limits=LIMITS)
+        self._orphaned = False
         self.ended = ""
 
     @property
@@ -82,6 +83,11 @@ class Manager:
         self.ended = self.ended or reason
         self._server.wake()
 
+    def orphan(self) -> None:
+        """The launcher has ended: end run() once no saver reads the last state any more."""
+        self._orphaned = True
+        self._server.wake()
+
     def run(self) -> None:
         """Serve until bye, a signal, or until nobody has held a lease for the ttl."""
         unleased_since = time.monotonic()
@@ -89,6 +95,8 @@ class Manager:
             self._server.accept(max(0.0, unleased_since + self._ttl_s - time.monotonic()))
             if self._worker.fault is not None:
                 raise self._worker.fault
+            if self._orphaned and all(caller["role"] != "saver" for caller in self._server.callers()):
+                self.stop("its launcher has ended")
             now = time.monotonic()
             # A stranger counts until its hello is due: after a pause of ours it may well be the agent.
             if any(caller["role"] in LEASES or not caller["role"] for caller in self._server.callers()):
@@ -277,7 +285,7 @@ def _remove(paths: Sequence[str]) -> None:
 def _follow(pidfd: int, manager: Manager) -> None:
     while not readable(pidfd, 3600.0):
         pass
-    manager.stop("its launcher has ended")
+    manager.orphan()
 
 
 def _arguments(argv: Sequence[str]) -> argparse.Namespace:

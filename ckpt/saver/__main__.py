@@ -3,11 +3,11 @@
     python -m holdfast.ckpt.saver --smp NAME --job ID --page FILE --dir FOLDER --every N --keep N --keep-best N
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
                                   [--trainer N]                      that the steps are of, in the script
-                                  [--host NAME]                      this one, in a job of several hosts
+                                  [--host NAME [--run ID]]           this one, in a job of several hosts
 
 The agent holds its standard input: when that ends the job is over, or its agent was killed, and the newest state is
 written. Exit 0: it is on disk; 1: it is not; 2: bad arguments. Tells the agent of each checkpoint that was written, or
-failed. Decides nothing: service.py does.
+failed; where ranks have started it instead, it tells the user. Decides nothing: service.py does.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--trainer", type=int, default=1, metavar="N", help="number of the one in the script")
     add("--start", type=int, default=-1, metavar="STEP", help="step that the job started from")
     add("--host", default="", metavar="NAME", help="several hosts: what the others call this one")
+    add("--run", default="", metavar="ID", help="what the hosts have in common, if not the job and its token")
     return parser.parse_args(argv)
 
 
@@ -61,6 +62,8 @@ def main(argv: Sequence[str]) -> int:
     """Run a saver until its job is over."""
     arguments = _arguments(argv)
     token = process.begin(arguments, "saver")
+    if arguments.news_fd < 0:
+        logging.getLogger().setLevel(logging.WARNING)  # standard error is the user's
     folder = folder_of(Path(arguments.dir), arguments.trainer)
     if arguments.trainer > 1:
         with contextlib.suppress(OSError):  # which the first checkpoint will tell
@@ -79,6 +82,10 @@ def main(argv: Sequence[str]) -> int:
     def tell(news: dict[str, Any]) -> None:
         log.info("%s", news)
         process.tell(arguments, news)
+        if arguments.news_fd < 0:
+            what = f"saved: {news['path']}" if "path" in news else f"{news['event']}: {news['reason']}"
+            with contextlib.suppress(OSError):  # the launcher may be gone, and its pipes with it
+                os.write(2, f"holdfast: step {news['step']} {what}\n".encode())
 
     def connect() -> SmpClient:
         return SmpClient(arguments.smp, job=arguments.job, token=token, role="saver", trainer=arguments.trainer)
@@ -88,7 +95,7 @@ def main(argv: Sequence[str]) -> int:
         saver: Saver
         if arguments.host:
             run = hmac.new(token.encode(), f"savers of {options.job}".encode(), "sha256").hexdigest()[:16]
-            saver = MultiHostSaver(connect, page, options, tell, run=run, host=arguments.host)
+            saver = MultiHostSaver(connect, page, options, tell, run=arguments.run or run, host=arguments.host)
         else:
             saver = Saver(connect, page, options, tell)
     except HoldfastError as error:

@@ -19,6 +19,9 @@ from ..memory.client import HalfInfo
 from ..universal.latest import committed
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
+EVERY: Final = 1000
+KEEP: Final = 3
+"""Steps between two checkpoints, and how many of them stay, unless the user says otherwise."""
 Holdings = Mapping[int, Collection[int]]
 """Slot -> steps that a host holds whole."""
 

@@ -55,8 +55,9 @@ class SaverPage:
 
     @staticmethod
     def create(path: Path) -> None:
-        """Make the file, with nothing in it."""
-        path.write_bytes(bytes(PAGE_BYTES))
+        """Make the file, with nothing in it; one that is there stays, for ranks may have mapped it."""
+        if not path.exists():
+            path.write_bytes(bytes(PAGE_BYTES))
 
     @property
     def due(self) -> int:

@@ -24,11 +24,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
 
+from holdfast.ckpt.process import deaf_children
 from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, JobFailed
 
-from ..processes import deaf_children, describe_exit, tell
+from ..processes import describe_exit, tell
 from .loop import Loop
 
 START_DEADLINE_S: Final = 60.0
@@ -46,6 +47,11 @@ class LocalJob:
     job: str
     token: str = field(repr=False)
     directory: Path
+
+    @property
+    def saver_page(self) -> Path:
+        """Ranks have it from their start: a script may ask for checkpoints later."""
+        return self.directory / "saver.page"
 
 
 class Service:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.saver.choose import committed_steps
+from holdfast.ckpt.saver.choose import EVERY, KEEP, committed_steps
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.latest import committed
 from holdfast.ckpt.universal.open import open_checkpoint
@@ -38,8 +38,8 @@ class Saving:
     """What was asked for. `folder` None: no checkpoints are written while the job runs."""
 
     folder: Path | None = None
-    every: int = 1000
-    keep: int = 3
+    every: int = EVERY
+    keep: int = KEEP
     keep_best: int = 0
     grace_s: float = 20.0
     resume: Path | None = None
@@ -49,6 +49,8 @@ class Saving:
     """The user's word for it."""
     rescue: bool = True
     """Without a folder: whether the newest state of a job that was stopped, or failed, is saved in the run's folder."""
+    by_script: bool = False
+    """The script has named the folder, and goes on from it by itself."""
 
     def told(self) -> str:
         """What the first host decided, for the others: the step and the path; empty: from the start."""

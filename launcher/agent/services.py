@@ -280,7 +280,7 @@ class SaverProcess(Service):
         """`host`: what this one is called in a job of several, whose savers write together."""
         super().__init__(here)
         assert saving.folder is not None
-        self.page = here.directory / "saver.page"
+        self.page = here.saver_page
         SaverPage.create(self.page)
         self._saving = saving
         self._fixed = ["--smp", smp, "--page", str(self.page), "--dir", str(saving.folder)]
@@ -317,7 +317,8 @@ class SaverProcess(Service):
         elif self._closing_s:
             again = os.path.relpath(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
-            tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}; go on with --resume {again}")
+            how = "the same command" if self._saving.by_script else f"--resume {again}"
+            tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}; go on with {how}")
 
     def on_end(self, code: int) -> bool:
         """Whether it has done with a trainer that is over: the next process saves the next one's steps."""

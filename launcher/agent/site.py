@@ -18,10 +18,12 @@ import signal
 import socket
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.saver.page import SaverPage
 from holdfast.ckpt.sockets import interface_of, listen
 from holdfast.proto import env
 from holdfast.proto.address import join
@@ -153,6 +155,7 @@ class HostServices:
         memory = [self.memory.path] if self.memory is not None else []
         self._smp = SnapshotManager(self._here, smp, [self.directory, *memory, *entry])
         self._smp.child.start()
+        SaverPage.create(self._here.saver_page)
         if self.saving.folder is not None:
             self._saver = self._make_saver(self.saving, smp, suffix, events)
         if site.several and options.redundancy != "none":
@@ -173,6 +176,7 @@ class HostServices:
         own = self._coordinator.address
         self._address = self._address or own
         self._assemble(f"{self.job}-agent-{suffix}", own)
+        self.supervisor.on_checkpoints = partial(self._save_for_script, smp, suffix, events)
         registry.write(registry.entry(self.job, self._address, self.token, str(self.run.events or "")))
         self._run()
 
@@ -202,6 +206,15 @@ class HostServices:
             events=events,
             host=name if site.several else "",
         )
+
+    def _save_for_script(self, smp: str, name: str, events: Path, folder: str, every: int | None) -> None:
+        """A rank's protect() names a folder for checkpoints (the loop's thread)."""
+        assert self._loop is not None
+        if self._saver is None:
+            self.saving = replace(self.saving, folder=Path(folder), every=every or self.saving.every, by_script=True)
+            self._saver = self._make_saver(self.saving, smp, name, events)
+            self._saver.child.start()
+            self._saver.child.watch(self._loop)
 
     def _open_door(self) -> str:
         """A socket that takes connections as long as this process lives."""
@@ -325,8 +338,9 @@ class HostServices:
             found[env.PROTECTOR] = self._protection.name
         if self._smp is not None:
             found[env.SMP] = self._smp.name
+        found[env.SAVER] = str(self._here.saver_page)
         if self._saver is not None:
-            found |= {env.SAVER: str(self._saver.page), env.CHECKPOINTS: str(self.saving.folder)}
+            found[env.CHECKPOINTS] = str(self.saving.folder)
         if self.saving.resume is not None:
             found[env.RESUME] = self.saving.told()
         if self.memory is not None:

@@ -23,7 +23,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from ..processes import AdoptedProcess, RankHandler, append_logs, deaf_children, kill_group, tell
+from holdfast.ckpt.process import deaf_children
+
+from ..processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from .loop import Loop
 from .settings import Setting, settings_of_program
 from .zygote import FORK, Assignment, Imported

@@ -139,6 +139,7 @@ class Supervisor:
         self.on_topology: Callable[[Topology], None] = lambda told: None
         self.on_started: Callable[[int], None] = lambda pid: None  # see Starter
         self.on_trainer: list[Callable[[int], None]] = []
+        self.on_checkpoints: Callable[[str, int | None], None] = lambda folder, every: None  # a script asks for them
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # what the snapshot manager has of ranks
         self.attached = False  # whether every rank that torch has started is known here
 
@@ -280,6 +281,8 @@ class Supervisor:
             self._raised.heard(slot.rank, message["raised"], self._starter.programs[local_rank].stderr)
         if "done" in message:
             slot.done = message["done"]
+        if "checkpoints" in message:
+            self.on_checkpoints(*message["checkpoints"])
         if "together" in message:
             self._together = True
         if "imports" in message and self._pool is not None:

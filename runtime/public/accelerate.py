@@ -22,13 +22,14 @@ from accelerate.utils import synchronize_rng_states
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.script.epochs import Epochs
 from holdfast.runtime.script.run import Protected, labelled
+from holdfast.runtime.script.saving import CheckpointRequest
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
 def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: Any) -> ProtectedAccelerator:
-    """Call it once, after prepare(). `objects`, `named` and `every` are as for holdfast.protect(): what else to keep.
+    """Call it once, after prepare(). The other arguments are those of holdfast.protect(): what else to keep, and where.
 
     Raises ConfigError, which is one line and exit code 2 under `holdfast run`.
     """
@@ -39,17 +40,18 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
         *accelerator._custom_objects,
         *([accelerator.scaler] if accelerator.scaler is not None else []),
     ]
+    disk = CheckpointRequest(named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None))
     kept = {**labelled([*prepared, *objects]), **named, "accelerator": _Counter(accelerator)}
-    return ProtectedAccelerator(accelerator, kept, every=every)
+    return ProtectedAccelerator(accelerator, kept, every=every, disk=disk)
 
 
 class ProtectedAccelerator(Protected):
     """A Protected whose steps are the Accelerator's: one that accumulates gradients has several batches."""
 
-    def __init__(self, accelerator: Accelerator, objects: dict[str, Any], *, every: int) -> None:
+    def __init__(self, accelerator: Accelerator, objects: dict[str, Any], **options: Any) -> None:
         """See protect()."""
         self._accelerator = accelerator
-        super().__init__(objects, every=every)
+        super().__init__(objects, **options)
 
     def batches(self, loader: Any, until: int | None = None) -> Iterator[tuple[int, Any]]:
         """(number of the step, batch), up to `until` steps in all; `loader` is one that prepare() gave.

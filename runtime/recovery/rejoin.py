@@ -245,6 +245,11 @@ class Session:
         if self._member is not None:
             self._member.imported(modules)
 
+    def checkpoints(self, every: int | None) -> None:
+        """Have the agent write them to the identity's folder, unless it does so already."""
+        if self._member is not None and self.identity.checkpoints:
+            self._member.checkpoints(self.identity.checkpoints, every)
+
     def inexact(self, step: int, note: str) -> None:
         """What comes after `step`, which was restored, may not be what it would have been."""
         log.warning("%s", note)

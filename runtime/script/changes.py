@@ -1,7 +1,7 @@
 """Finds tensors that a script changes in place between a commit and the next optimizer step, while they are copied.
 
-Scripts do that: a critic's weights are clamped, a momentum encoder is updated in the forward, SAM climbs before it steps.
-Torch counts such changes in a tensor's version, which costs nothing to read. Changes through `.data` are not counted, so
+Scripts do that: a critic is clamped, a momentum encoder is updated in the forward, SAM climbs before it steps. Torch
+counts such changes in a tensor's version, which is cheap to read. Changes through `.data` are not counted, so
 in some steps the weights' checksums are compared too. Not here: what follows from a change (snapshots.py).
 """
 

@@ -5,9 +5,9 @@
 
 There is neither an agent nor a coordinator, and nobody to ask: the ranks come to the same answers by counting. What one
 of them holds lies on its own host, so that replicas share the work of copying with those of their host only. Not here:
-hosts that are lost, ranks that hang, checkpoints; these need `holdfast run`. Invariants:
+hosts that are lost, ranks that hang, which need `holdfast run`; checkpoints (saving.py). Invariants:
 
-* nothing outlives the launcher, whatever ends it: neither the memory nor ranks that it left behind;
+* nothing outlives the launcher for longer than a last checkpoint takes: neither the memory nor its ranks;
 * a snapshot is overwritten only once a newer one is whole on all ranks.
 """
 
@@ -26,7 +26,7 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -39,15 +39,18 @@ from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.client import SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT
+from holdfast.ckpt.process import deaf_children
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Holds, Keep
+from holdfast.proto.recovery.durability import Durability, reserved
 
 from ..forked import part_from_children
 from ..inject import Injector
 from ..recovery.rejoin import Session
+from .saving import SharedSaver
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +61,9 @@ LEFT_S: Final = 3600
 COPY_S: Final = 10.0
 POLL_FIRST_S: Final = 0.0005
 POLL_MOST_S: Final = 0.05
+RANK_BITS: Final = 16
+DUE_MOST: Final = 1 << 30
+"""One counter of 63 bits a step holds the ranks that are past it, those that hold it, and when a checkpoint is due."""
 ONE_HOST: Final = (
     "if a process dies, all go on from the memory of this host; only `holdfast run` makes up for lost hosts and ranks "
     "that hang"
@@ -78,10 +84,14 @@ def launcher_of(environment: Mapping[str, str], parent: int, proc: Path = Path("
         parent = int(_stat(proc, parent)[1])
     if not mark or not parent:
         return 0, ""
+    return parent, _job_of(parent, environment[mark], proc)
+
+
+def _job_of(launcher: int, mark: str, proc: Path = Path("/proc")) -> str:
     # Containers may share the names of sockets, and have numbers of their own for processes.
-    born, numbers = _stat(proc, parent)[19], os.readlink(proc / "self" / "ns" / "pid")
-    job = repr((os.getuid(), environment[mark], parent, born, numbers))
-    return parent, "holdfast-" + hashlib.sha256(job.encode()).hexdigest()[:32]
+    born, numbers = _stat(proc, launcher)[19], os.readlink(proc / "self" / "ns" / "pid")
+    job = repr((os.getuid(), mark, launcher, born, numbers))
+    return "holdfast-" + hashlib.sha256(job.encode()).hexdigest()[:32]
 
 
 def _has(environ: Path, name: str) -> bool:
@@ -99,26 +109,29 @@ def _stat(proc: Path, process: int) -> list[str]:
 class Foreign:
     """A rank's place among the others of its launcher. Main thread only, but for its own threads."""
 
-    def __init__(self, session: Session, launcher: int, name: str, device: torch.device) -> None:
-        """Meet the others. Raises ConfigError."""
+    def __init__(self, session: Session, launcher: int, name: str, device: torch.device, every: int | None) -> None:
+        """Meet the others. `every`: steps between checkpoints, if the identity has a folder. Raises ConfigError."""
         self.copied: Callable[[float], bool] = lambda patience_s: True
         """Whether the copy under way is whole, within that time."""
         self.on_keep: Callable[[Keep], None] = lambda keep: None
         self._launcher = os.pidfd_open(launcher)
-        self._rank, self._world_size = dist.get_rank(), dist.get_world_size()
-        store: Any = _get_default_store()
+        grouped = dist.is_initialized()
+        self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
+        store: Any = _get_default_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
             raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
         part_from_children()
         # A store of torchrun's own agent still has what the ranks before us said: their number is another.
         attempt = torch.tensor([secrets.randbits(62)], device=device)
-        dist.broadcast(attempt, 0)
+        if grouped:
+            dist.broadcast(attempt, 0)
         self._store = PrefixStore(f"holdfast {attempt.item()}", store.clone())
         number = self._store.add(name, 1)
         self._store.set(f"{name} {number}", str(self._rank))
         if number == 1:
             _need_manager(name, self._launcher)
-        dist.all_reduce(attempt)  # all have said where they are
+        if grouped:
+            dist.all_reduce(attempt)  # all have said where they are
         here = range(1, self._store.add(name, 0) + 1)
         self.near: Final = frozenset(int(self._store.get(f"{name} {number}")) for number in here)
         """The ranks on this host."""
@@ -128,7 +141,17 @@ class Foreign:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
         self._told: SimpleQueue[Holds] = SimpleQueue()
         self._past = NO_STEP
+        self._ending = False
+        self._saver: SharedSaver | None = None
+        if session.identity.checkpoints:
+            if number == 1:
+                run = f"{attempt.item() % (1 << 62):016x}" if len(self.near) < self._world_size else ""
+                self._saver = SharedSaver.start(session.identity, every, run)
+                self._store.set(f"{name} saver", self._saver.address)
+            self._saver = self._saver or SharedSaver(self._store.get(f"{name} saver").decode())
+            session.identity = replace(session.identity, saver=self._saver.page)
         self._end_in_order()
+        atexit.register(self._leave, os.getpid())
 
     def _lasting_page(self, name: str) -> LeasePage:
         """It remembers which scripted faults have fired."""
@@ -150,44 +173,50 @@ class Foreign:
                 _say(f"all ranks go on after step {step}")
             elif any(told):
                 _say("no step is whole in the memory of all hosts: the job begins anew")
-            else:
+            elif os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0" and any(name in os.environ for name in MARKS):
                 _say(SHARED if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" else ONE_HOST)
         step = int(store.get("resume"))
         threading.Thread(target=self._decide, args=(step,), name="holdfast-keeping", daemon=True).start()
         return step
 
     def holds(self, holds: Holds) -> None:
-        """This rank is past a step. Never waits."""
+        """This rank is past a step. Never waits, unless the process is about to end."""
+        if self._ending:
+            threading.Event().wait()  # the saver reads the halves: no further step may overwrite one
         if holds.step > self._past:  # what is said again waits for other hosts, or for the saver
             self._past = holds.step
             self._told.put(holds)
 
     def _decide(self, due: int) -> None:
         """Of each step that all ranks are past: do all hold what was due then? All take the same steps, in order."""
-        sealed, before = due or NO_STEP, NO_STEP
+        sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
         try:
             while True:
                 holds = self._told.get()
-                if self._everywhere(f"step {holds.step}", held=due in holds.steps):
-                    sealed = due
+                held, wanted = self._count(holds, held=due in holds.steps)
+                sealed = due if held else sealed
+                saving = reserved({saving, sealed}, Durability(sealed, due=wanted))
                 if self._rank == 0:
                     self._store.delete_key(f"step {before}")  # who has counted this one has done with that
                 before, due = holds.step, holds.step + 1
-                self.on_keep(Keep(0, holds.step, frozenset({sealed} - {NO_STEP}), sealed))
+                self.on_keep(Keep(0, holds.step, frozenset({sealed, saving} - {NO_STEP}), sealed, due=wanted))
         except dist.DistError as error:  # whoever had the store has ended: so does the job, or this attempt
             log.info("nothing is known of other ranks any more: %s", error)
             self.on_keep(Keep(0, holds.step, holds.steps, sealed))
 
-    def _everywhere(self, what: str, *, held: bool) -> bool:
-        """Wait until all ranks have asked the same. Whether all of them hold it.
+    def _count(self, holds: Holds, *, held: bool) -> tuple[bool, int]:
+        """Wait until all ranks are past the step. Whether all `held`; from which step rank 0's saver wants one.
 
         Asks again and again: who waits inside of torch when Python ends takes the process down with him.
         """
-        counted, pause, pause_s = self._store.add(what, 1 + (held << 32)), threading.Event(), POLL_FIRST_S
-        while counted % (1 << 32) < self._world_size:
+        what, due = f"step {holds.step}", min(holds.due, DUE_MOST) + 1 if self._rank == 0 else 0
+        counted = self._store.add(what, 1 + (held << RANK_BITS) + (due << 2 * RANK_BITS))
+        pause, pause_s = threading.Event(), POLL_FIRST_S
+        while counted % (1 << RANK_BITS) < self._world_size:
             pause.wait(pause_s)
             counted, pause_s = self._store.add(what, 0), min(2 * pause_s, POLL_MOST_S)
-        return counted >> 32 == self._world_size
+        due, holders = divmod(counted >> RANK_BITS, 1 << RANK_BITS)
+        return holders == self._world_size, due - 1
 
     # ---- the end ------------------------------------------------------------------------------------
 
@@ -215,6 +244,14 @@ class Foreign:
         told = partial(self._await_end, reading, lambda: signal.getsignal(signal.SIGTERM) is heard)
         threading.Thread(target=told, name="holdfast-end", daemon=True).start()
 
+    def _leave(self, process: int) -> None:
+        """Have the last committed step in memory, and on disk if that is asked for. Nothing in a child of `process`."""
+        if os.getpid() == process:
+            self._ending = True
+            self.copied(COPY_S)
+            if self._saver is not None:
+                self._saver.leave()
+
     def _await_end(self, signals: int, ours: Callable[[], bool]) -> None:
         poller = select.poll()
         poller.register(self._launcher, select.POLLIN)
@@ -225,21 +262,28 @@ class Foreign:
                 os._exit(1)  # orphans do not train
             if signal.SIGTERM in os.read(signals, 4096) and ours():
                 break
-        self.copied(COPY_S)
+        self._leave(os.getpid())
         ctypes.CDLL(None).signal(signal.SIGTERM, ctypes.c_void_p(0))
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def connect(session: Session, device: torch.device) -> Foreign | None:
-    """The others that this process was started with; None if nobody would start them anew. Raises ConfigError."""
+@cache
+def _own_store() -> Any:
+    """Of a process that has no group."""
+    return torch._C._distributed_c10d.HashStore()
+
+
+def connect(session: Session, device: torch.device, every: int | None = None) -> Foreign | None:
+    """The others that this process was started with; None if nobody would go on from its state. Raises ConfigError."""
     launcher, name = launcher_of(os.environ, os.getppid())
-    if not launcher or not session.identity.snapshots or os.environ.get("TORCHELASTIC_MAX_RESTARTS") == "0":
+    restarts = launcher and os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0"
+    if not session.identity.snapshots or not (restarts or session.identity.checkpoints):
         return None
-    if not dist.is_initialized():
-        if session.identity.world_size == 1:
-            return None
+    if not launcher:  # each rank is a host of its own
+        launcher, name = os.getpid(), _job_of(os.getpid(), "")
+    if not dist.is_initialized() and session.identity.world_size > 1:
         raise ConfigError("protect() comes after init_process_group(), or start the script with `holdfast run`")
-    return Foreign(session, launcher, name, device)
+    return Foreign(session, launcher, name, device, every)
 
 
 def _need_manager(name: str, launcher: int) -> None:
@@ -251,7 +295,7 @@ def _need_manager(name: str, launcher: int) -> None:
         reading, writing = os.pipe2(os.O_CLOEXEC)
     command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", name, "--job", name]
     command += ["--token-env", env.TOKEN, "--news-fd", str(writing), "--life-fd", str(launcher), "--ttl", str(LEFT_S)]
-    with os.fdopen(reading) as news:
+    with os.fdopen(reading) as news, deaf_children():
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,

@@ -12,6 +12,7 @@ start anew and come here again. Not here: what the state is (state.py), the data
 from __future__ import annotations
 
 import math
+import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -37,6 +38,7 @@ from .batches import END, Batches
 from .buckets import keep_buckets
 from .foreign import Foreign, connect
 from .overlooked import overlooked
+from .saving import CheckpointRequest
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
 
@@ -51,7 +53,7 @@ AnyBatches = TypeVar("AnyBatches", bound=Batches)
 class Protected:
     """What protect() returns: where the job is, and the loop over its steps. Main thread only."""
 
-    def __init__(self, objects: dict[str, Any], *, every: int) -> None:
+    def __init__(self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None) -> None:
         """See protect()."""
         self.memory: dict[str, Any] = {}
         """What the loop remembers from step to step: numbers, text, tensors, lists and dictionaries of them."""
@@ -81,7 +83,7 @@ class Protected:
             if session.trainer > 1:
                 raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
             self._device = device = choose_device(None, session.identity.local_rank)
-            self._others = others = None if session.managed else connect(session, device.device)
+            self._others = others = self._meet(disk or CheckpointRequest())
             session.check_faults()
             identity = session.identity
             own = {**objects, "run": self}
@@ -102,11 +104,18 @@ class Protected:
             self._updated = not self.fences
             session.on_keep(self._snapshots.kept)
             if others is not None:
-                others.on_keep, others.copied = self._snapshots.kept, self._snapshots.whole
+                others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
             session.begin()
             self._join()
         except ConfigError as error:
             session.refuse(error)
+
+    def _meet(self, disk: CheckpointRequest) -> Foreign | None:
+        """Find who keeps the state in memory and on disk. Raises ConfigError."""
+        session = self._session
+        session.identity = disk.applied_to(session.identity)
+        session.checkpoints(disk.every)
+        return None if session.managed else connect(session, self._device.device, disk.every)
 
     @property
     def step(self) -> int:
@@ -311,9 +320,9 @@ class Protected:
         """Without an agent. Raises SnapshotError if it cannot be: the launcher starts all anew, for another step."""
         held = self._snapshots.held().get(0, {})
         whole = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
-        step = others.resume_step(whole)
-        identity, source = self._session.identity, Source("snapshot" if step else "live")
-        if not step and identity.rank == min(others.near):
+        step = others.resume_step(whole.union(self._checkpoints.steps()))
+        identity, source = self._session.identity, Source("snapshot" if step in whole else "disk" if step else "live")
+        if step not in whole and identity.rank == min(others.near):
             for slot in held.keys() - others.near:  # of ranks that are on other hosts now
                 self._snapshots.drop(slot)
         try:
@@ -353,7 +362,13 @@ class Protected:
         return Restored(formed.generation, formed.resume_step, tuple(sources))
 
 
-def protect(*objects: Any, every: int = 1, **named: Any) -> Protected:
+def protect(
+    *objects: Any,
+    every: int = 1,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
+    checkpoint_every: int | None = None,
+    **named: Any,
+) -> Protected:
     """Keep the state of a script: after any failure all of its ranks go on from the last committed step.
 
         run = holdfast.protect(model, optimizer, scheduler)
@@ -365,6 +380,9 @@ def protect(*objects: Any, every: int = 1, **named: Any) -> Protected:
         load_state_dict(): schedulers, scalers, samplers, averages. Names are for checkpoints; without one an object is
         known by its class. Their state is overwritten where the job has got further.
       every: steps between snapshots; a failure redoes what is since.
+      checkpoint_dir, checkpoint_every: write universal checkpoints there from memory, every so many steps (1000), at
+        the end and on SIGTERM; a script that starts goes on from the newest. Under any launcher, or none. Hosts must
+        share the folder. `holdfast run --checkpoint-dir` overrides both.
 
     Random generators of Python, numpy, torch and the device are kept too. Start the script with `holdfast run`; under
     `torchrun --max-restarts` it goes on after the death of a process only.
@@ -373,7 +391,7 @@ def protect(*objects: Any, every: int = 1, **named: Any) -> Protected:
     copies, an object without state_dict(), an optimizer of parameters that are in no module.
     """
     kept = {**labelled(objects), **named}
-    run = Protected(kept, every=every)
+    run = Protected(kept, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
     if run.source == "fresh" and (others := overlooked(kept.values())):
         run.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
     return run

@@ -92,6 +92,12 @@ class ScriptSnapshots(Snapshots):
         """Whether nothing is being copied, nor waits for it."""
         return self._waiting is None and self.whole(0)
 
+    def copied(self, patience_s: float) -> bool:
+        """Whether the last step that was committed is copied, within that time (any thread)."""
+        with self._gate:
+            self._gate.wait_for(lambda: self._waiting is None, SOON_S)
+        return self.whole(patience_s)
+
     def complete(self) -> None:
         """All steps are done: wait until all ranks hold the last state, for the script may do anything to it now."""
         step, until = self._owner.step, time.monotonic() + FINISH_S

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,11 @@ import psutil
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
+sys.path[:0] = [str(Path(__file__).resolve().parent), str(Path(__file__).resolve().parents[1] / "helpers")]
 
+import jobs
+import warm
+from hosts import wait_for
 from test_protect import LONG, SCRIPTS, different, seeded
 
 STEPS, RANKS, DEADLINE_S = 66, 2, 300.0
@@ -32,11 +35,16 @@ def script(folder: Path, steps: int = STEPS) -> list[str]:
     return [str(SCRIPTS / "ddpjob.py"), "--steps", str(steps), "--out", str(folder / "out")]
 
 
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
 @contextmanager
 def started(folder: Path, command: list[str], **environment: str) -> Iterator[subprocess.Popen[str]]:
     """A launcher, and an end to all that it has started."""
-    with (folder / "output").open("w") as output:
-        process = subprocess.Popen(
+    with (folder / "output").open("a") as output:
+        process = warm.Popen(
             command,
             env={**ENVIRONMENT, **environment},
             stdin=subprocess.DEVNULL,
@@ -107,11 +115,9 @@ def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> No
 
 @pytest.mark.slow("ranks that import torch are started twice")
 def test_tasks_of_srun_that_start_themselves_anew_go_on(unbroken: tuple[list[Any], list[Any]], tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
     again = f"until {sys.executable} {' '.join(script(tmp_path))}; do :; done"
     tasks = [f"(export SLURM_STEP_ID=0 RANK={rank}; {again}) &" for rank in range(RANKS)]
-    group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(RANKS)}
+    group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(RANKS)}
     fault = "rank=1,step=20,at=backward,kind=kill"
     with started(tmp_path, ["sh", "-c", " ".join([*tasks, "wait"])], HOLDFAST_FAULTS=fault, **group) as process:
         assert process.wait(DEADLINE_S) == 0
@@ -119,3 +125,58 @@ def test_tasks_of_srun_that_start_themselves_anew_go_on(unbroken: tuple[list[Any
     assert different(unbroken[0], states) == []
     assert seen == unbroken[1]
     assert "all ranks go on after step" in (tmp_path / "output").read_text()
+
+
+def saved(folder: Path) -> list[int]:
+    return sorted(int(path.parent.name.removeprefix("step-")) for path in folder.glob("step-*/COMMIT"))
+
+
+@pytest.mark.parametrize("launcher", ["torchrun", "holdfast run", "two hosts' torchrun"])
+def test_a_script_that_names_a_folder_leaves_its_last_step_there_on_sigterm_and_goes_on_from_it(
+    unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str
+) -> None:
+    def commands(*more: str) -> list[list[str]]:
+        hosts = [*TORCHRUN[:3], "--nnodes", "2", "--master-port", str(free_port()), "--node-rank"]
+        ours = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--log-dir", str(tmp_path), *TORCHRUN[-2:]]
+        starts = {"torchrun": [TORCHRUN], "holdfast run": [ours]}.get(launcher, [[*hosts, "0"], [*hosts, "1"]])
+        return [[*start, *script(tmp_path), "--saves", str(tmp_path / "saved"), *more] for start in starts]
+
+    def told(rank: int) -> list[str]:
+        return [word for path in tmp_path.glob(f"out/told{rank}") for word in path.read_text().split()]
+
+    with ExitStack() as stack:
+        launchers = [stack.enter_context(started(tmp_path, one)) for one in commands("--stay", "backward:25")]
+        wait_for(lambda: "stays" in told(0) and "25" in told(1), DEADLINE_S, "step 25")
+        roots = [psutil.Process(one.pid) for one in launchers]
+        for process in [one for root in roots for one in (*root.children(recursive=True), root)]:
+            with suppress(psutil.NoSuchProcess):
+                process.terminate()
+        for one in launchers:
+            one.wait(DEADLINE_S)
+    assert saved(tmp_path / "saved") == [25], (tmp_path / "output").read_text()
+    with ExitStack() as stack:
+        slowly = commands("--until", str(tmp_path / "saved" / "step-00000040"))
+        codes = [one.wait(DEADLINE_S) for one in [stack.enter_context(started(tmp_path, one)) for one in slowly]]
+    assert (set(codes), told(0)[0]) == ({0}, "25"), (tmp_path / "output").read_text()
+    assert saved(tmp_path / "saved") == [25, 40, STEPS]
+    states, seen = ended(tmp_path)
+    assert different(unbroken[0], states) == []
+    assert seen == unbroken[1]
+
+
+ALONE = """
+import os, sys, torch, holdfast
+model = torch.nn.Linear(2, 1)
+run = holdfast.protect(model, checkpoint_dir=sys.argv[1])
+print(run.source, run.step)
+for step in run.steps(until=run.step + 3):
+    pass
+"""
+
+
+def test_so_does_one_without_any_launcher(tmp_path: Path) -> None:
+    (tmp_path / "alone.py").write_text(ALONE)
+    runs = [jobs.execute(tmp_path, [sys.executable, "alone.py", folder]) for folder in ("saved", "saved", "alone.py")]
+    assert [one.out for one in runs] == ["fresh 0\n", "disk 3\n", ""], runs
+    assert saved(tmp_path / "saved") == [3, 6]
+    assert "alone.py cannot be written: File exists" in runs[2].err

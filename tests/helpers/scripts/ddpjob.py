@@ -51,6 +51,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=0, help="processes that load batches")
     parser.add_argument("--stay", default=":-1", metavar="PLACE:STEP", help="rank 0 waits there to be ended")
     parser.add_argument("--patience", type=float, metavar="S", help="longest that it does")
+    parser.add_argument("--saves", type=Path, help="the script's own folder for checkpoints, of each 40th step")
     arguments = parser.parse_args()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
@@ -76,7 +77,8 @@ def main() -> None:
         return default_collate(samples)
 
     loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=arguments.workers, collate_fn=collate)
-    run = holdfast.protect(wrapped, optimizer, scheduler)
+    disk = {"checkpoint_dir": arguments.saves, "checkpoint_every": 40} if arguments.saves else {}
+    run = holdfast.protect(wrapped, optimizer, scheduler, **disk)
     arguments.out.mkdir(parents=True, exist_ok=True)
     told = (arguments.out / f"told{rank}").open("w")
 
