@@ -228,9 +228,13 @@ def _started_with(variable: bytes, agent: bytes) -> set[int]:
     then none."""
     found, deadline = set(), time.monotonic() + _EXEC_S
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if _session(pid) == pid:
+        if _session(pid) != pid:
+            continue
+        with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
+            stack.callback(os.close, pidfd := os.pidfd_open(pid))
             while (began := _environment(pid)) in (agent, b"") and time.monotonic() < deadline:
-                time.sleep(_EXEC_POLL_S)
+                if readable(pidfd, _EXEC_POLL_S):  # its end can be awaited; the kernel has no event for an exec
+                    break
             if variable in began.split(b"\0"):
                 found.add(pid)
     return found
