@@ -10,6 +10,7 @@ HOLDFAST_TOKEN set to one secret on every host nothing secret is published. Not 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import socket
@@ -17,11 +18,18 @@ from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any, Final
 
+from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
 
+from ..processes import tell
+
 KEY: Final = "holdfast/bootstrap"
+PHASE: Final = "holdfast/phase"
+PLAIN, MANAGED, MEETING = b"plain", b"managed", b"meeting"
+"""No rank has protected its state so far; ranks have, and the job takes spares; torchrun gathers the hosts again."""
+PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
 RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
 
@@ -61,11 +69,19 @@ class Bootstrap:
 def publish(store: Any, bootstrap: Bootstrap) -> None:
     """Tell the hosts of this rendezvous, and those that come when it is over."""
     text = bootstrap.encoded()
+    announce(store, PLAIN)
     store.set(KEY, text)
-    base = store
-    while hasattr(base, "underlying_store"):
-        base = base.underlying_store
-    base.set(KEY, text)
+    _base(store).set(KEY, text)
+
+
+def announce(store: Any, phase: bytes) -> None:
+    """Tell hosts that come later how to take part."""
+    with contextlib.suppress(RuntimeError):  # the store has gone with its host, and none of them asks there
+        _base(store).set(PHASE, phase)
+
+
+def _base(store: Any) -> Any:
+    return _base(store.underlying_store) if hasattr(store, "underlying_store") else store
 
 
 def receive(store: Any) -> Bootstrap:
@@ -80,7 +96,7 @@ def receive(store: Any) -> Bootstrap:
 
 
 def running(endpoint: str) -> Bootstrap | None:
-    """The job that already runs at this rendezvous, if there is one."""
+    """The job that already runs at this rendezvous, if there is one that takes spares; waits until that is known."""
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     try:
@@ -88,7 +104,15 @@ def running(endpoint: str) -> Bootstrap | None:
         with socket.create_connection((host, port), CONNECT_S):
             pass
         store = TCPStore(host, port, is_master=False, timeout=timedelta(seconds=CONNECT_S))
-        return Bootstrap.decoded(store.get(KEY)) if store.check([KEY]) else None
+        if not store.check([KEY]):
+            return None
+        if store.get(PHASE) == PLAIN:
+            tell(f"a job runs at {endpoint}: this host joins when its ranks protect their state, or start again")
+        with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would not hear signals
+            while (phase := store.get(PHASE)) == PLAIN:
+                if readable(line, PHASE_POLL_S):
+                    return None  # the job has ended
+        return Bootstrap.decoded(store.get(KEY)) if phase == MANAGED else None
     except (OSError, ValueError, RuntimeError):
         return None
 

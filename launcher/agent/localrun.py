@@ -14,6 +14,7 @@ from pathlib import Path
 from holdfast.proto.errors import ConfigError
 
 from ..options import JobOptions
+from .memory_folder import MemoryFolder
 from .saving import Saving
 from .settings import Setting
 from .standby import Zygote
@@ -30,6 +31,8 @@ class LocalRun:
     """What the script does to its environment, which standbys do before."""
     zygote: Zygote | None = None
     """Started already."""
+    memory: MemoryFolder | None = None
+    """What ranks wrote here while the job had other hosts."""
     events: Path | None = None
     folder: Path | None = None
     saved: bool = False

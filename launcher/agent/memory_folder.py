@@ -6,8 +6,9 @@
 
 It outlives the ranks and ends with the job, whatever way that ends: the snapshot manager removes it if we are killed.
 An *entry* is a file or folder directly in it with a number in its name; all else is the script's alone. Nobody says
-when one is whole: that is told from what a killed process cannot have left (`whole`). Not here: other hosts.
-Invariants: the newest whole entry is never removed; after restart() no entry is there that is not whole.
+when one is whole: that is told from what a killed process cannot have left (`whole`). Not here: how entries get to
+other hosts (memory_mirror.py). Invariants: the newest whole entry is never removed while ranks run; after restart() no
+entry is there that is not whole.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ MEMORY: Final = Path("/dev/shm")
 ROOM_LEAST_BYTES: Final = 256 << 20
 OLDER_PART: Final = 0.25
 """Part of the memory available at the start that entries may take before older ones go."""
+KEPT: Final = 2
+"""Whole entries that each of several hosts keeps at least: another one may not have finished the newest."""
 TIDY_S: Final = 1.0
 SETTLED_S: Final = 1.0
 """Other ranks write their small files into a folder at the same time as the one that writes its last."""
@@ -84,21 +87,52 @@ def _begins_as_zip(path: Path) -> bool:
 
 
 class MemoryFolder:
-    """See the module's docstring. All calls are made by torch's main thread."""
+    """See the module's docstring. All calls but held() are made by torch's main thread."""
 
-    def __init__(self, job: str, *, memory: Path = MEMORY) -> None:
-        """Raises OSError if there is no memory for it."""
+    def __init__(self, job: str, *, number: int = 0, memory: Path = MEMORY) -> None:
+        """`number`: of this host. Raises OSError if there is no memory for it."""
         if not os.path.ismount(memory):
             raise OSError(f"{memory} is no file system in memory")
         free = min(room().available_bytes, shutil.disk_usage(memory).free)
         if free < ROOM_LEAST_BYTES:
             raise OSError(f"{memory} has {free >> 20} MiB left")
-        self.path = Path(tempfile.mkdtemp(prefix=f"holdfast-{job}-", dir=memory))
+        self.root = Path(tempfile.mkdtemp(prefix=f"holdfast-{job}-", dir=memory))
+        self.path.mkdir()
+        self.number = number
+        self.kept = 1
+        self._borrowed = ""  # an entry that only other hosts wrote
         self._most_bytes = int(free * OLDER_PART)
         self._lived_until_s = 0.0
         self._tidied_s = 0.0
         self.ended_well = False
         """All ranks have ended by themselves: nothing was broken off."""
+
+    @property
+    def path(self) -> Path:
+        """What ranks are told."""
+        return self.root / "memory"
+
+    def mirror_of(self, writer: int) -> Path:
+        """Where copies of that host's entries lie."""
+        return self.root / f"mirror-{writer}"
+
+    def held(self) -> dict[int, list[OwnCheckpoint]]:
+        """Number of a host -> its whole entries that are here, oldest first."""
+        copies = {int(path.name.removeprefix("mirror-")): entries(path) for path in self.root.glob("mirror-*")}
+        return {**copies, self.number: self._whole(entries(self.path))}
+
+    def begin_with(self, entry: Path | None, number: int, *, writes: bool) -> None:
+        """All hosts have agreed on an entry, which lies below `root`: it takes the place of all others."""
+        for path in [*(one.path for one in entries(self.path)), *self.root.glob("mirror-*")]:
+            remove(path)
+        self.number, self._borrowed = number, entry.name if entry is not None and not writes else ""
+        if entry is not None:
+            os.utime(entry, (time.time() - SETTLED_S,) * 2)  # named after it was written, also by a coarse clock
+            entry.rename(self.path / entry.name)
+
+    def move(self) -> None:
+        """Give it another name: the snapshot manager that is about to end removes what has the old one."""
+        self.root = self.root.rename(tempfile.mkdtemp(prefix=self.root.name[:-8], dir=self.root.parent))
 
     def tidy(self) -> None:
         """All ranks live. Older entries than the newest whole one go, oldest first, while all take too much memory."""
@@ -107,11 +141,11 @@ class MemoryFolder:
             return
         self._tidied_s = self._lived_until_s
         found = entries(self.path)
-        newest, taken = self._newest(found), sum(entry.nbytes for entry in found)
+        newest, taken = self._whole(found)[-self.kept :], sum(entry.nbytes for entry in found)
         for entry in found:
-            if newest is None or entry is newest or taken <= self._most_bytes:
+            if not newest or entry is newest[0] or taken <= self._most_bytes:
                 return
-            _remove(entry.path)
+            remove(entry.path)
             taken -= entry.nbytes
 
     def restart(self) -> None:
@@ -120,21 +154,25 @@ class MemoryFolder:
         torn = [entry for entry, is_whole in self._judged(found) if not is_whole]
         for entry in torn:
             tell(f"{entry.path.name} may not be whole: removed from {self.path}")
-            _remove(entry.path)
+            remove(entry.path)
 
     def fill(self, folder: Path) -> None:
         """Begin with the newest entry that copy_to() has left there."""
-        if folder.is_dir() and (found := entries(folder)):
-            _copy(found[-1].path, self.path)
+        for entry in entries(folder)[-self.kept :] if folder.is_dir() else ():
+            _copy(entry.path, self.path)
 
-    def copy_to(self, folder: Path) -> Path | None:
-        """Copy the newest whole entry into a folder on disk, over one of the same name. None: there is none."""
-        newest = self._newest(entries(self.path))
-        return _copy(newest.path, folder) if newest is not None else None
+    def copy_to(self, folder: Path, writer: int | None = None) -> Path | None:
+        """Copy the newest whole entry into a folder on disk, over one of the same name. None: there is none.
+
+        `writer`: of that host instead, unless it has done so itself.
+        """
+        newest = self.held()[self.number if writer is None else writer][::-1][: self.kept]
+        copied = [_copy(one.path, folder) for one in newest if writer is None or not (folder / one.path.name).exists()]
+        return next(iter(copied), None)
 
     def close(self) -> None:
         """The job is over."""
-        shutil.rmtree(self.path, ignore_errors=True)
+        shutil.rmtree(self.root, ignore_errors=True)
 
     def _judged(self, found: list[OwnCheckpoint]) -> list[tuple[OwnCheckpoint, bool]]:
         return [
@@ -142,24 +180,25 @@ class MemoryFolder:
             for entry in found
         ]
 
-    def _newest(self, found: list[OwnCheckpoint]) -> OwnCheckpoint | None:
-        return next((entry for entry, is_whole in reversed(self._judged(found)) if is_whole), None)
+    def _whole(self, found: list[OwnCheckpoint]) -> list[OwnCheckpoint]:
+        return [entry for entry, is_whole in self._judged(found) if is_whole and entry.path.name != self._borrowed]
 
 
 def _copy(path: Path, folder: Path) -> Path:
     """It has its name there once it is whole."""
-    target, partial = folder / path.name, folder / f".{path.name}.part"
+    target, partial = folder / path.name, folder / f".{path.name}.{path.parent.name}.part"
     folder.mkdir(parents=True, exist_ok=True)
-    _remove(partial)
+    remove(partial)
     if path.is_dir():
         shutil.copytree(path, partial, symlinks=True)
     else:
         shutil.copy2(path, partial)
-    _remove(target)
+    remove(target)
     return partial.rename(target)
 
 
-def _remove(path: Path) -> None:
+def remove(path: Path) -> None:
+    """A file or a folder, if it is there."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
     else:

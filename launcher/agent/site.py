@@ -37,7 +37,7 @@ from .bootstrap import Bootstrap
 from .child import LocalJob, Service
 from .localrun import LocalRun
 from .loop import Loop
-from .memory_folder import MemoryFolder
+from .memory_folder import KEPT, MemoryFolder
 from .saving import END_S, LATEST, OWN, Saving
 from .services import Coordinator, Protection, SaverProcess, SnapshotManager
 from .session import CoordinatorSession, Hooks
@@ -152,7 +152,7 @@ class HostServices:
         smp = f"{self.job}-smp-{suffix}"
         self.memory = self._make_memory()
         entry = [registry.path_of(self.job)] if site.leads else []
-        memory = [self.memory.path] if self.memory is not None else []
+        memory = [self.memory.root] if self.memory is not None else []
         self._smp = SnapshotManager(self._here, smp, [self.directory, *memory, *entry])
         self._smp.child.start()
         SaverPage.create(self._here.saver_page)
@@ -182,17 +182,22 @@ class HostServices:
 
     def _make_memory(self) -> MemoryFolder | None:
         try:
-            memory = MemoryFolder(self.job)
-            if self.saving.folder is not None and self.saving.asked == LATEST:
-                memory.fill(self._own_checkpoints(self.saving.folder))
+            memory = self.run.memory or MemoryFolder(self.job, number=max(0, self.site.index))
+            memory.kept = KEPT if self.site.several else 1
+            if self.run.memory is None and self.saving.folder is not None and self.saving.asked == LATEST:
+                memory.fill(_own_checkpoints(self.saving.folder, memory.number))
         except OSError as error:
             log.info("%s is not set: %s", env.MEMORY, error)  # few scripts ask for it
             return None
         return memory
 
-    def _own_checkpoints(self, folder: Path) -> Path:
-        """Where those are on disk that the script wrote to HOLDFAST_MEMORY on this host."""
-        return folder / (f"{OWN}-{self.site.index}" if self.site.index > 0 else OWN)
+    def make_way(self) -> None:
+        """Torchrun's rendezvous has given a job without protected state other hosts: all ends but HOLDFAST_MEMORY."""
+        self.run.memory, self.memory = self.memory, None
+        if self.run.memory is not None:
+            self.run.memory.move()
+        self.close()
+        self.run.zygote = None
 
     def _make_saver(self, saving: Saving, smp: str, name: str, events: Path) -> SaverProcess:
         site = self.site
@@ -385,7 +390,10 @@ class HostServices:
         if folder is None:
             return
         try:
-            path = self.memory.copy_to(self._own_checkpoints(folder))
+            path = self.memory.copy_to(_own_checkpoints(folder, self.memory.number))
+            for writer in () if self.memory.ended_well else self.memory.held().keys() - {self.memory.number}:
+                mirrored = self.memory.copy_to(_own_checkpoints(folder, writer), writer)  # that host may be lost
+                path = path or mirrored
         except OSError as error:
             tell(f"the checkpoint in {env.MEMORY} is lost: {error}")
             return
@@ -422,3 +430,8 @@ class HostServices:
     def _kill_unknown(self) -> None:
         if self._supervisor is not None and not self._supervisor.attached:
             kill_leaders(())  # a signal came while torch was starting ranks: it lost count of them
+
+
+def _own_checkpoints(folder: Path, host: int) -> Path:
+    """Where those are on disk that the script wrote to HOLDFAST_MEMORY on that host."""
+    return folder / (f"{OWN}-{host}" if host else OWN)

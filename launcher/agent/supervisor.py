@@ -272,6 +272,7 @@ class Supervisor:
         if not self._managed:
             self._managed = True
             self._loop.every(TICK_S, self._tick)
+            self._obey_early()
 
     def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:
         if "config_error" in message:
@@ -458,7 +459,9 @@ class Supervisor:
     def _obey(self, order: AgentOrder) -> None:
         with self._lock:
             # One that comes while the ranks are being started counts as well, a stop at once: nobody says it twice.
-            if not self._frozen or isinstance(order, StopJob):
+            if isinstance(order, Adopt) and not self._managed:
+                self._early.append(order)  # the script may be torchrun's alone
+            elif not self._frozen or isinstance(order, StopJob):
                 self._obey_locked(order)
             elif not self.attached:
                 self._early.append(order)
@@ -466,6 +469,9 @@ class Supervisor:
     def _begin(self) -> None:
         """The ranks that this host begins with are known."""
         self._frozen, self.attached = False, True
+        self._obey_early()
+
+    def _obey_early(self) -> None:
         early, self._early = self._early, []
         for order in early:
             self.on_order(order)

@@ -25,8 +25,9 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
-from .bootstrap import own_address, publish, receive
+from .bootstrap import MANAGED, MEETING, announce, own_address, publish, receive
 from .localrun import LocalRun
+from .restarts import Restarts
 from .site import HostServices, Site
 from .standby import Standby
 from .starter import Program, python_argv
@@ -58,6 +59,7 @@ class HoldfastAgent(LocalElasticAgent):
         self._local_run = run
         self._host: HostServices | None = None
         self._epoch = 0
+        self._restarts = Restarts()
         self._left = False  # torch's rendezvous
         self._stopped = False  # by a signal
         handler = self._worker_group.spec.rdzv_handler
@@ -72,10 +74,16 @@ class HoldfastAgent(LocalElasticAgent):
         spec = worker_group.spec
         if not isinstance(spec.entrypoint, str):
             return super()._start_workers(worker_group)  # type: ignore[no-any-return]
-        if self._host is None:
-            self._host = self._open_host(worker_group)
-        elif self._host.memory is not None:
+        if self._host is not None and self._host.memory is not None:
             self._host.memory.restart()
+        same = self._restarts.same_hosts(worker_group, self._host, self._local_run.saving.asked)
+        if not same and self._host is not None:
+            self._host.make_way()
+            self._host = None
+        self._host = self._host or self._open_host(worker_group)
+        if self._host.site.leads and self._host.site.several:
+            publish(self._restarts.store, self._host.bootstrap())
+        self._restarts.begin(self._host)
         supervisor, ours = self._host.supervisor, self._host.environment(self._epoch)
         supervisor.attached = False
         standbys = supervisor.first_standbys(spec.local_world_size) if self._host.site.python else []
@@ -101,15 +109,12 @@ class HoldfastAgent(LocalElasticAgent):
             address=own_address(options.local_address, options.endpoint) if hosts > 1 else "127.0.0.1",
             python=python_argv(spec.entrypoint, tuple(spec.args)) is not None and spec.numa_options is None,
         )
-        if not site.leads:
-            return HostServices(self._local_run, site, receive(worker_group.store))
-        host = HostServices(self._local_run, site)
-        if site.several:
-            publish(worker_group.store, host.bootstrap())
-        return host
+        return HostServices(self._local_run, site, None if site.leads else receive(self._restarts.store))
 
     def _leave_rendezvous(self) -> None:
         """The first host may go, and torch's rendezvous with it: nobody is to complain of that every few seconds."""
+        announce(self._worker_group.store, MANAGED)
+        self._restarts.close()
         handler: Any = self._worker_group.spec.rdzv_handler
         if hasattr(handler, "_stop_heartbeats"):
             handler._stop_heartbeats()
@@ -147,6 +152,7 @@ class HoldfastAgent(LocalElasticAgent):
         result, memory = self._look_at_workers(worker_group, self._host), self._host.memory
         if memory is not None and result.state is WorkerState.HEALTHY:
             memory.tidy()
+            self._restarts.mirror()
         elif memory is not None and result.state is WorkerState.SUCCEEDED:
             memory.ended_well = True
         return result
@@ -173,6 +179,10 @@ class HoldfastAgent(LocalElasticAgent):
                 supervisor.freeze()  # torch has ended the others: a hello that comes now changes nothing
             return result  # type: ignore[no-any-return]
 
+    def _restart_workers(self, worker_group: WorkerGroup) -> None:
+        announce(worker_group.store, MEETING)
+        super()._restart_workers(worker_group)
+
     def _stop_workers(self, worker_group: WorkerGroup) -> None:
         if self._host is not None:
             self._host.supervisor.freeze()
@@ -187,6 +197,7 @@ class HoldfastAgent(LocalElasticAgent):
                 self._host.supervisor.freeze()
             super()._shutdown(death_sig, timeout)
         finally:
+            self._restarts.close()
             if self._host is not None:
                 self._host.close()
 

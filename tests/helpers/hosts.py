@@ -232,7 +232,7 @@ class Host:
         self.index, self.folder, self.address = index, folder, hosts.address_of(index)
         self.name = f"{hosts.name}-{index}"
         self.is_on = True
-        self._hosts, self._private, self._memory = hosts, private, memory
+        self._hosts, self._private, self.memory = hosts, private, memory
         self._processes: list[Process] = []
         for path in (folder, *(private / name for name in ("home", "run", "tmp")), memory):
             path.mkdir(parents=True, exist_ok=True)
@@ -277,7 +277,7 @@ class Host:
         if not self._hosts.own_names:
             return command
         return [*command, "unshare", "--uts", "--mount", "sh", "-ec", ENTER, "sh", f"host{self.index}",
-                str(self._memory), str(self._private / "hosts")]  # fmt: skip
+                str(self.memory), str(self._private / "hosts")]  # fmt: skip
 
     def run(self, command: Sequence[str], *, deadline_s: float = COMMAND_S, env: dict[str, str] | None = None) -> str:
         """`command` to its end; what it printed. AssertionError with its errors if it does not end well."""
@@ -332,7 +332,7 @@ class Host:
             self._hosts.wire()
             self.kill()
             self._hosts.forget(self.index)
-            for path in (self._private / "run", self._private / "tmp", self._memory):
+            for path in (self._private / "run", self._private / "tmp", self.memory):
                 for entry in path.iterdir():
                     shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
 
@@ -388,7 +388,7 @@ class Hosts:
         self.cut_off: set[int] = set()
         self.own_names = False
         self._root = Path(tempfile.gettempdir()) / self.name
-        self._memory = SHARED_MEMORY / self.name
+        self.memory = SHARED_MEMORY / self.name
         self.folder = folder or self._root / "logs"
         self._names = names
         self._groups: tuple[frozenset[int], ...] = ()
@@ -502,7 +502,7 @@ class Hosts:
         with contextlib.suppress(OSError):
             self.own_names = subprocess.run(own, capture_output=True, timeout=COMMAND_S, check=False).returncode == 0
         for index in range(self.count):
-            own_places = (self.folder / f"host{index}", self._root / str(index), self._memory / str(index))
+            own_places = (self.folder / f"host{index}", self._root / str(index), self.memory / str(index))
             self._hosts.append(Host(self, index, *own_places))
         _ip([f"netns add {self.switch}"])
         self.make(range(self.count))
@@ -545,7 +545,7 @@ class Hosts:
         """Remove everything. May be called twice, and in the middle of anything."""
         with contextlib.ExitStack() as stack:  # last in, first out; one that fails does not keep the others from it
             stack.callback(self._release)
-            for folder in (self._root, self._memory):
+            for folder in (self._root, self.memory):
                 stack.callback(shutil.rmtree, folder, ignore_errors=True)
             for name in (self.switch, *(host.name for host in self._hosts)):
                 stack.callback(_remove, name)

@@ -17,6 +17,7 @@ HELPERS = Path(__file__).parents[1] / "helpers"
 sys.path.insert(0, str(HELPERS))
 
 import warm  # noqa: E402
+from hosts import Hosts, start_job, wait_for  # noqa: E402
 
 STEPS, HURT_AT, DEADLINE_S = 8, 5, 240.0
 
@@ -71,3 +72,24 @@ def test_a_job_that_is_stopped_goes_on_from_its_own_checkpoint_on_disk(unbroken:
     output = ended(start(tmp_path, *saving, "--resume", "latest"))
     assert output.count(f"begins at step {HURT_AT - 1}") == 2, output
     assert same(torch.load(tmp_path / "out.pt"), unbroken)
+
+
+@pytest.mark.slow("torchrun's rendezvous takes seconds, twice, and waits for the lost host's heartbeat")
+@pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
+def test_a_host_that_replaces_the_one_that_wrote_gets_its_checkpoint_from_the_mirror(unbroken: Any) -> None:
+    options = ("--max-restarts", "3", "--rdzv-conf", "keep_alive_interval=2,keep_alive_max_attempt=3")
+    with Hosts(3) as hosts:
+        arguments = [str(hosts.folder / "out.pt"), str(STEPS), str(-HURT_AT), "1"]
+        job = start_job(
+            hosts, HELPERS / "scripts" / "ownsaves.py", arguments, nnodes=2, options=options, on=(0, 1), out=False
+        )
+        copy = f"holdfast-*/mirror-1/step-{HURT_AT - 1:04}.pt"
+        wait_for(lambda: list(hosts[0].memory.glob(copy)), DEADLINE_S, "the copy")
+        job.start(2)
+        hosts[1].kill()
+        done = job.wait(DEADLINE_S, only={0, 2})
+        assert done.code == 0, done.err
+        assert done.out.count(f"begins at step {HURT_AT - 1}") == 2, done.out
+        assert "goes on here" not in done.err, "torchrun starts the ranks of such a script, and nobody else"
+        assert same(torch.load(hosts.folder / "out.pt"), unbroken)
+        assert not list(hosts[0].memory.glob("holdfast-*"))

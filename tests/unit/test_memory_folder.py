@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
+from holdfast.ckpt.rpc import Key, connect
 from holdfast.launcher.agent import memory_folder
 from holdfast.launcher.agent.memory_folder import SETTLED_S, MemoryFolder
+from holdfast.launcher.agent.memory_mirror import BLOCK_BYTES, MemoryMirror, choose
+from holdfast.proto.errors import JobFailed
 
 
 @pytest.fixture
@@ -142,3 +150,52 @@ def test_after_a_good_end_everything_is_whole(memory: MemoryFolder, tmp_path: Pa
 def test_no_memory_is_one_error_that_says_so(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="is no file system in memory"):
         MemoryFolder("test", memory=tmp_path)
+
+
+# ---- several hosts ----------------------------------------------------------------------------------------------
+
+
+def test_hosts_go_on_from_the_newest_entry_that_is_left_of_all_that_write() -> None:
+    assert choose([{0: []}, {1: []}]) == ("", {})
+    assert choose([{0: ["s-9", "s-10"]}, {1: [], 0: ["s-9"]}]) == ("s-10", {0: 0})
+    assert choose([{0: ["s-9", "s-10"], 1: ["s-9"]}, {1: []}]) == ("s-9", {0: 0, 1: 0})
+    with pytest.raises(JobFailed, match="s-10 of host 0, s-9 of host 1"):
+        choose([{0: ["s-10"], 1: ["s-9"]}, {1: []}])
+
+
+def test_each_host_gets_the_parts_of_all_and_its_own_file_of_a_name_that_all_use() -> None:
+    def write(host: int, step: int) -> None:
+        folder = folders[host].path / "tmp"
+        (folder / "parts").mkdir(parents=True)
+        (folder / "parts" / str(host)).write_bytes(bytes([step]) * (BLOCK_BYTES + host))
+        (folder / "own").write_text(str(host))
+        os.utime(folder, (1, 1))
+        folder.rename(folder.with_name(f"step-{step}"))
+
+    def restart() -> list[str]:
+        def gather(host: int, value: object) -> list[object]:
+            barrier.wait()
+            told[host] = value
+            barrier.wait()
+            return list(told)
+
+        barrier, told = threading.Barrier(3, timeout=60), [None] * 3
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(lambda host: mirrors[host].agree(host, partial(gather, host)), range(3)))
+        return [path.name for folder in folders for path in folder.path.iterdir()]
+
+    with ExitStack() as stack:
+        folders = [stack.enter_context(closing(MemoryFolder("test", number=host))) for host in range(3)]
+        mirrors = [stack.enter_context(closing(MemoryMirror(one, Key("j", "t"), "127.0.0.1"))) for one in folders]
+        for host, step in ((0, 1), (1, 1), (0, 2)):
+            write(host, step)
+        assert restart() == ["step-1"] * 3
+        assert [(one.path / "step-1" / "own").read_text() for one in folders] == ["0", "1", "0"]
+        assert (folders[2].path / "step-1/parts/1").read_bytes() == b"\1" * (BLOCK_BYTES + 1)
+        write(0, 2)
+        assert restart() == ["step-1"] * 3
+        write(0, 2)
+        write(1, 2)
+        assert restart() == ["step-2"] * 3, "a host that writes nothing holds nobody back"
+        with closing(connect(mirrors[0].address, Key("j", "t"), patience_s=60)) as channel, pytest.raises(EOFError):
+            channel.ask({"op": "read", "writer": 0, "file": "../../../../etc/passwd", "at": 0})

@@ -1,6 +1,7 @@
 """An ordinary torchrun script that knows nothing of Holdfast but HOLDFAST_MEMORY, where it saves with torch.save().
 
-ownsaves.py OUT STEPS [STEP]     rank 1 is killed at STEP while rank 0 writes; stopped there, if it is negative
+ownsaves.py OUT STEPS STEP [WRITER]
+    rank 1 is killed at STEP while rank WRITER (0) writes; all wait there, if it is negative
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import torch.distributed as dist
 
 
 def main() -> None:
-    """Train; rank 0 writes a checkpoint of every step, and at the end the weights to OUT."""
-    out, steps, hurt = Path(sys.argv[1]), int(sys.argv[2]), int((*sys.argv, "0")[3])
+    """Train; one rank writes a checkpoint of every step, and rank 0 at the end the weights to OUT."""
+    out, steps, hurt = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    writer = int((*sys.argv, "0")[4])
     dist.init_process_group("gloo")
     torch.manual_seed(1)
     rank, model = dist.get_rank(), torch.nn.Linear(8, 8)
@@ -36,7 +38,7 @@ def main() -> None:
             dist.all_reduce(parameter.grad)
         optimizer.step()
         optimizer.zero_grad()
-        if rank == 0:
+        if rank == writer:
             path = memory / f"step-{step + 1:04}.pt"
             torch.save({"step": step + 1, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, path)
             if step + 1 == abs(hurt) and first == 0:
@@ -46,7 +48,7 @@ def main() -> None:
             if hurt > 0 and rank == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
             print("here", flush=True)
-            signal.pause()
+            dist.recv(torch.zeros(1), 1 - rank)  # until the other one is gone
     if rank == 0:
         torch.save([model.state_dict(), optimizer.state_dict()["state"]], out)
     dist.destroy_process_group()
