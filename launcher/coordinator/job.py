@@ -1,12 +1,10 @@
 """The job over all its hosts: membership, plus hosts that are lost, and the parity that makes up for them. Pure.
 
-    Membership (ranks, generations)  +  HostBook (leases, doors)  +  placements (who keeps whose parity)
+    ElasticMembership (ranks on hosts)  +  HostBook (leases, doors)  +  placements (who keeps whose parity)
 
     a host is lost ──▶ quorum? ──▶ no:  StepDown, its side of the network stops by itself
                                └─▶ yes: its ranks get other hosts (Adopt), next generation,
                                         new placement with the Form: redundancy is rebuilt while training goes on
-
-Long: hosts that are lost, ranks that leave and generations change the same few tables, at any moment of each other.
 
 Everything that another coordinator would need to go on is in the cluster state, which every agent is told whenever it
 changes. Not here: sockets and clocks (server.py), which step to resume from (proto/recovery/decide.py).
@@ -21,26 +19,23 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement
-from holdfast.proto.messages import Adopt, Announce, Form, HeldBefore, Holds, JobDone, Join, Keep, Retire, StopJob, Term
+from holdfast.proto.messages import Announce, Form, Holds, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
 from holdfast.proto.recovery.decide import Impossible
 
 from ..messages import FIRST, LEASE_NS, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .dividing import Division
-from .hosts import HostBook, assign
-from .membership import Membership, State
+from .elastic import ElasticMembership
+from .hosts import HostBook
 from .placing import fitting, snapshots, stages_of
-from .planned import Planned
 from .quorum import JointQuorum, configurations
-from .recovery import Recovery
 from .status import host_rows, redundancy_row, stage_rows
 
 PLACEMENTS_KEPT: Final = 4
@@ -50,7 +45,7 @@ REBUILDS_TRIED: Final = 8
 """Generations in a row that may fail to rebuild the same step: shards that are reported may yet be out of reach."""
 
 
-class Job(Membership):
+class Job(ElasticMembership):
     """See the module's docstring. One instance per coordinator, on one event loop."""
 
     def __init__(
@@ -69,26 +64,21 @@ class Job(Membership):
 
         `min_ranks`: the job goes on without them as long as so many are left, until a host comes; 0: never.
         """
-        super().__init__(world_size, generation=generation, members=members)
-        self.book = HostBook(lease_ns)
+        super().__init__(
+            world_size,
+            HostBook(lease_ns),
+            generation=generation,
+            members=members,
+            spread=spread,
+            wait_ns=wait_ns,
+            min_ranks=min_ranks,
+        )
         self._redundancy = redundancy
-        self._spread = spread
-        self._wait_ns = wait_ns
-        self._waiting: dict[int, int] = {}  # rank without a host -> until when one is waited for
-        self._min_ranks = min_ranks
-        self._coming: set[int] = set()  # absent ranks that have a host again, and are not ready yet
-        self._leaving: set[int] = set()  # ranks that are to go, once what they have is kept
-        self._left: dict[int, tuple[HeldBefore, ...]] = {}  # host -> snapshots that were there when a rank left it
-        self._ready: set[int] = set()  # of those that are on their way back: they wait for a generation
-        self._planned = Planned()
         self.term = FIRST
         self.quorum = JointQuorum()
-        self._store = ""  # where ranks that started together find each other
-        self._starts = False  # all ranks are to start anew, once each has a host
         self._held: Form | None = None  # until others know of its members
         self._settled: Placement | None = None  # that they know of; before, protectors keep to the one they have
         self._number = 0
-        self._unplaced = False  # parity has to wait for the next generation
         self._placements: list[Placement] = []
         self._current: Placement | None = None
         self._protected: tuple[int, int] = (-1, -1)  # placement, step
@@ -202,11 +192,6 @@ class Job(Membership):
         """
         return not self.quorum.decides(self.book.heard(now_ns, 6), self.book.dead())
 
-    def on_agent_failed(self, index: int, reason: str, *, waits: bool = False) -> list[Action]:
-        """A host cannot go on, and the job with it. `waits`: it is to be told so, too."""
-        name = self.book.all[index].name if index in self.book.all else str(index)
-        return [StopJob(1, f"host {name}: {reason}", but=-1 if waits else index)]
-
     def on_tick(self, now_ns: int) -> list[Action]:
         """Time passed."""
         actions = super().on_tick(now_ns)
@@ -257,224 +242,12 @@ class Job(Membership):
             self._recovering(now_ns, cause)
         return [*actions, self.tell(), *self._settle()]
 
-    def _place_waiting(self, now_ns: int) -> list[Action]:
-        """Give ranks without a host to one, if there is one for them."""
-        if not self._waiting:
-            return []
-        holders = {rank: record.host for rank, record in self.ranks.items() if rank not in self._waiting}
-        able = {i: host for i, host in self.book.live().items() if host.connected}
-        absent, actions = {*self.absent()}, list[Action]()
-        spread = self._spread and not self._min_ranks
-        last = self._makes_way(holders, able) if 0 in self._waiting and self._may_go_on(self._waiting) else None
-        if last is not None:
-            actions += self._retire(now_ns, last)
-            del holders[last]
-        for rank, index in assign(list(self._waiting), holders, able, spread=spread).items():
-            del self._waiting[rank]
-            self._coming |= {rank} & absent
-            record = self.ranks[rank]
-            record.host = index
-            actions += [] if self.together else [self._order(rank)]
-            moved = {"rank": rank, "incarnation": record.incarnation, "host": index}
-            actions.append(Record({"event": "rank_moved", **moved}))
-        if not self._starts or self._waiting:
-            return actions
-        # Their generation ended with the coordinator before this one, if it stands here.
-        return [*actions, *(self._begin(now_ns, "all ranks start") if self.members else self._start_all())]
-
-    # ---- fewer ranks, and more again --------------------------------------------------------------------
-
-    def absent(self) -> Collection[int]:
-        """See Membership. Those that no host has room for, and those that are on their way back; never rank 0."""
-        gone = self._waiting.keys() | self._coming
-        return gone - {0} if self._may_go_on(gone) else ()
-
-    def _may_go_on(self, without: Collection[int]) -> bool:
-        """Whether the other ranks are enough, as far as is known."""
-        left = self.world_size - len(without)
-        return bool(self._min_ranks) and self.dividing.home != () and left >= self._min_ranks
-
-    def _homeless(self) -> list[tuple[int, int]]:
-        """Ranks without which the job cannot go on and for which there is no host, and how long one is waited for."""
-        absent = self.absent()
-        return [(rank, until) for rank, until in self._waiting.items() if rank not in absent]
-
-    def _makes_way(self, holders: Mapping[int, int], able: Mapping[int, Host]) -> int | None:
-        """Who leaves its place to rank 0: whoever looks there for news is to find it. None: there is room, or none."""
-        load = Counter(holders.values())
-        room = {index: host.capacity - host.drained - load[index] for index, host in able.items()}
-        if max(room.values(), default=0) > 0:
-            return None
-        return max((rank for rank, index in holders.items() if room.get(index) == 0), default=None)
-
-    def _gives_up(self, now_ns: int, rank: int) -> None:
-        """A rank has no host any more."""
-        record = self.ranks[rank]
-        record.alive = record.connected = False
-        record.begin_anew()
-        record.incarnation += 1
-        record.host = -1
-        self._waiting[rank] = now_ns + self._wait_ns
-        self._coming.discard(rank)
-        self._leaving.discard(rank)
-
-    def _retire(self, now_ns: int, rank: int) -> list[Action]:
-        """Have a rank's process end, and nobody take its place but on another host, or when there is room again."""
-        order = Retire(self.ranks[rank].host, rank, self.ranks[rank].incarnation)
-        self._gives_up(now_ns, rank)
-        if rank in self._joins:
-            joined = self._joins.pop(rank)
-            self._left[order.host] = (HeldBefore(joined.held_under, joined.held), *joined.before)
-        return [order, Record({"event": "rank_retired", "rank": rank, "incarnation": order.incarnation})]
-
-    def on_rank_failed(
-        self, now_ns: int, index: int, rank: int, reason: str, held: tuple[HeldBefore, ...] = ()
-    ) -> list[Action]:
-        """A host, which has these snapshots, cannot have that rank any more. The job goes on without it, or ends."""
-        host, record = self.book.all.get(index), self.ranks[rank]
-        if host is None or record.host != index:
-            return []
-        host.drained += 1
-        actions = self._retire(now_ns, rank)
-        self._left[index] = held
-        if not self._may_go_on(self._waiting):
-            return self.on_agent_failed(index, reason, waits=True)
-        done = [JobDone()] if self.is_over() else []
-        return [*actions, *self._place_waiting(now_ns), *self._form_if_waiting(now_ns), self.tell(), *done]
-
-    def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Action], str, str]:
-        """`target`: a rank, or a host by name. Actions; why it cannot be, or ""; what happens, in words."""
-        named = [host for host in self.book.live().values() if host.name == target]
-        ranks = [r for r, record in self.ranks.items() if record.host in {host.index for host in named}]
-        if target.isdecimal() and int(target) in self.ranks:
-            ranks = [int(target)] if self.ranks[int(target)].host in self.book.all else []
-            named = [self.book.all[self.ranks[rank].host] for rank in ranks]
-        if undo:
-            back = [host for host in named or self.book.live().values() if host.drained]
-            for host in back:
-                host.drained = 0
-            self._leaving -= {rank for rank in self._leaving if self.ranks[rank].host in {host.index for host in back}}
-            told = f"{', '.join(host.name for host in back)} is used again" if back else "nothing is drained there"
-            return [*self._place_waiting(now_ns), self.tell()], "", told
-        left = self.world_size - len({*self.absent(), *ranks})
-        if not ranks:
-            return [], f"there is no rank and no host {target!r} that trains", ""
-        if not self._min_ranks or self.dividing.home == () or left < self._min_ranks:
-            least = f"--min-ranks {self._min_ranks}" if self._min_ranks else "it was started without --min-ranks"
-            return [], f"the job cannot go on with {left} ranks: {least}", ""
-        for host in named:
-            host.drained += len([rank for rank in ranks if self.ranks[rank].host == host.index])
-        self._leaving |= {*ranks}
-        self._planned.reason = f"rank {', '.join(map(str, ranks))} of {named[0].name} leaves"
-        told = f"{self._planned.reason}; {left} ranks go on"
-        return self._go_over(now_ns), "", told
-
-    def on_ready(self, now_ns: int, rank: int) -> list[Action]:
-        """See Membership: the job goes on with it."""
-        if rank not in self._coming:
-            return []
-        if self._is_late(rank):
-            return [JobDone()] if self.is_over() else []
-        if self._is_done():
-            self._coming.discard(rank)
-            return self._begin(now_ns, f"rank {rank} is back")
-        self._ready.add(rank)
-        self._planned.reason = f"rank {', '.join(map(str, sorted(self._ready)))} is back"
-        return self._go_over(now_ns)
-
-    def _is_done(self) -> bool:
-        """Whether the last step is."""
-        return any(record.has_left(self.trainer) for record in self.ranks.values())
-
-    def _is_late(self, rank: int) -> bool:
-        """Whether it comes back when there is nothing left to do, and no state of its own."""
-        return self._is_done() and rank not in self.dividing.members(self.dividing.now)
-
-    def on_join(self, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
-        """See Membership."""
-        if rank == 0:
-            self.dividing.home = joined.stages  # who is absent depends on it
-        if rank in self._coming and (self.state is State.RUNNING or self._is_late(rank)):
-            return self.on_ready(now_ns, rank)  # the others did not wait for it
-        self._coming.discard(rank)
-        return super().on_join(now_ns, rank, generation, joined)
-
-    def _form_if_complete(self, now_ns: int) -> list[Action]:
-        """See Membership. Whoever leaves does so once all have joined: what it has is kept then."""
-        if self.dividing.home == ():
-            self._leaving = set()  # when they were to, that was not known
-        if not self._leaving or not self._leaving <= self._joins.keys():
-            return super()._form_if_complete(now_ns)
-        leaving, self._leaving = sorted(self._leaving), set()
-        actions = [action for rank in leaving for action in self._retire(now_ns, rank)]
-        reason = f"rank {', '.join(map(str, leaving))} has left"
-        return [*actions, *self._place_waiting(now_ns), *self._begin(now_ns, reason), self.tell()]
-
-    def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
-        """See Membership. Now is the time for what makes later steps faster, or safer."""
-        if step is not None and self.dividing.home:
-            better = self.dividing.better()
-            if better is not None:
-                self._better, self._planned.reason = better, "layers are divided anew"
-            elif self._unplaced:
-                self._planned.reason = "parity is placed anew"
-        return super()._recovered(recovery, step, committed_ns)
-
-    def on_committed(
-        self, rank: int, generation: int, step: int, committed_ns: int, loss: float, first: bool
-    ) -> list[Action]:
-        """See Membership. What is planned may be due now."""
-        actions = super().on_committed(rank, generation, step, committed_ns, loss, first)
-        if generation == self.generation:
-            self._planned.committed(step, first=first)
-        return [*actions, *self._go_over(committed_ns)]
-
-    def _go_over(self, now_ns: int) -> list[Action]:
-        """Begin the generation that is planned, if it is due."""
-        if not self._planned.is_due or self.state is not State.RUNNING or self._recovery is not None:
-            return []
-        reason = self._planned.reason
-        return self._begin(now_ns, reason, {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns})
-
-    # ---- ranks that start anew together ---------------------------------------------------------------
-
-    def _start_all(self) -> list[Action]:
-        """Have all ranks start anew, first that whose host opens the store in which they find each other."""
-        self._starts, self._store = bool(self._waiting), ""
-        if self._starts:
-            return []
-        incarnation = 1 + max(record.incarnation for record in self.ranks.values())
-        for record in self.ranks.values():
-            record.begin_anew()
-            record.incarnation, record.alive, record.connected = incarnation, False, False
-        return [self._order(0)]
-
-    def _order(self, rank: int) -> Adopt:
-        record = self.ranks[rank]
-        if not self.together:
-            return Adopt(record.host, rank, record.incarnation)
-        load = Counter(each.host for each in self.ranks.values())
-        on_hosts = (load[record.host], sorted(load).index(record.host), len(load))
-        return Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts)
-
-    def on_store(self, store: str) -> list[Action]:
-        """The first of them has started, and the others find each other there."""
-        if store == self._store:
-            return []  # the others have started there
-        self.together, self._store = True, store
-        return [self._order(rank) for rank, record in self.ranks.items() if not record.alive]
-
     # ---- generations ----------------------------------------------------------------------------------
 
     def _begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
         self._held = None
-        self._planned.begun()
-        self._coming -= {rank for rank in self._ready if self.ranks[rank].connected}
-        self._ready = set()
         self.quorum.withdraw()
-        trained = self.together and (cause is not None or bool(self.members))
-        actions = super()._begin(now_ns, reason, cause)
-        return [*actions, *self._start_all()] if trained else actions
+        return super()._begin(now_ns, reason, cause)
 
     def _begin_trainer(self, now_ns: int, trainer: int) -> list[Action]:
         self._current, self._placements = None, []  # steps begin anew: parity of the same numbers is of other states

@@ -59,6 +59,7 @@ PURE: Final = (
     "holdfast.launcher.agent.detector",
     "holdfast.launcher.agent.protocol",
     "holdfast.launcher.coordinator.actions",
+    "holdfast.launcher.coordinator.elastic",
     "holdfast.launcher.coordinator.exactness",
     "holdfast.launcher.coordinator.hosts",
     "holdfast.launcher.coordinator.job",
