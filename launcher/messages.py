@@ -20,6 +20,7 @@ from holdfast.proto.messages import (
     AgentWelcome,
     Announce,
     Beat,
+    HeldBefore,
     InjectOrder,
     JobDone,
     Learnt,
@@ -65,6 +66,7 @@ class Host:
     drained: int = 0  # places that are not to be used: their device is gone, or is wanted elsewhere
     lost: str = ""  # why it was given up
     proven: bool = False  # its agent's death is certain
+    held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it: without ranks nobody reports them
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,6 @@ class ElasticMembership(Membership, ABC):
         self._min_ranks = min_ranks
         self._coming: set[int] = set()  # absent ranks that have a host again, and are not ready yet
         self._leaving: set[int] = set()  # ranks that are to go, once what they have is kept
-        self._left: dict[int, tuple[HeldBefore, ...]] = {}  # host -> snapshots that were there when a rank left it
         self._ready: set[int] = set()  # of those that are on their way back: they wait for a generation
         self._planned = Planned()
         self._store = ""  # where ranks that started together find each other
@@ -137,7 +136,7 @@ class ElasticMembership(Membership, ABC):
         self._gives_up(now_ns, rank)
         if rank in self._joins:
             joined = self._joins.pop(rank)
-            self._left[order.host] = (HeldBefore(joined.held_under, joined.held), *joined.before)
+            self.book.all[order.host].held = (HeldBefore(joined.held_under, joined.held), *joined.before)
         return [order, Record({"event": "rank_retired", "rank": rank, "incarnation": order.incarnation})]
 
     def on_rank_failed(
@@ -149,7 +148,7 @@ class ElasticMembership(Membership, ABC):
             return []
         host.drained += 1
         actions = self._retire(now_ns, rank)
-        self._left[index] = held
+        host.held = held
         if not self._may_go_on(self._waiting):
             return self.on_agent_failed(index, reason, waits=True)
         done = [JobDone()] if self.is_over() else []
@@ -222,6 +221,13 @@ class ElasticMembership(Membership, ABC):
         actions = [action for rank in leaving for action in self._retire(now_ns, rank)]
         reason = f"rank {', '.join(map(str, leaving))} has left"
         return [*actions, *self._place_waiting(now_ns), *self._begin(now_ns, reason), self.tell()]
+
+    def _give_up(self, now_ns: int, reason: str) -> list[Action]:
+        """See Membership. Ranks that are coming are waited for first: their hosts may hold what is missing."""
+        if not self._coming or self._is_done():
+            return super()._give_up(now_ns, reason)
+        self._coming = set()
+        return []
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         """See Membership. Now is the time for what makes later steps faster, or safer."""

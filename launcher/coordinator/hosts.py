@@ -114,7 +114,8 @@ class HostBook:
         if known is not None and (known.lost or known.door != told.door):
             return None  # a door is an agent's own as long as it lives
         told.index, told.connected, told.heard_ns = index, True, now_ns
-        told.drained = known.drained if known is not None else 0
+        if known is not None:
+            told.drained, told.held = known.drained, known.held
         self.all[index] = told
         return told
 

@@ -272,8 +272,9 @@ class Job(ElasticMembership):
         """Slot -> steps that hosts hold, or can decode from what they hold, as it was kept under that partition."""
         data: dict[int, frozenset[int]] = {}
         parity: dict[int, dict[tuple[int, int], frozenset[int]]] = {}
-        silent = self._left.keys() & self.book.live().keys() - {self.ranks[rank].host for rank in joins}
-        for one in [one for host in silent for one in self._left[host] if one.partition == partition]:
+        told = {self.ranks[rank].host for rank in joins}
+        silent = [host for index, host in self.book.live().items() if host.connected and index not in told]
+        for one in [one for host in silent for one in host.held if one.partition == partition]:
             data |= {slot: data.get(slot, frozenset()) | steps for slot, steps in one.held.items()}
         for joined in joins.values():
             for slot, steps in joined.under(partition).items():

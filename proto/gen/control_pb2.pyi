@@ -473,7 +473,7 @@ class AgentHello(_message.Message):
     def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class Host(_message.Message):
-    __slots__ = ("index", "name", "address", "door", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained")
+    __slots__ = ("index", "name", "address", "door", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained", "held")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -485,6 +485,7 @@ class Host(_message.Message):
     LOST_FIELD_NUMBER: _ClassVar[int]
     PROVEN_FIELD_NUMBER: _ClassVar[int]
     DRAINED_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
     index: int
     name: str
     address: str
@@ -496,7 +497,8 @@ class Host(_message.Message):
     lost: str
     proven: bool
     drained: int
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., door: _Optional[str] = ..., coordinator: _Optional[str] = ..., protector: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ...) -> None: ...
+    held: _containers.RepeatedCompositeFieldContainer[HeldBefore]
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., door: _Optional[str] = ..., coordinator: _Optional[str] = ..., protector: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Term(_message.Message):
     __slots__ = ("number", "leader")

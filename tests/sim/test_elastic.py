@@ -83,7 +83,9 @@ FOUND = {
     166: "the same as 43, and the job goes back to what parity there is",
     493: "a rank whose host is not known yet cannot be drained",
     1210: "the next coordinator goes on without rank 0, or waits for a host in vain",
+    1480: "the job ends while a rank starts on the host that holds the missing state",
     1962: "an operator's order keeps a restarted coordinator from recalling what was told",
+    2938: "the oracle counts on a host that was cut off when the step to resume from was chosen",
     2966: "ranks form before the agent is back, and the next coordinator hears of no members",
     3088: "the next coordinator counts on a rank that has left its place to another",
 }

@@ -67,6 +67,7 @@ class Oracle:
         self.takeovers = self.stepped_down = 0
         self.done = self.unasked = False
         self.log: list[str] = []
+        self.cut_off: dict[Coordinator, set[Machine]] = {}  # when it decided on its last Form
         self.partitions: dict[int, Partition] = {0: AT_FIRST}
         self.kept = Durability()  # as the newest barrier told it
         self.keeping: dict[Machine, tuple[int, int]] = {}  # those whose ranks were told so: how often started, number
@@ -100,6 +101,8 @@ class Oracle:
                 self.happens("takeover", coordinator.machine)
             case "coordinator_stepped_down":
                 self.stepped_down += 1
+            case "formed":
+                self.cut_off[coordinator] = {m for m in self.machines if not self.reach(m, coordinator.machine)}
             case "stop":
                 self.stop(coordinator, event["exit_code"], str(event["reason"]))
 
@@ -130,6 +133,7 @@ class Oracle:
         kept, lost, silent = self.kept, 0, 0
         for machine, (boot, number) in self.keeping.items():
             there = machine.agent is not None and self.reach(machine, coordinator.machine) and machine.boot == boot
+            there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease after that
             lost += not there or machine.agent is None or machine.agent.protocol.me.index != number
             silent += machine.agent is not None and not machine.agent.running  # nobody tells of its parity
         placement = next((one for one in job._placements if one.number == kept.placement), None)
