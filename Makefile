@@ -59,7 +59,7 @@ try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test
 test-long: interop  ## hours: campaigns of faults, all lost hosts, thousands of seeds, long fuzzing, all of interop
 	$(BIN)/python tests/planted.py
 	HOLDFAST_LONG=20 $(BIN)/pytest -q -n 2 --durations 10 tests/sim tests/property tests/unit
-	HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py
+	HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py tests/multiprocess/test_elastic*.py
 	$(BIN)/python benchmarks/campaign.py
 	$(BIN)/python benchmarks/checkpoint_faults.py
 	$(BIN)/python benchmarks/resume_matrix.py

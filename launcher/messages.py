@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from holdfast.ckpt.parity.placement.redundancy import (
     HostInfo,
@@ -24,6 +24,7 @@ from holdfast.proto.messages import (
     InjectOrder,
     JobDone,
     Learnt,
+    Leaving,
     Promise,
     Promised,
     RankExited,
@@ -47,6 +48,10 @@ LEASE_NS: Final = 6_000_000_000
 FIRST: Final = Term()
 """Of the first coordinator."""
 
+Notice = Literal["", "heard", "draining", "released", "refused"]
+"""How far a host is with its stop notice. "released": the job needs nothing of it any more. "refused": too few hosts
+would stay, so it stops as a host of a fixed-size job does."""
+
 
 @dataclass(slots=True)
 class Host:
@@ -67,6 +72,7 @@ class Host:
     lost: str = ""  # why it was given up
     proven: bool = False  # its agent's death is certain
     held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it: without ranks nobody reports them
+    notice: Notice = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +163,7 @@ class Topology:
     me: int = local(-1)  # the host that it came to
 
 
-AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt
+AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving
 AgentOrder = (
     AgentWelcome
     | Promise

@@ -394,6 +394,11 @@ class Beat:
 
 
 @dataclass(frozen=True, slots=True)
+class Leaving:
+    """This host got a stop notice. Repeated with every beat; the answer is `Host.notice` in the cluster state."""
+
+
+@dataclass(frozen=True, slots=True)
 class AgentFailed:
     """This host cannot go on, and the job with it. `waits`: it ends when it is told to, as all the others are."""
 

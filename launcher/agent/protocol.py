@@ -25,6 +25,7 @@ from holdfast.proto.messages import (
     AgentWelcome,
     Beat,
     Learnt,
+    Leaving,
     Promise,
     Promised,
     RankExited,
@@ -41,6 +42,7 @@ from ..messages import (
     ClusterChange,
     ClusterState,
     Host,
+    Notice,
     Topology,
 )
 
@@ -86,7 +88,7 @@ class HangUp:
     """End the stream: whoever is there is not to be followed."""
 
 
-Deed = Promised | Learnt | AgentOrder | Led | HangUp
+Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp
 """What to say, what to do on this host: mostly what was ordered."""
 
 Walk = Generator[Pause | Knock | Dial, tuple[int, bool], None]
@@ -109,6 +111,8 @@ class AgentProtocol:
         """Where the coordinator in charge was last heard."""
         self.cluster = ClusterState()
         self.promised = FIRST
+        self.leaving = False
+        """This host has a stop notice."""
         self._world_size = world_size
         self._chance = chance
         self._live: dict[int, RankStarted] = {}
@@ -120,6 +124,12 @@ class AgentProtocol:
     def silence_ns(self, now_ns: int) -> int:
         """Since a coordinator in charge that hears a quorum was heard; 0 in a job of one host."""
         return now_ns - self._leased_ns if self._several() else 0
+
+    def notice(self) -> Notice:
+        """The answer to this host's stop notice. A refusal of another host counts: the coordinator may have stopped."""
+        answers = {host.index: host.notice for host in self.cluster.hosts if not host.lost}
+        own = answers.get(self.me.index, "refused")
+        return "refused" if own != "released" and "refused" in answers.values() else own
 
     def _several(self) -> bool:
         return len(self.cluster.hosts) > 1
@@ -233,7 +243,8 @@ class AgentProtocol:
 
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Every BEAT_NS: say that we are there, and leave a coordinator that says nothing any more."""
-        return [Beat(), HangUp()] if self._several() and self._is_silent(now_ns) else [Beat()]
+        said: list[Deed] = [Beat(), Leaving()] if self.leaving else [Beat()]
+        return [*said, HangUp()] if self._several() and self._is_silent(now_ns) else said
 
     def _is_silent(self, now_ns: int) -> bool:
         """Whether the coordinator that we talk to is cut off; one that is not in charge may take a while to be."""

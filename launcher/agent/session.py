@@ -31,6 +31,7 @@ from holdfast.proto.messages import (
     HeldBefore,
     JobDone,
     Learnt,
+    Leaving,
     Promised,
     RankExited,
     RankStarted,
@@ -126,6 +127,26 @@ class CoordinatorSession:
         with this one, and has these snapshots."""
         self._say(AgentFailed(reason, waits, rank, held))
 
+    def leave(self, drain_s: float, serve_s: float) -> bool:
+        """Ask the other hosts to go on without this one. Returns whether they do; if not, its state must be saved.
+
+        Waits `drain_s` seconds for its ranks to be taken, and `serve_s` more for the others to fetch their state.
+        """
+        protocol = self._protocol
+
+        def answered() -> bool:
+            return self._closed or protocol.notice() in ("released", "refused")
+
+        with self._changed:
+            protocol.leaving = True
+            self._outbox.put(Leaving())
+            if not self._changed.wait_for(answered, drain_s) and self.index not in protocol.cluster.holders.values():
+                self._changed.wait_for(answered, serve_s)
+            protocol.leaving = False
+            if protocol.notice() == "draining":  # out of time: it is enough that a generation stands without it
+                return self.index not in protocol.cluster.members.values()
+            return protocol.notice() == "released"
+
     def _say(self, message: AgentMessage) -> None:
         with self._changed:
             self._protocol.say(message)
@@ -192,6 +213,7 @@ class CoordinatorSession:
                 for order in call:
                     with self._changed:
                         actions = self._protocol.on_order(time.monotonic_ns(), body_of(AgentOrder, order))
+                        self._changed.notify_all()
                     self._do(actions)
             except grpc.RpcError:
                 pass  # a broken stream is no news: the coordinator's process is watched elsewhere
@@ -202,7 +224,7 @@ class CoordinatorSession:
     def _do(self, deeds: Iterable[Deed]) -> None:
         for deed in deeds:
             match deed:
-                case Beat() | Promised() | Learnt():
+                case Beat() | Promised() | Learnt() | Leaving():
                     self._outbox.put(deed)
                 case HangUp():
                     self._hang_up()

@@ -38,6 +38,7 @@ from .child import LocalJob, Service
 from .localrun import LocalRun
 from .loop import Loop
 from .memory_folder import KEPT, MemoryFolder
+from .preemption import Preemption
 from .saving import END_S, LATEST, OWN, Saving
 from .services import Coordinator, Protection, SaverProcess, SnapshotManager
 from .session import CoordinatorSession, Hooks
@@ -53,6 +54,10 @@ SETTLE_PART: Final = 0.25
 """Part of the grace of a job that is stopped in which its ranks may finish a step that somebody was told of."""
 OWN_END_PART: Final = 0.5
 """Part of it for scripts that want to end by themselves."""
+DRAIN_PART: Final = 0.5
+"""Part of it in which other hosts must take this one's ranks. If they do not, the rest is for saving."""
+SERVE_PART: Final = 0.4
+"""Further part for which a host whose ranks were taken offers their state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,9 +103,10 @@ class HostServices:
         self._supervisor: Supervisor | None = None
         self._loop: Loop | None = None
         self._session: CoordinatorSession | None = None
+        self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
         self._door: socket.socket | None = None
         self.memory: MemoryFolder | None = None
-        self._closed = False
+        self._closed = self._handed_over = False
         self._deadline: float | None = None  # of a run that is stopped
         try:
             why = refusal(self.saving.folder, self.job, self.token, bootstrap)
@@ -304,6 +310,7 @@ class HostServices:
         supervisor.held = self._smp.held
         for service in self._services():
             service.child.watch(self._loop)
+        self._preemption.start(self._loop)
         self._session.start(self._address)
         self._loop.start()
 
@@ -354,13 +361,27 @@ class HostServices:
             found[env.ZERO] = options.zero
         return found
 
+    def hand_over(self, number: signal.Signals) -> None:
+        """On SIGTERM to a host of an elastic job, have the other hosts go on without it. Call before freeze().
+
+        Returns at once if too few hosts stay, as when all get the signal. The grace counts from here.
+        """
+        if number is not signal.SIGTERM or not (self.site.several and self.run.options.min_ranks):
+            return
+        assert self._session is not None
+        signal.signal(number, signal.SIG_IGN)  # schedulers often say it twice
+        grace_s = self.saving.grace_s
+        self._deadline = time.monotonic() + grace_s
+        self.supervisor.keep_training()
+        self._handed_over = self._session.leave(grace_s * DRAIN_PART, grace_s * SERVE_PART)
+
     def settle(self, number: signal.Signals, *, stopped: bool) -> int:
         """The job ends, its ranks do not: bring them to where nothing that they told is lost.
 
         Returns how many seconds those may take that want to end by themselves.
         """
         grace_s = self.saving.grace_s
-        if stopped:
+        if stopped and self._deadline is None:
             self._deadline = time.monotonic() + grace_s
         self.supervisor.settle(grace_s * SETTLE_PART, number)
         return max(1, int(grace_s * OWN_END_PART))
@@ -369,7 +390,11 @@ class HostServices:
         """The newest state, once the ranks are gone: by the saver that there is, else by one for this alone."""
         patience_s = END_S if self._deadline is None else max(1.0, self._deadline - time.monotonic())
         run, smp = self.run, self._smp
-        if self._saver is not None:
+        if self._handed_over:
+            run.saved = True  # on the other hosts
+            if self._saver is not None:
+                self._saver.child.end(0.0)
+        elif self._saver is not None:
             run.saved = self._saver.finish(patience_s)
         elif finished or self.site.several or smp is None:
             return  # who ended well has had the time to save what it wants to keep
@@ -419,7 +444,7 @@ class HostServices:
                 stack.callback(self._smp.close)
             stack.callback(self._save_own)
             stack.callback(self._save, finished)
-            for part in (self._protection, self._coordinator, self._supervisor, self._door):
+            for part in (self._protection, self._coordinator, self._supervisor, self._door, self._preemption):
                 if part is not None:
                     stack.callback(part.close)
             if self._session is not None:

@@ -99,6 +99,7 @@ def _serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -
             woken.wait(POLL_S)
         host.supervisor.freeze()
     except SignalException as error:
+        host.hand_over(error.sigval)
         host.supervisor.freeze()
         host.settle(error.sigval, stopped=True)
         raise

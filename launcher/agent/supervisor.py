@@ -216,6 +216,12 @@ class Supervisor:
                 for slot in self._watcher.slots.values():
                     slot.resume()  # a stopped process would make the shutdown wait for its timeout
 
+    def keep_training(self) -> None:
+        """Ranks that got the host's stop signal too are to ignore it: the agent ends them."""
+        with self._lock:
+            for slot in self._watcher.slots.values():
+                slot.page.lease.set(Word.HOLD, LET_GO)
+
     def settle(self, patience_s: float, number: signal.Signals) -> None:
         """The job is stopped: have the ranks keep what they told, and end those that a signal would simply end.
 

@@ -192,7 +192,9 @@ class HoldfastAgent(LocalElasticAgent):
         self._stopped = isinstance(sys.exception(), SignalException)
         try:
             if self._stopped and self._managed():
+                assert self._host is not None
                 _hear_no_more()
+                self._host.hand_over(death_sig)
             if self._host is not None:
                 self._host.supervisor.freeze()
             super()._shutdown(death_sig, timeout)

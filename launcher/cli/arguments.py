@@ -152,6 +152,8 @@ def _add_hosts(parser: argparse.ArgumentParser) -> None:
         "microbatches are divided over the others, with the same results (default: with --nnodes MIN:MAX those of MIN "
         "hosts, else only with all)",
     )
+    add("--preemption-file", default="", metavar="PATH", help="stop this host as on SIGTERM once PATH exists")
+    add("--preemption-command", default="", metavar="CMD", help="the same once CMD, run every second, exits with 0")
     add(
         "--host-wait",
         type=float,
@@ -206,6 +208,8 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         lost_host=arguments.lost_host,
         host_wait_s=arguments.host_wait,
         min_ranks=arguments.min_ranks,
+        preemption_file=arguments.preemption_file,
+        preemption_command=arguments.preemption_command,
         host_lease_s=arguments.host_lease,
         standbys=arguments.standbys,
         preload=tuple(name for name in arguments.preload.split(",") if name),

@@ -12,15 +12,21 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping
+from typing import Final
 
-from holdfast.proto.messages import Adopt, HeldBefore, JobDone, Join, Retire, StopJob
+from holdfast.proto.messages import Adopt, Announce, HeldBefore, JobDone, Join, Restored, Retire, StopJob
 
-from ..messages import Host
+from ..messages import Host, Notice
 from .actions import Action, Record, Tell
 from .hosts import HostBook, assign
 from .membership import Membership, State
 from .planned import Planned
 from .recovery import Recovery
+
+GATHER_NS: Final = 500_000_000
+"""A stop notice waits this long for those of other hosts: a job that is stopped as a whole is not divided anew."""
+FLUSHES: Final = 3
+"""Generations that may be spent on a snapshot of the newest step before a planned change."""
 
 
 class ElasticMembership(Membership, ABC):
@@ -48,6 +54,9 @@ class ElasticMembership(Membership, ABC):
         self._leaving: set[int] = set()  # ranks that are to go, once what they have is kept
         self._ready: set[int] = set()  # of those that are on their way back: they wait for a generation
         self._planned = Planned()
+        self._noticed: dict[int, int] = {}  # host -> when its stop notice was first heard
+        self._flushes = 0
+        self._flushing: set[int] = set()  # ranks that have not begun the snapshot that a planned change waits for
         self._store = ""  # where ranks that started together find each other
         self._starts = False  # all ranks are to start anew, once each has a host
         self._unplaced = False  # parity has to wait for the next generation
@@ -64,7 +73,7 @@ class ElasticMembership(Membership, ABC):
     def _begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
         self._planned.begun()
         self._coming -= {rank for rank in self._ready if self.ranks[rank].connected}
-        self._ready = set()
+        self._ready, self._flushing = set(), set()
         trained = self.together and (cause is not None or bool(self.members))
         actions = super()._begin(now_ns, reason, cause)
         return [*actions, *self._start_all()] if trained else actions
@@ -162,7 +171,7 @@ class ElasticMembership(Membership, ABC):
             ranks = [int(target)] if self.ranks[int(target)].host in self.book.all else []
             named = [self.book.all[self.ranks[rank].host] for rank in ranks]
         if undo:
-            back = [host for host in named or self.book.live().values() if host.drained]
+            back = [host for host in named or self.book.live().values() if host.drained and not host.notice]
             for host in back:
                 host.drained = 0
             self._leaving -= {rank for rank in self._leaving if self.ranks[rank].host in {host.index for host in back}}
@@ -180,6 +189,38 @@ class ElasticMembership(Membership, ABC):
         self._planned.reason = f"rank {', '.join(map(str, ranks))} of {named[0].name} leaves"
         told = f"{self._planned.reason}; {left} ranks go on"
         return self._go_over(now_ns), "", told
+
+    def on_leaving(self, now_ns: int, index: int) -> list[Action]:
+        """A host has a stop notice. It says so with every beat, and each time its handover goes as far as it can."""
+        host = self.book.all.get(index)
+        if host is None or host.lost or host.notice in ("released", "refused"):
+            return []
+        heard_ns = self._noticed.setdefault(index, now_ns)
+        if not host.notice:
+            host.drained = host.capacity
+            return [*self._answer(host, "heard"), *self.on_leaving(now_ns, index)]
+        ranks = {rank for rank, record in self.ranks.items() if record.host == index}
+        needless = not ranks and self.state is State.RUNNING and self._planned.is_kept
+        places = sum(max(0, one.capacity - one.drained) for one in self.book.live().values())
+        if not self._may_go_on(range(places, self.world_size)) or self._is_done():
+            return self._answer(host, "released" if needless else "refused")
+        if needless and not self._planned.reason:
+            return self._answer(host, "released")
+        if not ranks or now_ns - heard_ns < GATHER_NS:
+            return []
+        actions = [action for rank in sorted(ranks & self._coming) for action in self._retire(now_ns, rank)]
+        self._leaving |= ranks - self._waiting.keys()
+        if self._leaving and self.state is State.RUNNING:
+            self._planned.reason = f"host {host.name} has a stop notice"
+        if actions or host.notice != "draining":
+            actions += [*self._place_waiting(now_ns), *self._answer(host, "draining")]
+        return [*actions, *self._go_over(now_ns)]
+
+    def _answer(self, host: Host, notice: Notice) -> list[Action]:
+        host.notice = notice
+        event = Record({"event": "stop_notice", "host": host.index, "name": host.name, "state": notice})
+        said = [Announce(f"host {host.name} has handed over and leaves")] if notice == "released" else []
+        return [event, *said, self.tell()]
 
     def on_ready(self, now_ns: int, rank: int) -> list[Action]:
         """See Membership: the job goes on with it."""
@@ -215,12 +256,45 @@ class ElasticMembership(Membership, ABC):
         """See Membership. Whoever leaves does so once all have joined: what it has is kept then."""
         if self.dividing.home == ():
             self._leaving = set()  # when they were to, that was not known
+        if not self._all_joined():
+            return super()._form_if_complete(now_ns)
+        if self._flushes < FLUSHES and self._costs_steps():
+            return self._flush(now_ns)
+        self._flushes = 0
         if not self._leaving or not self._leaving <= self._joins.keys():
             return super()._form_if_complete(now_ns)
         leaving, self._leaving = sorted(self._leaving), set()
         actions = [action for rank in leaving for action in self._retire(now_ns, rank)]
         reason = f"rank {', '.join(map(str, leaving))} has left"
         return [*actions, *self._place_waiting(now_ns), *self._begin(now_ns, reason), self.tell()]
+
+    def _costs_steps(self) -> bool:
+        """Whether a planned change would go back to an older step: while parity lags, ranks leave snapshots out."""
+        now = self.dividing.now
+        members = self.dividing.members(now)
+        if not members <= self._joins.keys() or not (self._leaving or self._better or len(members) < len(self._joins)):
+            return False
+        step = min(self._joins[rank].live_step for rank in members)
+        return step > 0 and any(step not in self._joins[rank].under(now.number).get(rank, ()) for rank in members)
+
+    def _flush(self, now_ns: int) -> list[Action]:
+        """Put the change off by one generation of the ranks as they were, which begins with a snapshot."""
+        self._flushes, self._flushing = self._flushes + 1, {*self.dividing.members(self.dividing.now)}
+        self._ready = self._joins.keys() - self._flushing
+        self._coming |= self._ready
+        self._joins = {rank: self._joins[rank] for rank in self._flushing}
+        better, self._better = self._better, None
+        actions = super()._form_if_complete(now_ns)
+        self._better = better
+        return actions
+
+    def on_restored(self, rank: int, restored: Restored) -> list[Action]:
+        """See Membership. A rank that has restored has begun its snapshot, and joins only when that is whole."""
+        actions = super().on_restored(rank, restored)
+        if restored.generation != self.generation or rank not in self._flushing:
+            return actions
+        self._flushing.remove(rank)
+        return actions if self._flushing else [*actions, *self._begin(restored.restored_ns, "the last step is kept")]
 
     def _give_up(self, now_ns: int, reason: str) -> list[Action]:
         """See Membership. Ranks that are coming are waited for first: their hosts may hold what is missing."""

@@ -115,7 +115,7 @@ class HostBook:
             return None  # a door is an agent's own as long as it lives
         told.index, told.connected, told.heard_ns = index, True, now_ns
         if known is not None:
-            told.drained, told.held = known.drained, known.held
+            told.drained, told.held, told.notice = known.drained, known.held, known.notice
         self.all[index] = told
         return told
 

@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement
-from holdfast.proto.messages import Announce, Form, Holds, Join, Keep, StopJob, Term
+from holdfast.proto.messages import Announce, Form, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
 from holdfast.proto.recovery.decide import Impossible
 
@@ -144,7 +144,7 @@ class Job(ElasticMembership):
                 self._gives_up(now_ns, rank)
             actions += [self._order(rank) for rank in given if not self.together or self._store or not rank]
         actions += [*self._give_up_gone(now_ns), *self._place_waiting(now_ns), self.tell()]
-        return [*actions, *self._form_if_waiting(now_ns)]
+        return [*actions, *self._form_if_waiting(now_ns), *([JobDone()] if self.is_over() else [])]
 
     def on_agent_learnt(self, now_ns: int, index: int, term: Term, number: int) -> list[Action]:
         """An agent has that cluster state, and will tell the next coordinator of it."""
@@ -227,6 +227,9 @@ class Job(ElasticMembership):
         host.lost, host.connected = reason, False
         if self.is_over():
             return []  # the job is done, and its hosts leave
+        if host.notice == "released":
+            host.lost = "it left after a stop notice"
+            return [self.tell(), *self._settle()]
         ranks = [r for r, record in self.ranks.items() if record.host == host.index and not record.ended]
         cause: dict[str, object] = {"rank": ranks[0] if ranks else None, "host": host.index, "ranks": ranks}
         cause |= {"reason": f"host {host.name} lost: {reason}"}
@@ -296,7 +299,7 @@ class Job(ElasticMembership):
     def _why_lost(self, decision: Impossible) -> str:
         if self._current is None or decision.why:
             return super()._why_lost(decision)
-        lost = [host for host in self.book.all.values() if host.lost]
+        lost = [host for host in self.book.all.values() if host.lost and host.notice != "released"]
         ranks = ", ".join(map(str, decision.missing))
         # Not of a placement that was made when the first of them was lost, and never came to have parity.
         whole = next((one for one in self._placements if one.number == self._protected[0]), self._current)
@@ -311,7 +314,7 @@ class Job(ElasticMembership):
         if any(joined.partitions[-1].number != partition.number for joined in joins.values()):
             if partition.number == self.generation:
                 self._current, self.placement = None, 0
-            self._unplaced = self._current is None and len(self.book.live()) > 1
+            self._unplaced = self._current is None and len({self.ranks[rank].host for rank in joins}) > 1
             return []
         self._unplaced = False
         if len(joins) < self.world_size - len(self.absent()):

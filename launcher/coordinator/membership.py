@@ -376,12 +376,15 @@ class Membership:
         """A rank left in good order: those that joined may have waited for it alone."""
         return self._form_if_complete(now_ns) if self.state is State.FORMING and self._joins else []
 
-    def _form_if_complete(self, now_ns: int) -> list[Action]:
+    def _all_joined(self) -> bool:
         if not self._is_awaited(self._awaited):
             after = self._awaited + 1  # ranks tend to join in their order
             others = chain(range(after, self.world_size), range(after))
             self._awaited = next(filter(self._is_awaited, others), NO_RANK)
-        if self._awaited != NO_RANK:
+        return self._awaited == NO_RANK
+
+    def _form_if_complete(self, now_ns: int) -> list[Action]:
+        if not self._all_joined():
             return left_behind(self.ranks, self.trainer)
         finished = {rank for rank, record in self.ranks.items() if record.has_left(self.trainer)} - self._joins.keys()
         if len(self._joins) + len(finished) < self.world_size - len(self.absent()):

@@ -40,6 +40,7 @@ from holdfast.proto.messages import (
     Join,
     Keep,
     Learnt,
+    Leaving,
     Promise,
     Promised,
     RankExited,
@@ -464,6 +465,8 @@ def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, forei
             return job.on_rank_failed(now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):
             return job.on_agent_failed(host, reason, waits=waits)
+        case Leaving():
+            return job.on_leaving(now_ns, host)
         case Learnt(term, number):
             return job.on_agent_learnt(now_ns, host, term, number)
     return actions

@@ -5,10 +5,12 @@ The world and its rules are in helpers/simhosts; here is what befalls it. A fail
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +75,36 @@ def test_a_job_goes_on_with_the_ranks_that_there_are_and_ends_at_its_last_step()
         assert ends["done"] > 0.8 * len(SEEDS), ends
         assert ends["went over"] > 0.5 * len(SEEDS), ends
         assert min(ends["takeovers"], ends["rebuilt"]) > 0.1 * len(SEEDS), ends
+
+
+def noticed(seed: int) -> Scenario:
+    """One host gets a stop notice, and is gone as soon as it is released."""
+    chance = random.Random(seed)
+    hosts, per_host = chance.choice([shape for shape in SHAPES if shape[0] > 1])
+    notice = Fault("notice", chance.randrange(100 * MS), "commit", leader=chance.random() < 0.5)
+    replicas = chance.choice([n for n in (1, 2, 3) if hosts * per_host % n == 0])
+    return Scenario(hosts, per_host, chance.choice((0, 0, 1)), replicas, min_ranks=1, alike=True, faults=(notice,))
+
+
+def troubled(seed: int) -> Scenario:
+    """The same among other faults."""
+    return replace(noticed(seed), faults=noticed(seed).faults + dwindling(seed).faults)
+
+
+def test_a_host_with_a_stop_notice_hands_over_and_no_step_is_done_twice() -> None:
+    released = 0
+    for seed in SEEDS[::5]:
+        world = simulate(seed, noticed)
+        assert world.done, world
+        assert "host_lost" not in [json.loads(line)["event"] for line in world.log], world
+        assert not world.redone, world
+        released += world.released
+    assert released >= len(SEEDS[::5]) // 2, "in the others the job ends first"
+
+
+def test_a_handover_may_meet_any_other_failure() -> None:
+    for seed in SEEDS[::5]:
+        simulate(seed, troubled)
 
 
 FOUND = {

@@ -67,6 +67,7 @@ class Oracle:
         self.takeovers = self.stepped_down = 0
         self.done = self.unasked = False
         self.log: list[str] = []
+        self.redone = 0  # steps that all members had committed, and did again
         self.cut_off: dict[Coordinator, set[Machine]] = {}  # when it decided on its last Form
         self.partitions: dict[int, Partition] = {0: AT_FIRST}
         self.kept = Durability()  # as the newest barrier told it
@@ -122,6 +123,8 @@ class Oracle:
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
         self.check_side(form, coordinator, members)
+        reached = [p.live for p in members.values() if p is not None and p.live > 0]
+        self.redone += max(0, min(reached, default=0) - form.resume_step)
         self.sent = {one.rank: self.every[one.rank, one.incarnation].agent for one in form.members}
         if all(
             process is not None and self.reach(process.machine, coordinator.machine) for process in members.values()

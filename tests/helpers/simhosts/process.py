@@ -260,8 +260,8 @@ class Process(Client):
         self.restored(form)
 
     def restored(self, form: Form) -> None:
-        self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
         if form.solo:
+            self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
             self.goodbye()
             return
         self.world.barrier(self, "gate", self.resumed)
@@ -277,6 +277,7 @@ class Process(Client):
         self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
         if before == now and self.live not in self.steps():
             self.snapshot(kept, must=True)
+        self.say(Restored(self.form.generation, self.live, restored_ns=self.world.now_ns))
         self.step()
 
     # ---- steps

@@ -10,7 +10,7 @@ class Fault:
     """What happens: at `ns` of the simulation, or `ns` after the nth time that `on` happens, if `safe` only once
     redundancy is whole again."""
 
-    kind: str  # kill, power, cut, coordinator, rank; of elastic jobs gone, drain, back
+    kind: str  # kill, power, cut, coordinator, rank; of elastic jobs gone, drain, back, notice
     ns: int
     on: str = ""
     nth: int = 1

@@ -22,6 +22,7 @@ from holdfast.proto.messages import (
     Beat,
     HeldBefore,
     Learnt,
+    Leaving,
     Promised,
     RankExited,
     RankStarted,
@@ -103,11 +104,14 @@ class Agent(Client):
 
     def on_order(self, order: Any) -> None:
         self.do(self.protocol.on_order(self.world.now_ns, order))
+        if self.protocol.leaving and self.protocol.notice() == "released":
+            self.world.released += 1
+            self.world.lose(self.machine, power=True)
 
     def do(self, deeds: Iterable[Any]) -> None:
         for deed in deeds:
             match deed:
-                case Beat() | Promised() | Learnt():
+                case Beat() | Promised() | Learnt() | Leaving():
                     self.send(deed)
                 case HangUp():
                     self.leave()

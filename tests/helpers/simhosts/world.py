@@ -51,7 +51,7 @@ class World(Oracle):
         self.fired: list[str] = []
         self.seen: dict[str, int] = {}
         self.faults = list(scenario.faults)
-        self.self_fenced = self.rebuilt = self.skipped = 0
+        self.self_fenced = self.rebuilt = self.skipped = self.released = 0
         self.layouts: dict[bytes, Placement] = {}
         self.step_ms, self.copy_ms = self.chance.choice((20, 60, 120)), self.chance.choice((3.0, 12.0, 40.0))
         self.encode_ms = self.chance.choice((8.0, 40.0, 150.0))
@@ -66,7 +66,7 @@ class World(Oracle):
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
         self._start()
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
         return f"SIM_SEED={self.seed} t={self.now_ns / 1e9:.3f} {self.fired}"
 
     def _start(self) -> None:
@@ -246,6 +246,8 @@ class World(Oracle):
                 self.lose(machine, power=kind == "kill")
                 if fault.lasts_ns:
                     self.after(fault.lasts_ns, lambda m=machine: self.back(m))
+            elif kind == "notice" and machine.agent is not None:
+                machine.agent.protocol.leaving, machine.agent.drained = True, machine.agent.capacity
             elif kind == "coordinator":
                 self.restart_coordinator(machine)
             elif kind in ("rank", "gone"):

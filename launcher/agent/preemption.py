@@ -1,0 +1,73 @@
+"""Stop notices that are not signals: --preemption-file appears, or --preemption-command exits with 0.
+
+Either becomes a SIGTERM to the agent, so there is one way to stop. Not here: what a stop does (site.py).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from typing import Final
+
+from ..processes import kill_group, tell
+from .loop import Loop
+
+POLL_S: Final = 0.5
+COMMAND_S: Final = 10.0
+"""A command that has not answered by then is killed and run again."""
+CANNOT_RUN: Final = (126, 127)
+"""Exit codes of the shell for a command that is not executable, or not found."""
+
+
+class Preemption:
+    """Polls for a notice in the loop's thread, without blocking it."""
+
+    def __init__(self, path: str, command: str) -> None:
+        """Either may be empty. `command` is run by the shell."""
+        self._path, self._command = path, command
+        self._process: subprocess.Popen[bytes] | None = None
+        self._deadline = 0.0
+        self._warned = False
+
+    def start(self, loop: Loop) -> None:
+        """Begin to poll."""
+        if self._path or self._command:
+            loop.later(POLL_S, lambda: self._poll(loop))
+
+    def _poll(self, loop: Loop) -> None:
+        if notice := self.notice():
+            tell(f"stop notice: {notice}")
+            os.kill(os.getpid(), signal.SIGTERM)
+        else:
+            self.start(loop)
+
+    def notice(self) -> str:
+        """The notice in words; empty if there is none yet."""
+        if self._path and os.path.exists(self._path):
+            return f"{self._path} exists"
+        if self._process is not None:
+            code = self._process.poll()
+            if code == 0:
+                return "--preemption-command exited with 0"
+            if code in CANNOT_RUN and not self._warned:
+                self._warned = True
+                tell(f"warning: the shell cannot run --preemption-command {self._command!r} (exit {code})")
+            if code is not None or time.monotonic() > self._deadline:
+                self.close()
+        elif self._command:
+            # In our session: reap_orphans() would take the exit code of a child in another one.
+            quiet = subprocess.DEVNULL
+            self._process = subprocess.Popen(
+                self._command, shell=True, stdin=quiet, stdout=quiet, stderr=quiet, process_group=0
+            )
+            self._deadline = time.monotonic() + COMMAND_S
+        return ""
+
+    def close(self) -> None:
+        """End the command if it is running."""
+        process, self._process = self._process, None
+        if process is not None and process.poll() is None:
+            kill_group(process.pid)
+            process.wait()

@@ -1,0 +1,47 @@
+"""A file or a command as a stop notice."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from holdfast.launcher.agent import preemption
+from holdfast.launcher.agent.preemption import Preemption
+
+
+def answer(watch: Preemption) -> str:
+    """Run the command once."""
+    assert watch.notice() == ""
+    assert watch._process is not None
+    watch._process.wait(30)
+    return watch.notice()
+
+
+def test_a_file_is_a_notice_once_it_exists(tmp_path: Path) -> None:
+    watch = Preemption(str(tmp_path / "notice"), "")
+    assert not watch.notice()
+    (tmp_path / "notice").touch()
+    assert watch.notice()
+
+
+def test_a_command_is_run_until_it_succeeds(tmp_path: Path) -> None:
+    watch = Preemption("", f"test -e {tmp_path}/notice")
+    assert not answer(watch)
+    (tmp_path / "notice").touch()
+    assert answer(watch)
+
+
+def test_a_command_that_does_not_exist_is_reported_once(capfd: pytest.CaptureFixture[str]) -> None:
+    watch = Preemption("", "/no/such/program")
+    assert [answer(watch), answer(watch)] == ["", ""]
+    assert capfd.readouterr().err.count("cannot run") == 1
+
+
+def test_a_command_that_hangs_is_killed_and_is_no_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preemption, "COMMAND_S", 0.0)
+    watch, began = Preemption("", "sleep 60"), time.monotonic()
+    assert [watch.notice(), watch.notice()] == ["", ""]
+    assert watch._process is None
+    assert time.monotonic() - began < 30
