@@ -143,9 +143,7 @@ class ElasticMembership(Membership, ABC):
         """Have a rank's process end, and nobody take its place but on another host, or when there is room again."""
         order = Retire(self.ranks[rank].host, rank, self.ranks[rank].incarnation)
         self._gives_up(now_ns, rank)
-        if rank in self._joins:
-            joined = self._joins.pop(rank)
-            self.book.all[order.host].held = (HeldBefore(joined.held_under, joined.held), *joined.before)
+        self._joins.pop(rank, None)
         return [order, Record({"event": "rank_retired", "rank": rank, "incarnation": order.incarnation})]
 
     def on_rank_failed(
@@ -264,6 +262,11 @@ class ElasticMembership(Membership, ABC):
         if not self._leaving or not self._leaving <= self._joins.keys():
             return super()._form_if_complete(now_ns)
         leaving, self._leaving = sorted(self._leaving), set()
+        for index in {self.ranks[rank].host for rank in leaving}:
+            # All reports count: a rank may have joined before the snapshot of the one beside it was whole.
+            told = [self._joins[rank] for rank in leaving if self.ranks[rank].host == index]
+            held = [one for joined in told for one in (HeldBefore(joined.held_under, joined.held), *joined.before)]
+            self.book.all[index].held = tuple(held)
         actions = [action for rank in leaving for action in self._retire(now_ns, rank)]
         reason = f"rank {', '.join(map(str, leaving))} has left"
         return [*actions, *self._place_waiting(now_ns), *self._begin(now_ns, reason), self.tell()]
