@@ -37,6 +37,7 @@ from holdfast.launcher.coordinator.relay import TOGETHER_S
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.channel import CHANNEL, TOKEN_HEADER
+from holdfast.proto.codec import envelope, of_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
     Beat,
@@ -48,8 +49,6 @@ from holdfast.proto.messages import (
     RankStarted,
     Restored,
     Term,
-    envelope,
-    of_proto,
 )
 
 ON_HOST: Final = 8

@@ -13,6 +13,7 @@ from holdfast.ckpt.parity.placement.redundancy import (
     make_stripe,
     replica_sets,
 )
+from holdfast.proto.codec import of_proto, to_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
     Adopt,
@@ -33,8 +34,6 @@ from holdfast.proto.messages import (
     StopJob,
     Term,
     local,
-    of_proto,
-    to_proto,
 )
 from holdfast.proto.plan import Partition
 

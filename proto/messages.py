@@ -1,25 +1,18 @@
-"""What a rank and its coordinator tell each other: one frozen value for each message, and the codec of all of them.
-
-    Join(...) ── envelope(pb.RankMessage, join) ══ gRPC ══ body_of(RankMessage, message) ──▶ Join(...)
+"""What a rank and its coordinator tell each other: one frozen value for each message.
 
 A value has the name of its message in control.proto, and the same fields: a new field is one line there and one here.
-The codec takes any dataclass of which that holds, wherever it is defined. Not here: what follows from a message.
-Invariant: what is read is equal to what was written, but for fields that are `local`.
+Not here: how values become messages (codec.py), what follows from a message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields, is_dataclass
-from functools import cache, partial
-from types import NoneType
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
 
-from .gen import control_pb2 as pb
 from .ids import NO_STEP
 from .plan import AT_FIRST, Partition, Stage
 
-Value = TypeVar("Value")
 Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
 
 
@@ -199,6 +192,17 @@ class Committed:
 
 
 @dataclass(frozen=True, slots=True)
+class Pace:
+    """How fast a rank computes."""
+
+    generation: int
+    seconds: Mapping[int, float]
+    """Unit -> forward and backward of one microbatch."""
+    busy: float
+    """Part of the step that it spent in its units."""
+
+
+@dataclass(frozen=True, slots=True)
 class Suspect:
     """Communication broke; the coordinator finds out who is to blame."""
 
@@ -244,7 +248,7 @@ class Holds:
     """All steps are done: it says this again after every Keep, until one is decided on the last of them."""
 
 
-RankMessage = Hello | Ready | Join | Address | WhereAre | Restored | Committed | Suspect | Goodbye | Holds
+RankMessage = Hello | Ready | Join | Address | WhereAre | Restored | Committed | Pace | Suspect | Goodbye | Holds
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------
@@ -509,93 +513,3 @@ class Retire:
 @dataclass(frozen=True, slots=True)
 class JobDone:
     """To all agents: every rank has finished."""
-
-
-# ---- the codec --------------------------------------------------------------------------------------------
-
-
-def envelope(kind: Any, value: Any) -> Any:
-    """A message of a stream, pb.RankMessage say, with `value` as its body."""
-    places = {one.message_type.name: one.name for one in kind.DESCRIPTOR.oneofs_by_name["body"].fields}
-    return kind(**{places[type(value).__name__]: to_proto(value)})
-
-
-def body_of(kinds: Any, message: Any) -> Any:
-    """The value in a message of a stream, one of the union `kinds`; None if there is nothing in it."""
-    name = message.WhichOneof("body")
-    if name is None:
-        return None
-    body = getattr(message, name)
-    return of_proto(_by_name(kinds)[body.DESCRIPTOR.name], body)
-
-
-@cache
-def _by_name(kinds: Any) -> dict[str, Any]:
-    return {kind.__name__: kind for kind in get_args(kinds)}
-
-
-def to_proto(value: Any) -> Any:
-    """The message that says the same."""
-    kind: Any = type(value)
-    message = getattr(pb, kind.__name__)
-    types = message.DESCRIPTOR.fields_by_name
-    return message(**{one: _write(types[one].message_type, getattr(value, one)) for one, *_ in _sent(kind)})
-
-
-def of_proto(kind: type[Value], message: Any) -> Value:
-    """The value that says the same. What is not there is as the value has it by default."""
-    sent = _sent(kind)  # type: ignore[arg-type]
-    there = [(name, read) for name, read, optional in sent if not optional or message.HasField(name)]
-    return kind(**{name: read(getattr(message, name)) for name, read in there})
-
-
-@cache
-def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
-    """Name of each field that is sent, what reads it, and whether its message can be left out; of `X | None` the X."""
-    types = getattr(pb, kind.__name__).DESCRIPTOR.fields_by_name
-    hints = {
-        name: get_args(hint)[0] if NoneType in get_args(hint) else hint for name, hint in get_type_hints(kind).items()
-    }
-    names = [one.name for one in fields(kind) if one.metadata.get("sent", True)]
-    return [(name, _reader(hints[name]), types[name].has_presence) for name in names]
-
-
-def _write(kind: Any, item: Any) -> Any:
-    """As protobuf takes it. `kind` describes its message, or that of its elements; None for plain ones."""
-    if is_dataclass(item):
-        return to_proto(item)
-    if isinstance(item, Mapping):
-        inner = kind.fields_by_name["value"].message_type
-        return {key: _element(inner, one) for key, one in item.items()}
-    if isinstance(item, (tuple, frozenset)):
-        return [_element(kind, one) for one in item]
-    return item
-
-
-def _element(kind: Any, item: Any) -> Any:
-    """Protobuf knows no collections of collections: the inner one is a message with one field."""
-    if isinstance(item, (Mapping, tuple, frozenset)):
-        (only,) = kind.fields
-        return getattr(pb, kind.name)(**{only.name: _write(only.message_type, item)})
-    return _write(kind, item)
-
-
-def _plain(item: Any) -> Any:
-    return item
-
-
-@cache
-def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
-    """Makes of a field what a value has in it that is of type `hint`. `inner`: of an element; see _element."""
-    if is_dataclass(hint):
-        return partial(of_proto, hint)  # type: ignore[arg-type]
-    outer, types = get_origin(hint), get_args(hint)
-    if outer not in (Mapping, tuple, frozenset):
-        return _plain
-    if inner:
-        whole = _reader(hint)
-        return lambda message: whole(getattr(message, message.DESCRIPTOR.fields[0].name))
-    one = _reader(types[1] if outer is Mapping else types[0], inner=True)
-    if outer is Mapping:
-        return dict if one is _plain else lambda items: {key: one(item) for key, item in items.items()}
-    return outer if one is _plain else lambda items: outer(map(one, items))

@@ -21,7 +21,7 @@ import torch
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import UnitCost
+from holdfast.proto.messages import Pace, UnitCost
 from holdfast.proto.plan import AT_FIRST, Partition, Plan, Stage, stages_of
 from holdfast.proto.recovery.durability import Holdings
 
@@ -452,6 +452,10 @@ class Engine:
             unit = int(entry.name.partition(".")[0])
             nbytes[unit] = nbytes.get(unit, 0) + entry.tensor.nbytes
         return {unit: UnitCost(self._executor.seconds.get(unit, 0.0), size) for unit, size in nbytes.items()}
+
+    def pace(self, generation: int, step_s: float) -> Pace:
+        """Of the last step, which took `step_s` seconds."""
+        return Pace(generation, dict(self._executor.latest), self._executor.busy_s / step_s)
 
     def stages(self) -> tuple[Stage, ...]:
         """Those of the script's own plan, if a coordinator may make others of them."""

@@ -26,6 +26,7 @@ from typing import Any
 import grpc
 
 from holdfast.proto.channel import CHANNEL, LEADER_HEADER, TOKEN_HEADER, VIA, Outbox
+from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
@@ -40,14 +41,13 @@ from holdfast.proto.messages import (
     Holds,
     Join,
     Keep,
+    Pace,
     RankMessage,
     RankOrder,
     Ready,
     Restored,
     Suspect,
     WhereAre,
-    body_of,
-    envelope,
 )
 
 from .comm.group import Group
@@ -202,6 +202,10 @@ class Member:
     def holds(self, holds: Holds) -> None:
         """What this rank holds, where no barrier tells the others. Never waits."""
         self._say(holds)
+
+    def pace(self, pace: Pace) -> None:
+        """How fast this rank computes. Never waits."""
+        self._say(pace)
 
     def fenced_soon(self, patience_s: float) -> bool:
         """Whether the generation is over, or will be within that time (any thread)."""

@@ -29,6 +29,7 @@ from holdfast.proto.messages import (
     Hello,
     Join,
     Keep,
+    Pace,
     RankMessage,
     RankOrder,
     Restored,
@@ -67,7 +68,7 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed():
+            case Committed() | Pace():
                 return
         self._holds[type(message)] = message
 

@@ -25,6 +25,7 @@ from holdfast.proto.recovery.durability import Holdings
 from .comm.group import GlooBackend, Group
 from .config import TrainerConfig
 from .engine import Engine
+from .pace import PaceWindow
 from .recovery.disk import Checkpoints
 from .recovery.memory import Memory
 from .recovery.rebuild import restore_state
@@ -49,6 +50,7 @@ class Worker:
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
+        self._pace = PaceWindow()
         self._first = True
         """Whether the next step is the first of its generation."""
         self._began = 0
@@ -89,6 +91,8 @@ class Worker:
         tell = first or durability.protected_under() != before.protected_under()
         tell = tell or before.sealed < self._began <= durability.sealed  # what is planned may begin now
         session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
+        if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
+            session.pace(pace)
         lease.renew(Phase.USER)
         engine.feed.forget(durability.reached() if snapshots.enabled else step - 2)
         engine.outside.look()
@@ -185,6 +189,7 @@ class Worker:
             start_alike(engine, group)
             engine.shadows.start(group)
         engine.begun = self._first = True
+        self._pace = PaceWindow()
         session.lease.owe(True)  # others may have told of this step
         snapshots.resumed(engine.step, told, formed.kept.number)
         if snapshots.whole(0):

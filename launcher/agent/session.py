@@ -22,6 +22,7 @@ import grpc
 
 from holdfast.proto.address import split
 from holdfast.proto.channel import CHANNEL, TOKEN_HEADER, Outbox
+from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import (
@@ -35,8 +36,6 @@ from holdfast.proto.messages import (
     Promised,
     RankExited,
     RankStarted,
-    body_of,
-    envelope,
 )
 
 from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host

@@ -44,6 +44,10 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
         *_describe_exactness(state.get("exactness", {})),
         *_describe_hosts(state),
         *_describe_stages(state),
+        *(
+            "slow: rank {rank} on {host}, by a factor of {slowdown}".format(**row)
+            for row in state.get("stragglers", [])
+        ),
         f"{'rank':>4}  {'pid':>8}  {'process':>7}  {'host':<20}  does",
     ]
     for row in state["ranks"]:

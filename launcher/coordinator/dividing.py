@@ -17,15 +17,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
-from holdfast.proto.elastic import Costs, repartition, reroute, step_seconds
+from holdfast.proto.elastic import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source, UnitCost
 from holdfast.proto.plan import AT_FIRST, Partition, Stage
 from holdfast.proto.recovery.decide import Impossible, Reachable, Resume, held_everywhere
 
 from .join_checks import choose
+from .stragglers import Stragglers
 
 WORTH_MOVING: Final = 0.85
 """Layers move for a step that is expected to take at most this part of the present one: estimates are off by some."""
@@ -60,6 +62,7 @@ class Dividing:
     home: tuple[Stage, ...] | None = None
     """The stages that the script's arguments give; empty: layers cannot be divided anew; None: rank 0 has not said."""
     costs: dict[int, UnitCost] = field(default_factory=dict)
+    stragglers: Stragglers = field(default_factory=Stragglers)
 
     def stages(self, partition: Partition) -> tuple[Stage, ...]:
         """Also of the script's own."""
@@ -86,43 +89,49 @@ class Dividing:
         """Of all units; of one that nobody has measured what the others take in the mean."""
         units = range(sum(stage.units for stage in self.home or ()))
         found = [self.costs.get(unit, UnitCost(0.0, 0)) for unit in units]
-        known = [cost.seconds for cost in found if cost.seconds]
+        seconds = [self.stragglers.best.get(unit, found[unit].seconds) for unit in units]
+        known = [one for one in seconds if one]
         mean = sum(known) / len(known) if known else 1.0
-        return Costs(tuple(cost.seconds or mean for cost in found), tuple(cost.nbytes for cost in found))
+        return Costs(tuple(one or mean for one in seconds), tuple(cost.nbytes for cost in found))
 
     # ---- who trains what ------------------------------------------------------------------------------
 
     def better(self) -> tuple[Stage, ...] | None:
-        """Stages by which the same ranks would train faster, if layers may move; None if that is not worth it."""
-        stages = self.stages(self.now)
-        found = self._repartition(_members(stages)) if self.now.stages else None
-        if found is None:
-            return None
-        costs = self._costs()
-        return found if step_seconds(found, costs) <= WORTH_MOVING * step_seconds(stages, costs) else None
+        """Stages by which the same ranks would train faster; None if a change is not worth it.
+
+        Dealing microbatches anew moves nothing, so layers move only if that is clearly better still.
+        """
+        stages, members, speeds = self.stages(self.now), self.members(self.now), self.stragglers.speeds()
+        if not speeds and len(members) == self.world_size:
+            return self.home if self.now.stages else None
+        best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
+        for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
+            if found and _members(found) == members and seconds(found) <= WORTH_MOVING * seconds(best):
+                best = found
+        return best if best != stages else None
 
     def _wanted(self, members: frozenset[int], generation: int, better: tuple[Stage, ...] | None) -> Partition | None:
         """The partition of these ranks; None if there is none."""
         now = self.now
         if not self.home or (better is None and members == self.members(now)):
             return now
-        if members == frozenset(range(self.world_size)):
-            return Partition(generation)
         stages = better if better is not None and members == _members(better) else None
+        if len(members) == self.world_size and stages in (None, self.home):
+            return Partition(generation)
         if stages is None and members < self.members(now):
             stages = reroute(self.stages(now), members)
         stages = stages or self._repartition(members)
         return Partition(generation, stages) if stages else None
 
-    def _repartition(self, members: frozenset[int]) -> tuple[Stage, ...] | None:
+    def _repartition(self, members: frozenset[int], speeds: Mapping[int, float] = EQUAL) -> tuple[Stage, ...] | None:
         """Layers cut anew over these ranks; None if they cannot hold them."""
         costs, stages = self._costs(), self.stages(self.now)
         usual = max(sum(costs.nbytes[unit] for unit in units) for units in _units(self.stages(AT_FIRST)).values())
         for more in ROOM:
-            found = repartition(stages, members, costs, room=dict.fromkeys(members, int(usual * more)))
+            found = repartition(stages, members, costs, speeds=speeds, room=dict.fromkeys(members, int(usual * more)))
             if found is not None:
                 return found
-        return repartition(stages, members, costs)
+        return repartition(stages, members, costs, speeds=speeds)
 
     def members(self, partition: Partition) -> frozenset[int]:
         """Its ranks."""

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from holdfast.proto.messages import Adopt, Announce, HeldBefore, JobDone, Join, Restored, Retire, StopJob
+from holdfast.proto.messages import Adopt, Announce, HeldBefore, JobDone, Join, Pace, Restored, Retire, StopJob
 
 from ..messages import Host, Notice
 from .actions import Action, Record, Tell
@@ -138,6 +138,7 @@ class ElasticMembership(Membership, ABC):
         self._waiting[rank] = now_ns + self._wait_ns
         self._coming.discard(rank)
         self._leaving.discard(rank)
+        self.dividing.stragglers.forget(rank)
 
     def _retire(self, now_ns: int, rank: int) -> list[Action]:
         """Have a rank's process end, and nobody take its place but on another host, or when there is room again."""
@@ -309,12 +310,32 @@ class ElasticMembership(Membership, ABC):
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         """See Membership. Now is the time for what makes later steps faster, or safer."""
         if step is not None and self.dividing.home:
-            better = self.dividing.better()
-            if better is not None:
-                self._better, self._planned.reason = better, "layers are divided anew"
-            elif self._unplaced:
+            if self._unplaced:
                 self._planned.reason = "parity is placed anew"
+            self._rebalance("layers are divided anew")
         return super()._recovered(recovery, step, committed_ns)
+
+    def _rebalance(self, reason: str) -> None:
+        """Plan another partition of the same ranks, if the job is elastic and that makes steps shorter."""
+        self._better = self.dividing.better() if self._min_ranks and self.dividing.home else None
+        if self._better is not None:
+            self._planned.reason = reason
+
+    def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:
+        """A rank says how fast it computes. A straggler is named, and in an elastic job it is given less."""
+        stragglers = self.dividing.stragglers
+        if pace.generation != self.generation or not stragglers.heard(rank, pace):
+            return []
+        row = self._straggler_row(rank)
+        does = f"takes {row['slowdown']} times as long as expected" if rank in stragglers.slow else "is no longer slow"
+        line = f"rank {rank} on {row['host']} {does}"
+        if not self._is_done():
+            self._rebalance(line)
+        return [Record({"event": "straggler", **row}), Announce(line), *self._go_over(now_ns)]
+
+    def _straggler_row(self, rank: int) -> dict[str, object]:
+        host, slowdown = self.book.all.get(self.ranks[rank].host), self.dividing.stragglers.slow.get(rank, 1.0)
+        return {"rank": rank, "host": host.name if host is not None else "", "slowdown": slowdown}
 
     def on_committed(
         self, rank: int, generation: int, step: int, committed_ns: int, loss: float, first: bool

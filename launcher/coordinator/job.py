@@ -37,6 +37,7 @@ from .hosts import HostBook
 from .placing import fitting, snapshots, stages_of
 from .quorum import JointQuorum, configurations
 from .status import host_rows, redundancy_row, stage_rows
+from .stragglers import Stragglers
 
 PLACEMENTS_KEPT: Final = 4
 TERM_BITS: Final = 32
@@ -255,6 +256,7 @@ class Job(ElasticMembership):
     def _begin_trainer(self, now_ns: int, trainer: int) -> list[Action]:
         self._current, self._placements = None, []  # steps begin anew: parity of the same numbers is of other states
         self._protected, self._rebuilding = (-1, -1), (-1, 0)
+        self.dividing.stragglers = Stragglers()  # of other layers
         return super()._begin_trainer(now_ns, trainer)
 
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
@@ -428,4 +430,5 @@ class Job(ElasticMembership):
         lost = [index for index, host in self.book.all.items() if host.lost]
         found["redundancy"] = redundancy_row(self._current, self._protected, lost)
         found["stages"] = stage_rows(self.dividing.now.stages)
+        found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.dividing.stragglers.slow)]
         return found

@@ -41,6 +41,7 @@ from holdfast.proto.messages import (
     Keep,
     Learnt,
     Leaving,
+    Pace,
     Promise,
     Promised,
     RankExited,
@@ -429,6 +430,8 @@ def heed_rank(
             return actions
         case Suspect(generation, what):
             return job.on_suspect(now_ns, rank, generation, what)
+        case Pace():
+            return job.on_pace(now_ns, rank, message)
         case Ready():
             return job.on_ready(now_ns, rank)
         case Goodbye(_, step, ledger):

@@ -21,9 +21,10 @@ import grpc.aio
 
 from holdfast.proto.address import split
 from holdfast.proto.channel import LEADER_HEADER
+from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Form, RankMessage, RankOrder, body_of, envelope
+from holdfast.proto.messages import Form, RankMessage, RankOrder
 
 from ..eventlog import EventLog
 from ..messages import AgentMessage

@@ -15,8 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from holdfast.proto.codec import envelope, to_proto
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Form, Participant, envelope, to_proto
+from holdfast.proto.messages import Form, Participant
 from holdfast.proto.recovery.ladder import INEXACT
 
 

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,7 @@ class RankMessage(_message.Message):
     HOLDS_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     WHERE_ARE_FIELD_NUMBER: _ClassVar[int]
+    PACE_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
     address: Address
@@ -28,7 +29,8 @@ class RankMessage(_message.Message):
     holds: Holds
     ready: Ready
     where_are: WhereAre
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ...) -> None: ...
+    pace: Pace
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ...) -> None: ...
 
 class HostSaid(_message.Message):
     __slots__ = ("said",)
@@ -283,6 +285,23 @@ class Committed(_message.Message):
     replica_mismatch: str
     committed_ns: int
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: _Optional[bool] = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ...) -> None: ...
+
+class Pace(_message.Message):
+    __slots__ = ("generation", "seconds", "busy")
+    class SecondsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BUSY_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    seconds: _containers.ScalarMap[int, float]
+    busy: float
+    def __init__(self, generation: _Optional[int] = ..., seconds: _Optional[_Mapping[int, float]] = ..., busy: _Optional[float] = ...) -> None: ...
 
 class Suspect(_message.Message):
     __slots__ = ("generation", "what")
@@ -824,7 +843,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -840,6 +859,7 @@ class StatusReply(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     REDUNDANCY_FIELD_NUMBER: _ClassVar[int]
     STAGES_FIELD_NUMBER: _ClassVar[int]
+    STRAGGLERS_FIELD_NUMBER: _ClassVar[int]
     job: str
     standby: bool
     generation: int
@@ -855,7 +875,18 @@ class StatusReply(_message.Message):
     waiting: _containers.RepeatedScalarFieldContainer[int]
     redundancy: RedundancyRow
     stages: _containers.RepeatedCompositeFieldContainer[StageRow]
-    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ...) -> None: ...
+    stragglers: _containers.RepeatedCompositeFieldContainer[StragglerRow]
+    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ...) -> None: ...
+
+class StragglerRow(_message.Message):
+    __slots__ = ("rank", "host", "slowdown")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    host: str
+    slowdown: float
+    def __init__(self, rank: _Optional[int] = ..., host: _Optional[str] = ..., slowdown: _Optional[float] = ...) -> None: ...
 
 class StageRow(_message.Message):
     __slots__ = ("layers", "ranks", "microbatches")

@@ -109,7 +109,14 @@ class Executor:
         self._visits = Counter(unit for hop in here for unit in hop.units)
         self.seconds: dict[int, float] = {}
         """Unit -> least time that forward and backward of one microbatch have taken; of a GPU nothing is known."""
+        self.latest: dict[int, float] = {}
+        """The same of the last step alone."""
         self._wire: Wire | None = None
+
+    @property
+    def busy_s(self) -> float:
+        """Seconds that the last step spent in units."""
+        return sum(seconds * self._visits[unit] for unit, seconds in self.latest.items())
 
     def attach(self, group: Group) -> None:
         """Use `group` from now on."""
@@ -186,7 +193,7 @@ class _Run:
             self.settle(index)
         if self.train and x._device.type == "cpu":
             for unit, visits in x._visits.items():
-                spent = (self.forwards[unit] + self.backwards.get(unit, 0.0)) / visits
+                x.latest[unit] = spent = (self.forwards[unit] + self.backwards.get(unit, 0.0)) / visits
                 x.seconds[unit] = min(spent, x.seconds.get(unit, spent))
         return self.outcome
 

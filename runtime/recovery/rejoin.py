@@ -27,7 +27,7 @@ from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
-from holdfast.proto.messages import Committed, Form, Holds, Join, Keep, Participant, Restored, Source
+from holdfast.proto.messages import Committed, Form, Holds, Join, Keep, Pace, Participant, Restored, Source
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.ladder import MODES, Mode
 
@@ -239,6 +239,11 @@ class Session:
         """Tell what this rank holds, where no barrier does. Never waits."""
         if self._member is not None:
             self._member.holds(holds)
+
+    def pace(self, pace: Pace) -> None:
+        """Tell how fast this rank computes. Never waits."""
+        if self._member is not None:
+            self._member.pace(pace)
 
     def imported(self, modules: list[str]) -> None:
         """Tell what the script has imported, so that processes that come later begin with it."""

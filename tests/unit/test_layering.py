@@ -71,6 +71,7 @@ PURE: Final = (
     "holdfast.launcher.coordinator.ranks",
     "holdfast.launcher.coordinator.recovery",
     "holdfast.launcher.coordinator.status",
+    "holdfast.launcher.coordinator.stragglers",
     "holdfast.launcher.coordinator.trainers",
 )
 SERVE_ANY_OWNER: Final = ("snapshot", "recovery.rejoin", "recovery.memory", "recovery.disk", "recovery.peer")

@@ -24,6 +24,7 @@ from holdfast.launcher.messages import (
     placement_message,
     placement_of,
 )
+from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
     Address,
@@ -42,8 +43,6 @@ from holdfast.proto.messages import (
     Source,
     StopJob,
     Term,
-    body_of,
-    envelope,
 )
 
 STREAMS = (

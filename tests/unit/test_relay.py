@@ -17,9 +17,10 @@ from holdfast.launcher.coordinator.protocol import CoordinatorProtocol
 from holdfast.launcher.coordinator.server import Control
 from holdfast.launcher.eventlog import EventLog
 from holdfast.proto.channel import CHANNEL, LEADER_HEADER
+from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Fence, Form, Hello, Join, RankOrder, body_of, envelope
+from holdfast.proto.messages import Fence, Form, Hello, Join, RankOrder
 
 DEADLINE_S = 20.0
 

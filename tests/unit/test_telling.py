@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from holdfast.launcher.coordinator.addresses import AddressBook
 from holdfast.launcher.coordinator.telling import links, spans, told
-from holdfast.proto.messages import Addresses, Form, Participant, RankOrder, Source, body_of
+from holdfast.proto.codec import body_of
+from holdfast.proto.messages import Addresses, Form, Participant, RankOrder, Source
 
 
 def formed(sources: dict[int, Source], ranks: range = range(64), **more: object) -> dict[int, Form]:
