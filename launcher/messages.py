@@ -31,6 +31,7 @@ from holdfast.proto.messages import (
     RankExited,
     RankStarted,
     Retire,
+    Retired,
     StopJob,
     Term,
     local,
@@ -162,7 +163,7 @@ class Topology:
     me: int = local(-1)  # the host that it came to
 
 
-AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving
+AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving | Retired
 AgentOrder = (
     AgentWelcome
     | Promise

@@ -403,6 +403,13 @@ class Leaving:
 
 
 @dataclass(frozen=True, slots=True)
+class Retired:
+    """A rank of a script was ended on order. It joins no generation first, so its agent reports the snapshots."""
+
+    held: tuple[HeldBefore, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class AgentFailed:
     """This host cannot go on, and the job with it. `waits`: it ends when it is told to, as all the others are."""
 
@@ -474,6 +481,8 @@ class Adopt:
     """Where they find each other; empty: this host is to open a store for them."""
     on_hosts: tuple[int, ...] = ()
     """How many of them start on this host, which of the hosts with ranks this is, and how many these are."""
+    world_size: int = 0
+    """How many start in all."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,7 @@ from holdfast.proto.messages import (
     Promised,
     RankExited,
     RankStarted,
+    Retired,
 )
 
 from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host
@@ -125,6 +126,10 @@ class CoordinatorSession:
         """This host cannot go on. `waits`: it does until it is told to stop, as the others are; `rank`: it can, but not
         with this one, and has these snapshots."""
         self._say(AgentFailed(reason, waits, rank, held))
+
+    def retired(self, held: tuple[HeldBefore, ...]) -> None:
+        """A rank of a script was ended on order, and this host has these snapshots."""
+        self._say(Retired(held))
 
     def leave(self, drain_s: float, serve_s: float) -> bool:
         """Ask the other hosts to go on without this one. Returns whether they do; if not, its state must be saved.

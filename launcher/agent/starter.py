@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.address import join, split
+from holdfast.proto.messages import Adopt
 
 from ..processes import RankHandler, spawn_rank
 from .standby import StandbyPool
@@ -83,7 +84,7 @@ class Starter:
         self.coordinator = ""
         self.store = ""
         """HOST:PORT where ranks that start anew together find each other; empty: as torchrun told them."""
-        self._on_hosts: tuple[int, ...] = ()
+        self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
         self._pool = pool
         self._asked: dict[int, float] = {}  # local rank -> until when a fork is waited for
@@ -119,16 +120,16 @@ class Starter:
         )
         return join(address, self._opened.port)
 
-    def meet(self, store: str, on_hosts: tuple[int, ...]) -> None:
-        """Ranks that are started from now on find each other there; `on_hosts`: see Adopt."""
-        self.store, self._on_hosts = store, on_hosts
+    def meet(self, store: str, order: Adopt) -> None:
+        """Ranks that are started from now on find each other there, and are as many as `order` says."""
+        self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
 
     def _rendezvous(self, incarnation: int) -> dict[str, str]:
         """What tells torch's `env://` where the others are, and scripts how they lie on hosts: in torchrun's words."""
         if not self.store:
             return {}
-        names = ("LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
-        told = {name: str(number) for name, number in zip(names, self._on_hosts, strict=True)}
+        names = ("LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "WORLD_SIZE", "ROLE_WORLD_SIZE")
+        told = {name: str(number) for name, number in zip(names, self._sizes, strict=True)}
         address, port = split(self.store)
         told |= {"MASTER_ADDR": address, "MASTER_PORT": str(port), "TORCHELASTIC_RESTART_COUNT": str(incarnation)}
         return {**told, "TORCHELASTIC_USE_AGENT_STORE": "True"}

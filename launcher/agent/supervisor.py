@@ -497,6 +497,8 @@ class Supervisor:
                 for slot in [slot for slot in self._watcher.slots.values() if slot.rank == rank]:
                     if slot.incarnation <= incarnation and slot.state is not SlotState.RETIRED:
                         self._retire(slot)
+                if self._together:
+                    self._session.retired(self.held())
             case Topology():
                 self.on_topology(order)
             case JobDone():
@@ -512,7 +514,7 @@ class Supervisor:
             return
         if order.together:
             self._together = True
-            self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order.on_hosts)
+            self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order)
             if known is not None:
                 self._start_anew(known, incarnation)
                 return

@@ -6,11 +6,11 @@
 
 Snapshots tell the partition under which they were made. The newest step counts that is whole under one of them: a rank
 then takes what it hosts from all that kept any of it, or stays as it is, if its layers are the same as before. Not
-here: what a partition is worth (proto/elastic.py), who is lost for good (job.py). Invariants:
+here: what a partition is worth (proto/elastic.py), who is lost for good (elastic.py). Invariants:
 
 * a live state counts only for a rank whose layers do not change;
 * snapshots that were made under two partitions never mix;
-* a job whose layers cannot be divided anew always has the script's own partition.
+* a Trainer whose layers cannot be divided anew always has the script's own partition.
 """
 
 from __future__ import annotations
@@ -105,8 +105,9 @@ class Dividing:
         if not speeds and len(members) == self.world_size:
             return self.home if self.now.stages else None
         best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
-        for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
-            if found and _members(found) == members and seconds(found) <= WORTH_MOVING * seconds(best):
+        for plan in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
+            found = _with_all(plan, members) if plan else None
+            if found and seconds(found) <= WORTH_MOVING * seconds(best):
                 best = found
         return best if best != stages else None
 
@@ -155,6 +156,21 @@ class Dividing:
             why = f"{len(joins)} ranks cannot hold the layers of the job, however they are divided"
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
         reports = self._under(wanted, joins) if self.home else dict(joins)
+        return self._resume(reports, wanted, reachable, solo=solo)
+
+    def resize(self, joins: Mapping[int, Join], generation: int, reachable: Callable[[int], Reachable]) -> Division:
+        """The same for a protected script: its partitions have one unit on all ranks, and differ in their number."""
+        if self.members(self.now) != joins.keys():
+            if 0 in self.known:  # ranks of a smaller world must be told how many there were
+                self.known[0] = _flat(0, self.world_size)
+            self.now = _flat(generation, len(joins))
+            self.known = dict(sorted({**self.known, generation: self.now}.items())[-KNOWN:])
+        return self._resume(joins, self.now, reachable, solo=False)
+
+    def _resume(
+        self, reports: Mapping[int, Join], wanted: Partition, reachable: Callable[[int], Reachable], *, solo: bool
+    ) -> Division:
+        """The newest step that the ranks of `wanted` can get, from whichever partition kept it."""
         found: list[tuple[bool, Division]] = []
         for kept in sorted(self.known.values(), key=lambda partition: partition.number, reverse=True):
             held = {rank: replace(joined, held=joined.under(kept.number)) for rank, joined in reports.items()}
@@ -236,6 +252,24 @@ class Dividing:
                 return Resume(step, sources=sources)
             missing = missing or tuple(sorted(joins.keys() - sources.keys()))
         return Impossible(max(steps, default=NO_STEP), missing)
+
+
+def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage, ...] | None:
+    """The planner leaves a very slow rank out, but a member must work: it gets one microbatch of the shortest stage."""
+    found = list(stages)
+    for rank in sorted(members - _members(stages)):
+        giving = [stage for stage in found if max(stage.microbatches) > 1]
+        if not giving:
+            return None
+        stage = min(giving, key=lambda stage: stage.units)
+        dealt = [*stage.microbatches, 1]
+        dealt[dealt.index(max(dealt))] -= 1
+        found[found.index(stage)] = Stage(stage.units, (*stage.ranks, rank), tuple(dealt))
+    return tuple(found)
+
+
+def _flat(number: int, ranks: int) -> Partition:
+    return Partition(number, (Stage(1, tuple(range(ranks)), (1,) * ranks),))
 
 
 def _members(stages: Iterable[Stage]) -> frozenset[int]:

@@ -76,7 +76,7 @@ class ElasticMembership(Membership, ABC):
         self._ready, self._flushing = set(), set()
         trained = self.together and (cause is not None or bool(self.members))
         actions = super()._begin(now_ns, reason, cause)
-        return [*actions, *self._start_all()] if trained else actions
+        return [*actions, *self._start_all(now_ns)] if trained else actions
 
     def _place_waiting(self, now_ns: int) -> list[Action]:
         """Give ranks without a host to one, if there is one for them."""
@@ -86,7 +86,8 @@ class ElasticMembership(Membership, ABC):
         able = {i: host for i, host in self.book.live().items() if host.connected}
         absent, actions = {*self.absent()}, list[Action]()
         spread = self._spread and not self._min_ranks
-        last = self._makes_way(holders, able) if 0 in self._waiting and self._may_go_on(self._waiting) else None
+        headless = 0 in self._waiting and not self.together and self._may_go_on(self._waiting)
+        last = self._makes_way(holders, able) if headless else None
         if last is not None:
             actions += self._retire(now_ns, last)
             del holders[last]
@@ -98,10 +99,10 @@ class ElasticMembership(Membership, ABC):
             actions += [] if self.together else [self._order(rank)]
             moved = {"rank": rank, "incarnation": record.incarnation, "host": index}
             actions.append(Record({"event": "rank_moved", **moved}))
-        if not self._starts or self._waiting:
+        if not self._starts or not self._can_start():
             return actions
         # Their generation ended with the coordinator before this one, if it stands here.
-        return [*actions, *(self._begin(now_ns, "all ranks start") if self.members else self._start_all())]
+        return [*actions, *(self._begin(now_ns, "all ranks start") if self.members else self._start_all(now_ns))]
 
     # ---- fewer ranks, and more again --------------------------------------------------------------------
 
@@ -113,7 +114,7 @@ class ElasticMembership(Membership, ABC):
     def _may_go_on(self, without: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
         left = self.world_size - len(without)
-        return bool(self._min_ranks) and self.dividing.home != () and left >= self._min_ranks
+        return bool(self._min_ranks) and (self.together or self.dividing.home != ()) and left >= self._min_ranks
 
     def _homeless(self) -> list[tuple[int, int]]:
         """Ranks without which the job cannot go on and for which there is no host, and how long one is waited for."""
@@ -159,6 +160,7 @@ class ElasticMembership(Membership, ABC):
         host.held = held
         if not self._may_go_on(self._waiting):
             return self.on_agent_failed(index, reason, waits=True)
+        self._starts = self.together  # those that started when it exited wait for it
         done = [JobDone()] if self.is_over() else []
         return [*actions, *self._place_waiting(now_ns), *self._form_if_waiting(now_ns), self.tell(), *done]
 
@@ -179,7 +181,7 @@ class ElasticMembership(Membership, ABC):
         left = self.world_size - len({*self.absent(), *ranks})
         if not ranks:
             return [], f"there is no rank and no host {target!r} that trains", ""
-        if not self._min_ranks or self.dividing.home == () or left < self._min_ranks:
+        if not self._may_go_on({*self.absent(), *ranks}):
             least = f"--min-ranks {self._min_ranks}" if self._min_ranks else "it was started without --min-ranks"
             return [], f"the job cannot go on with {left} ranks: {least}", ""
         for host in named:
@@ -253,6 +255,8 @@ class ElasticMembership(Membership, ABC):
 
     def _form_if_complete(self, now_ns: int) -> list[Action]:
         """See Membership. Whoever leaves does so once all have joined: what it has is kept then."""
+        if self.together:
+            return super()._form_if_complete(now_ns)
         if self.dividing.home == ():
             self._leaving = set()  # when they were to, that was not known
         if not self._all_joined():
@@ -305,7 +309,7 @@ class ElasticMembership(Membership, ABC):
         if not self._coming or self._is_done():
             return super()._give_up(now_ns, reason)
         self._coming = set()
-        return []
+        return self._start_all(now_ns) if self.together else []
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         """See Membership. Now is the time for what makes later steps faster, or safer."""
@@ -344,6 +348,8 @@ class ElasticMembership(Membership, ABC):
         actions = super().on_committed(rank, generation, step, committed_ns, loss, first)
         if generation == self.generation:
             self._planned.committed(step, first=first)
+        if self.together and (self._coming or self._leaving) and not self._planned.reason:
+            self._planned.reason = "all ranks start anew on the hosts that the job has now"
         return [*actions, *self._go_over(committed_ns)]
 
     def _go_over(self, now_ns: int) -> list[Action]:
@@ -355,28 +361,48 @@ class ElasticMembership(Membership, ABC):
 
     # ---- ranks that start anew together ---------------------------------------------------------------
 
-    def _start_all(self) -> list[Action]:
+    def _start_all(self, now_ns: int) -> list[Action]:
         """Have all ranks start anew, first that whose host opens the store in which they find each other."""
-        self._starts, self._store = bool(self._waiting), ""
+        self._starts, self._store, self._joins = False, "", {}
+        actions = [action for rank in sorted(self._leaving) for action in self._retire(now_ns, rank)]
+        actions += self._place_waiting(now_ns)
+        self._starts, self._coming = not self._can_start(), set()
         if self._starts:
-            return []
+            return actions
+        actions += self._close_gaps(now_ns)
         incarnation = 1 + max(record.incarnation for record in self.ranks.values())
         for record in self.ranks.values():
             record.begin_anew()
             record.incarnation, record.alive, record.connected = incarnation, False, False
-        return [self._order(0)]
+        return [*actions, *([self.tell()] if self._min_ranks else []), self._order(0)]
+
+    def _can_start(self) -> bool:
+        return not self._waiting or self._may_go_on(self._waiting)
+
+    def _close_gaps(self, now_ns: int) -> list[Action]:
+        """torch numbers ranks from 0 without gaps: the last ranks leave their places to those that have no host."""
+        size, actions = self.world_size - len(self._waiting), list[Action]()
+        gaps = sorted(rank for rank in self._waiting if rank < size)
+        last = [rank for rank in range(size, self.world_size) if rank not in self._waiting]
+        for gap, rank in zip(gaps, last, strict=True):
+            self.ranks[gap].host = self.ranks[rank].host
+            del self._waiting[gap]
+            actions += self._retire(now_ns, rank)
+        return actions
 
     def _order(self, rank: int) -> Adopt:
         record = self.ranks[rank]
         if not self.together:
             return Adopt(record.host, rank, record.incarnation)
-        load = Counter(each.host for each in self.ranks.values())
+        absent = self.absent()
+        load = Counter(each.host for number, each in self.ranks.items() if number not in absent)
         on_hosts = (load[record.host], sorted(load).index(record.host), len(load))
-        return Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts)
+        return Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts, load.total())
 
     def on_store(self, store: str) -> list[Action]:
         """The first of them has started, and the others find each other there."""
         if store == self._store:
             return []  # the others have started there
         self.together, self._store = True, store
-        return [self._order(rank) for rank, record in self.ranks.items() if not record.alive]
+        absent = self.absent()
+        return [self._order(rank) for rank, record in self.ranks.items() if not record.alive and rank not in absent]

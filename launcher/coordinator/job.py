@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place
@@ -95,7 +96,8 @@ class Job(ElasticMembership):
         members = {rank: cluster.incarnations[rank] for rank in cluster.members}
         job = Job(world_size, generation=cluster.generation, members=members, **options)  # type: ignore[arg-type]
         job.recall(now_ns, cluster)
-        job.together, job._starts = cluster.together, cluster.together and bool(job._waiting)
+        job.together = cluster.together
+        job._starts = cluster.together and not job._waiting.keys().isdisjoint(cluster.members)
         job.term, job.step = term, cluster.step
         job._number = max(cluster.number, term.number << TERM_BITS)
         if len(job.quorum.standing) > 1:  # whether ranks act on the newest already, nobody here knows
@@ -139,6 +141,7 @@ class Job(ElasticMembership):
             there = {rank: incarnation for rank, incarnation, _ in ranks}
             here = {r: s for r, s in self.ranks.items() if s.host == known.index and not s.finished}
             given = {r: s for r, s in here.items() if there.get(r, -1) < (s.incarnation if self.together else 0)}
+            given = {r: s for r, s in given.items() if not (self.together and r in self._coming)}
             over = len(here) - known.capacity + known.drained if self._min_ranks else 0
             for rank in sorted(given, reverse=True)[: max(0, over)]:  # its place was given to another one meanwhile
                 del given[rank]
@@ -260,9 +263,11 @@ class Job(ElasticMembership):
         return super()._begin_trainer(now_ns, trainer)
 
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
-        division = self.dividing.decide(
-            joins, self.generation, lambda number: self._reachable(joins, number), solo=solo, better=self._better
-        )
+        reachable = partial(self._reachable, joins)
+        if self.together and self._min_ranks:
+            division = self.dividing.resize(joins, self.generation, reachable)
+        else:
+            division = self.dividing.decide(joins, self.generation, reachable, solo=solo, better=self._better)
         decision = division.decision
         if isinstance(decision, Impossible):
             return division
@@ -313,7 +318,7 @@ class Job(ElasticMembership):
 
     def _before_form(self, joins: Mapping[int, Join], partition: Partition) -> list[Action]:
         # How large its snapshots will be a rank knows only once it has its layers: parity comes a generation later.
-        if any(joined.partitions[-1].number != partition.number for joined in joins.values()):
+        if not self.together and any(joined.partitions[-1].number != partition.number for joined in joins.values()):
             if partition.number == self.generation:
                 self._current, self.placement = None, 0
             self._unplaced = self._current is None and len({self.ranks[rank].host for rank in joins}) > 1
@@ -429,6 +434,6 @@ class Job(ElasticMembership):
 
         lost = [index for index, host in self.book.all.items() if host.lost]
         found["redundancy"] = redundancy_row(self._current, self._protected, lost)
-        found["stages"] = stage_rows(self.dividing.now.stages)
+        found["stages"] = stage_rows(() if self.together else self.dividing.now.stages)
         found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.dividing.stragglers.slow)]
         return found

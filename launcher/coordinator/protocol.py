@@ -51,6 +51,7 @@ from holdfast.proto.messages import (
     Ready,
     Restored,
     Retire,
+    Retired,
     StopJob,
     Suspect,
     Term,
@@ -233,7 +234,7 @@ class CoordinatorProtocol:
                 self._leave_charge({"event": "coordinator_resigned", "reason": reason})
         elif not isinstance(hello, Hello):
             return self._end(stream, "the first message of a stream is a hello")
-        elif not 0 <= hello.rank < self._world_size or hello.world_size != self._world_size:
+        elif not self._belongs(hello):
             size = self._world_size
             return self._end(stream, f"rank {hello.rank} of {hello.world_size} does not belong to a job of {size}")
         else:
@@ -244,6 +245,11 @@ class CoordinatorProtocol:
         else:
             self._asking.append(caller)
             self._elect(now_ns)
+
+    def _belongs(self, hello: Hello) -> bool:
+        """Whether it can be a rank of this job. Those of a script may have been started as fewer."""
+        fewer = hello.together and hello.world_size < self._world_size
+        return 0 <= hello.rank < hello.world_size and (fewer or hello.world_size == self._world_size)
 
     def _admit(self, now_ns: int, caller: RankCaller | AgentCaller) -> None:
         """Hear whoever calls, and what it has said until now."""
@@ -468,6 +474,8 @@ def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, forei
             return job.on_rank_failed(now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):
             return job.on_agent_failed(host, reason, waits=waits)
+        case Retired(held):
+            job.book.all[host].held = held
         case Leaving():
             return job.on_leaving(now_ns, host)
         case Learnt(term, number):

@@ -460,7 +460,7 @@ class Keep(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
-    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving")
+    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     EXITED_FIELD_NUMBER: _ClassVar[int]
@@ -469,6 +469,7 @@ class AgentMessage(_message.Message):
     PROMISED_FIELD_NUMBER: _ClassVar[int]
     LEARNT_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_FIELD_NUMBER: _ClassVar[int]
     hello: AgentHello
     started: RankStarted
     exited: RankExited
@@ -477,7 +478,8 @@ class AgentMessage(_message.Message):
     promised: Promised
     learnt: Learnt
     leaving: Leaving
-    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ...) -> None: ...
+    retired: Retired
+    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
     __slots__ = ("host", "ranks", "world_size", "cluster", "promised")
@@ -548,6 +550,12 @@ class Learnt(_message.Message):
 class Leaving(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class Retired(_message.Message):
+    __slots__ = ("held",)
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    held: _containers.RepeatedCompositeFieldContainer[HeldBefore]
+    def __init__(self, held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Beat(_message.Message):
     __slots__ = ("alone",)
@@ -787,20 +795,22 @@ class HostInfo(_message.Message):
     def __init__(self, host: _Optional[int] = ..., domain: _Optional[str] = ...) -> None: ...
 
 class Adopt(_message.Message):
-    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts")
+    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOGETHER_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
     ON_HOSTS_FIELD_NUMBER: _ClassVar[int]
+    WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     host: int
     rank: int
     incarnation: int
     together: bool
     store: str
     on_hosts: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ...) -> None: ...
+    world_size: int
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)

@@ -26,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, Join, Participant, Restored, Source
+from holdfast.proto.messages import Form, HeldBefore, Join, Participant, Restored, Source
 
 from .. import rng
 from ..comm.group import Group
@@ -66,6 +66,10 @@ class Protected:
         self._batches: Batches | None = None
         self._loader: Any = None
         self._uncommitted = 0
+        self._ranks_before = 0
+        """World size of the state that was loaded."""
+        self._inexact_since = 0
+        """First step after the job changed its size; 0: it never did."""
         self._within: int | None = None
         """The epoch that the loop over epochs() is in."""
         self._last = 0
@@ -84,8 +88,9 @@ class Protected:
                 raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
             self._device = device = choose_device(None, session.identity.local_rank)
             self._others = others = self._meet(disk or CheckpointRequest())
-            session.check_faults()
             identity = session.identity
+            if not identity.incarnation:  # later there may be fewer ranks
+                session.check_faults()
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
@@ -284,7 +289,7 @@ class Protected:
     def state_dict(self) -> dict[str, Any]:
         """What the loop remembers, and where it is in the data."""
         data = self._batches.state_dict() if self._batches is not None else self._position
-        loop = {"told": self._told, "turn": self._turn}
+        loop = {"told": self._told, "turn": self._turn, "inexact_since": self._inexact_since}
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -293,6 +298,7 @@ class Protected:
         self.memory.update(state["memory"])
         self._told, self._turn = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
+        self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
         if before != now and self._position is not None:  # each had a share of the data
             self._position["taken"] = self._position["taken"] * before // now
 
@@ -335,11 +341,13 @@ class Protected:
         """What this process can go on from: its own state only if the job begins."""
         identity, snapshots = self._session.identity, self._snapshots
         begins = identity.incarnation == 0 and not self._checkpoints.resumes
+        held = snapshots.held()
         return Join(
             rank=identity.rank,
             live_step=self.step if begins else NO_STEP,
             peers=self._state.peers(),
-            held=snapshots.held().get(0, {}),
+            held=held.pop(0, {}),
+            before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
             disk=frozenset(self._checkpoints.steps()),
             plan=self._state.plan_digest.hex(),
             compute=self._compute,
@@ -350,16 +358,21 @@ class Protected:
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Become the state that all go on from."""
         self._snapshots.redundancy.placement = formed.placement
+        self._state.partition = formed.partition.number
         if formed.fresh:
             self._state.step = 0
             sources = []
         else:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
         self._session.lease.joined(formed.generation, formed.resume_step)
-        self._snapshots.goes_on_from(formed.resume_step)
+        self._snapshots.goes_on_from(formed.resume_step, formed.kept.number)
         rungs = {source.rung for source in sources}
         self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")
-        return Restored(formed.generation, formed.resume_step, tuple(sources))
+        note, ranks = "", self._session.identity.world_size
+        if formed.partition.number and self._ranks_before != ranks:
+            note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
+            self._inexact_since = self._inexact_since or self.step + 1
+        return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._inexact_since)
 
 
 def protect(

@@ -76,13 +76,15 @@ class ScriptSnapshots(Snapshots):
         """What all ranks hold was decided on."""
         with self._gate:
             self._keep = keep
+            self._former = self._former if keep.sealed == NO_STEP else None
             self.durability = Durability(keep.sealed, keep.protected, keep.placement, keep.due)
             self.saver.tell(self._slot, self.steps(), self.durability)
             self._go_on()
             self._gate.notify_all()
 
     def _go_on(self) -> None:
-        half = free_half(self._steps, self._keep) if self._waiting is not None else None
+        steps = {half: step for half, step in enumerate(self.steps()) if half != self._former}
+        half = free_half(steps, self._keep) if self._waiting is not None else None
         if self._waiting is not None and half is not None:
             job, self._waiting, self._late = self._waiting, None, False
             self._start(half, job)
@@ -138,8 +140,16 @@ class ScriptSnapshots(Snapshots):
                     self._steps[half] = NO_STEP
                     self._discard(self._halves[half].half, job.step)
 
-    def goes_on_from(self, step: int) -> None:
-        """All ranks go on from the state after `step`: what is newer will be done again, what is older nobody needs."""
+    def goes_on_from(self, step: int, before: int) -> None:
+        """All ranks go on from the state after `step`: what is newer will be done again, what is older nobody needs.
+
+        If it was kept under another partition, `before`, it stays until all ranks hold a step under the present one.
+        """
+        if before != self._owner.partition:
+            for half in list(self._halves):
+                self._unmap(half)  # any rank of this host may have had one of them filled, and with another size
+            self.held()
+            self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, before)), None)
         with self._gate:
             self._steps = {half: held if held <= step else NO_STEP for half, held in self._steps.items()}
             self._keep = Keep(decided=step, steps=frozenset({step}))

@@ -210,12 +210,11 @@ class ScriptState:
     # ---- capture ------------------------------------------------------------------------------------
 
     partition = 0
-    """What is kept is found by name, whoever kept it."""
+    """Another one begins when the job starts anew with another number of ranks."""
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """See StateOwner."""
-        del before
-        return self._peers
+        return self._peers if before.number == self.partition else before.stages[0].ranks
 
     def peers(self) -> tuple[int, ...]:
         """Ranks that have the same tensors, this one included."""
@@ -306,7 +305,7 @@ class ScriptState:
         return {
             "step": self.step,
             "signature": self.plan_digest.hex(),
-            "origin": {**self._origin, "generation": self.born},
+            "origin": {**self._origin, "generation": self.born, **self._ranks()},
             "user": {name: value.state_dict() for name, value in self._others.items()},
             "extra": {name: module.get_extra_state() for name, module in self._named.speaking.items()},
             "groups": [group for kept in self._kept for group in kept.groups()],
@@ -318,6 +317,10 @@ class ScriptState:
             "config": self._named.config,
             "early": sorted(self._early),
         }
+
+    def _ranks(self) -> dict[str, list[int]]:
+        """For the saver, which otherwise waits for as many ranks as the job began with."""
+        return {"ranks": list(range(self._world_size))} if self.partition else {}
 
     # ---- restore ------------------------------------------------------------------------------------
 

@@ -16,9 +16,11 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "tests" / "helpers")]
 
 import jobs  # noqa: E402
+from hosts import Hosts, start_job, wait_for  # noqa: E402
 
 FEATURES = ROOT / "tests" / "helpers" / "scripts" / "features.py"
 ELASTIC = ROOT / "tests" / "helpers" / "scripts" / "elastic.py"
+LONG = int(os.environ.get("HOLDFAST_LONG", "0"))
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +85,7 @@ class History:
 
 
 def history(seed: int, steps: int) -> History:
-    """Ranks are lost for good or replaced, leave and come back; some of it while the job goes over to other ranks."""
+    """Ranks are lost for good or replaced, leave, come back and straggle; some of it while the job goes over."""
     draw = random.Random(seed)
     stages, replicas = draw.choice([(4, 1), (2, 2), (3, 2), (1, 4), (2, 3), (4, 2), (8, 1)])
     ranks = range(stages * replicas)
@@ -104,6 +106,8 @@ def history(seed: int, steps: int) -> History:
             orders.append(f"{number}:kill {rank}")
         else:
             orders.append(f"{number}:kill {rank}")
+    if seed % 4 == 1:
+        orders.append(f"2:slow {draw.choice(ranks)}")
     return History(stages, replicas, seed % 3 == 0, ";".join(orders), faults)
 
 
@@ -114,7 +118,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> jobs.Ended:
 
 
 @pytest.mark.slow("three losses or more each, with every process anew")
-@pytest.mark.parametrize("seed", range(5 * int(os.environ.get("HOLDFAST_LONG", "0")) or 2))
+@pytest.mark.parametrize("seed", range(4 * LONG or 2))
 def test_whatever_happens_to_the_ranks_the_end_is_that_of_one(
     tmp_path: Path, undisturbed: jobs.Ended, seed: int
 ) -> None:
@@ -127,3 +131,38 @@ def test_whatever_happens_to_the_ranks_the_end_is_that_of_one(
     assert [event["ledger"] for event in run.events if event["event"] == "trained"][-1] == undisturbed.told()[-1][
         "ledger"
     ]
+
+
+@pytest.mark.slow("three hosts start")
+@pytest.mark.skipif(not LONG or Hosts.available() is not None, reason="needs HOLDFAST_LONG, and network namespaces")
+@pytest.mark.parametrize("seed", range(LONG))
+def test_a_host_of_three_is_lost_after_a_rank_and_the_end_is_that_of_one(undisturbed: jobs.Ended, seed: int) -> None:
+    draw = random.Random(seed)
+    stages, replicas = draw.choice([(3, 1), (1, 3), (3, 2), (2, 3), (6, 1)])
+    each, lost = stages * replicas // 3, draw.randrange(3)
+    first = f"2:{draw.choice(['kill', 'gone', 'drain']) if each > 1 else 'kill'} {draw.randrange(3 * each)}"
+    orders = ";".join([first, *(f"{step}:pause" for step in range(3, 17)), "17:ask lose"])
+    grid = ("--stages", str(stages), "--replicas", str(replicas), "--orders", orders)
+    options = ("--min-ranks", "1", "--host-lease", "30", *(("--zero", "1") if seed % 3 == 0 else ()))
+    with Hosts(3) as hosts:
+        job = start_job(hosts, ELASTIC, grid, nproc=each, options=options, env={"ELASTIC_SHARED": str(hosts.folder)})
+        wait_for((hosts.folder / "lose").exists, jobs.DEADLINE_S, "step 17")
+        hosts[lost].kill()
+        (hosts.folder / "lose").unlink()
+        run = job.wait(jobs.DEADLINE_S, only={0, 1, 2} - {lost})
+        same(run, undisturbed)
+        assert len({rank for _, ranks, _ in formed(run)[-1] for rank in ranks}) <= 2 * each
+
+
+@pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")
+@pytest.mark.parametrize(("stages", "replicas"), [(1, 3), (3, 1)])
+def test_a_slow_rank_is_named_and_given_less(
+    tmp_path: Path, undisturbed: jobs.Ended, stages: int, replicas: int
+) -> None:
+    grid = ("--stages", str(stages), "--replicas", str(replicas), "--orders", "4:slow 1")
+    run = jobs.job(tmp_path, 3, ELASTIC, *grid, "--out", str(tmp_path / "out"), options=("--min-ranks", "1"))
+    same(run, undisturbed)
+    assert 1 in [event["rank"] for event in run.events if event["event"] == "straggler"], run.err
+    assert formed(run), run.err
+    work = [units * dealt[ranks.index(1)] for one in formed(run) for units, ranks, dealt in one if 1 in ranks]
+    assert min(work) <= 8 * 8 / 3 / 2, run.err

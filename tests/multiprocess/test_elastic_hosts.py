@@ -1,4 +1,4 @@
-"""Elastic jobs on three hosts: stop notices, lost hosts, protected scripts. Part of `make test-long`."""
+"""Elastic jobs on three hosts: stop notices and protected scripts. Part of `make test-long`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
+sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers"), str(Path(__file__).resolve().parent)]
 
 import jobs  # noqa: E402
-from host_losses import SCRIPT, compare, count, is_protected, steps_of  # noqa: E402
+from host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of  # noqa: E402
 from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
+from test_protect import SCRIPTS, different, left_in, run  # noqa: E402
 
 from holdfast.ckpt.saver.choose import committed_steps  # noqa: E402
 
@@ -101,3 +102,46 @@ def test_sigterm_to_all_hosts_saves_the_last_step_within_the_grace(hosts: Hosts,
     assert set(ended.codes.values()) == {75}, ended.err
     assert time.monotonic() - began < GRACE_S / 2, ended.err
     assert max(committed_steps(hosts.folder / "saved")) >= (step if late else steps_of(job))
+
+
+@pytest.mark.parametrize(("sharded", "gone", "notice"), [(True, 0, False), (False, 1, False), (True, 1, True)])
+def test_a_protected_script_shrinks_and_grows_as_it_would_through_checkpoints(
+    hosts: Hosts, tmp_path: Path, sharded: bool, gone: int, notice: bool
+) -> None:
+    """Three ranks, two, three. The reference is three jobs of these sizes, each resumed from the disk of the last."""
+    script = ("--steps", "300", *(["--sharded"] if sharded else []))
+    slow = [*script, "--until", str(hosts.folder / "hurry")]
+    options = [*OPTIONS, "--checkpoint-dir", str(hosts.folder / "saved"), "--checkpoint-every", "10"]
+    job = start_job(hosts, SCRIPTS / "ddpjob.py", slow, nnodes="2:3", options=options, env={"HOLDFAST_TOKEN": "test"})
+    wait_for(lambda: is_protected(job), DEADLINE_S, "parity")
+    if notice:
+        job.processes[gone].send_signal(signal.SIGTERM)
+        assert job.wait(GRACE_S, only={gone}).code == 75, job.tails()
+    hosts[gone].kill()
+    wait_for(lambda: count(job, "placement") == 2 and is_protected(job), DEADLINE_S, "parity of two ranks")
+    shrunk = events(job, "formed")[-1]["resume_step"]
+    wait_for(lambda: max(committed_steps(hosts.folder / "saved"), default=0) > shrunk, DEADLINE_S, "their checkpoint")
+    come_back(job, gone, leader(job, (gone,)))
+    wait_for(lambda: count(job, "placement") == 3 and is_protected(job), DEADLINE_S, "parity of three ranks")
+    (hosts.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S)
+    assert ended.code == 0, ended.err
+    assert [len(one["members"]) for one in events(job, "formed")] == [3, 2, 3]
+    changes = events(job, "recovery") + events(job, "repartition")
+    assert [(one["exact"], "disk" in one["sources"]) for one in changes] == [(False, False)] * 2
+    assert f"done, NOT exact since step {shrunk + 1}" in ended.err
+    disk = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "1000", "--resume", "latest")
+    for ranks, end in ((3, shrunk), (2, events(job, "formed")[-1]["resume_step"]), (3, 300)):
+        expected = run(tmp_path, *disk, ranks=ranks, arguments=(*script, "--end", str(end)))
+    found = left_in(job.folder / "out", 3, ended.err, ended.events)
+    assert different(found.states, expected.states) == []
+    assert found.seen == expected.seen
+
+
+def test_a_protected_script_goes_on_without_a_device_and_survives_a_kill_afterwards(tmp_path: Path) -> None:
+    faults = ["rank=2,step=10,at=backward,kind=gone", "rank=0,step=30,at=backward,kind=kill"]
+    ended = jobs.job(tmp_path, 3, SCRIPTS / "ddpjob.py", "--out", "out", faults=faults, options=("--min-ranks", "2"))
+    assert ended.code == 0, ended.err
+    assert [len(one["members"]) for one in ended.events if one["event"] == "formed"] == [3, 2, 2], ended.err
+    assert [one["exact"] for one in ended.events if one["event"] == "recovery"] == [False, True], ended.err
+    assert "done, NOT exact" in ended.err

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from test_job import Cluster, event, of
@@ -70,9 +72,10 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
     assert paced.job.status()["stragglers"] == []
 
 
-def test_a_slow_stage_gets_less_to_compute() -> None:
+@pytest.mark.parametrize("slowdown", [3, 1000])
+def test_a_slow_stage_gets_less_to_compute(slowdown: int) -> None:
     paced = Paced(CHAIN)
-    assert len(of(Fence, paced.report([1, 3, 1, 1], 50))) == 1
+    assert len(of(Fence, paced.report([1, slowdown, 1, 1], 50))) == 1
     (stage,) = [stage for stage in paced.job.dividing.now.stages if 1 in stage.ranks]
     assert stage.units * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
 

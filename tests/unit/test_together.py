@@ -13,7 +13,7 @@ from test_job import S, host, of, state_told
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import heed_agent
-from holdfast.proto.messages import Adopt, Fence, Form, Holds, Join, RankExited, RankStarted, StopJob
+from holdfast.proto.messages import Adopt, Fence, Form, Holds, Join, RankExited, RankStarted, Retire, StopJob
 
 STORE = "host0:7"
 
@@ -21,8 +21,8 @@ STORE = "host0:7"
 class Script:
     """Three ranks on as many hosts, in a loop of their own."""
 
-    def __init__(self, *, spread: bool = True) -> None:
-        self.job, self.held = Job(3, lease_ns=6 * S, spread=spread), dict[int, frozenset[int]]()
+    def __init__(self, *, spread: bool = True, min_ranks: int = 0) -> None:
+        self.job, self.held = Job(3, lease_ns=6 * S, spread=spread, min_ranks=min_ranks), dict[int, frozenset[int]]()
         for rank in range(3):
             self.job.on_agent_hello(S, host(rank, capacity=2 if spread else 1), [(rank, 0, 100 + rank)])
         self.formed = self.join(live=0)
@@ -143,3 +143,20 @@ def test_a_coordinator_that_takes_over_learns_of_it_from_the_agents() -> None:
     job.on_agent_hello(3 * S, told, [(0, 1, 9)])
     assert {rank for rank, _, _ in orders(job.on_store(STORE))} == {1, 2}
     assert of(StopJob, job.on_tick(3 * S)) == []
+
+
+def test_an_elastic_script_starts_anew_with_fewer_ranks_and_no_gap_and_with_all_when_a_host_comes() -> None:
+    script = Script(spread=False, min_ranks=2)
+    job = script.job
+    lost = [*job.on_agent_gone(S, 1), *job.on_probe(S, 1, refused=True)]
+    assert of(Retire, lost) == [Retire(2, 2, 0)]
+    adopts = [one for one in (*lost, *script.started(0, job.ranks[0].incarnation)) if isinstance(one, Adopt)]
+    assert [(one.rank, one.host, one.world_size) for one in adopts] == [(0, 0, 2), (1, 2, 2)]
+    held = {slot: frozenset({6, 7} if slot < 2 else {6}) for slot in range(3)}
+    for rank in range(2):
+        job.on_join(S, rank, job.generation, Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation))
+    assert (job.step, len(job.members)) == (6, 2), "the share of rank 2 is needed too"
+    assert orders(job.on_agent_hello(S, host(3), [])) == [], "not before the two have kept a step"
+    job.on_committed(0, job.generation, 7, S, 1.0, True)
+    grown = job.on_committed(0, job.generation, 8, S, 1.0, False)
+    assert [one.world_size for one in grown if isinstance(one, Adopt)] == [3]

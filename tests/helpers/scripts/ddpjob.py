@@ -43,6 +43,7 @@ def main() -> None:
     """Train; each rank writes how far it is, and at the end weights, moments, losses and the samples that it saw."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--end", type=int, help="stop after this step; the schedule is that of --steps")
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--accumulate", type=int, default=1, help="batches to an update")
     parser.add_argument("--out", type=Path, required=True)
@@ -90,7 +91,7 @@ def main() -> None:
 
     losses, seen = run.memory.setdefault("losses", []), run.memory.setdefault("seen", [])
     scores = run.memory.setdefault("scores", [])
-    for step, (x, y, indices) in run.batches(loader, until=arguments.steps):
+    for step, (x, y, indices) in run.batches(loader, until=arguments.end or arguments.steps):
         print(run.step, file=told, flush=True)
         if arguments.until is not None and not arguments.until.exists():
             time.sleep(0.3)

@@ -3,7 +3,8 @@
     elastic.py [--steps N] [--stages N] [--replicas N] [--units N] [--orders 'STEP:ORDER;...'] [--out DIR]
 
 Orders, which rank 0 gives once before that step: `drain 3`, `back 3`, `gone 3`, `kill 3`; `await 3`: until rank 3 is
-there again; `saved 8`: until step 8 is on disk. The model has dropout, its data draws random numbers, gradients are
+there again; `saved 8`: until step 8 is on disk; `slow 3`: its layers take longer from now on; `ask NAME`: make the file
+NAME in SHARED, and wait until the test removes it. The model has dropout, its data draws random numbers, gradients are
 clipped, the optimizer has two groups. One process without an agent is the reference.
 """
 
@@ -23,10 +24,13 @@ from safetensors.torch import save_file
 from torch import nn
 
 from holdfast.launcher.client import ControlClient
-from holdfast.runtime import Trainer
+from holdfast.runtime import Trainer, pace
 
 DIM, WORDS, CONTEXT = 16, 32, 4
 AWAIT_S = 60.0
+SLOW_S = 0.02
+SHARED = Path(os.environ.get("ELASTIC_SHARED", "."))
+"""A folder that all hosts see."""
 
 
 class Block(nn.Module):
@@ -37,6 +41,8 @@ class Block(nn.Module):
         self.norm, self.linear, self.drop = nn.LayerNorm(DIM), nn.Linear(DIM, DIM), nn.Dropout(0.2)
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
+        if (SHARED / f"slow-{os.environ.get('RANK')}").exists():
+            time.sleep(SLOW_S)
         changed: torch.Tensor = self.drop(torch.tanh(self.linear(self.norm(h))))
         return h + changed
 
@@ -80,6 +86,13 @@ def obey(orders: str) -> None:
                 assert not refused, refused
             elif what == "await":
                 until(lambda: client.status(10.0)["ranks"][int(rank)]["connected"], order)  # noqa: B023
+            elif what == "slow":
+                (SHARED / f"slow-{rank}").touch()
+            elif what == "pause":  # parity is confirmed by steps, and these take no time
+                time.sleep(0.2)
+            elif what == "ask":
+                (SHARED / rank).touch()
+                until(lambda: not (SHARED / rank).exists(), order)  # noqa: B023
             elif what == "saved":
                 until((Path(os.environ["HOLDFAST_CHECKPOINTS"]) / f"step-{int(rank):08}" / "COMMIT").exists, order)
             else:
@@ -96,6 +109,8 @@ def main() -> None:
     parser.add_argument("--orders", default="")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
+    if "slow" in arguments.orders:
+        pace.STEPS, pace.SECONDS = 1, 0.0  # a report of every step: the job is short
     orders = dict(order.strip().split(":") for order in arguments.orders.split(";") if order.strip())
     trainer = Trainer(
         layers=[lambda: nn.Embedding(WORDS, DIM), *[Block] * (arguments.units - 2), lambda: nn.Linear(DIM, WORDS)],
@@ -112,7 +127,7 @@ def main() -> None:
     told = []
     for step in trainer.steps(until=arguments.steps):
         if trainer.rank == 0 and str(step.number) in orders:
-            given = Path(f"given-{step.number}")  # once: it may be rank 0 that is lost by it
+            given = SHARED / f"given-{step.number}"  # once: it may be rank 0 that is lost by it
             if not given.exists():
                 given.touch()
                 obey(orders[str(step.number)])
