@@ -15,6 +15,7 @@ from types import NoneType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from .gen import control_pb2 as pb
+from .plan import Partition
 
 Value = TypeVar("Value")
 
@@ -49,9 +50,20 @@ def to_proto(value: Any) -> Any:
 
 def of_proto(kind: type[Value], message: Any) -> Value:
     """The value that says the same. What is not there is as the value has it by default."""
-    sent = _sent(kind)  # type: ignore[arg-type]
-    there = [(name, read) for name, read, optional in sent if not optional or message.HasField(name)]
-    return kind(**{name: read(getattr(message, name)) for name, read in there})
+    zeros, readers = _reading(kind)  # type: ignore[arg-type]
+    values = zeros.copy()
+    for descriptor, item in message.ListFields():  # only those that are set: most of a Join's are not
+        name, read = readers[descriptor]
+        values[name] = item if read is _plain else read(item)
+    return kind(**values)
+
+
+@cache
+def _reading(kind: Any) -> tuple[dict[str, Any], dict[Any, tuple[str, Callable[[Any], Any]]]]:
+    """The fields of an empty message, which all values share; and name and reader by descriptor."""
+    empty = getattr(pb, kind.__name__)()
+    zeros = {name: read(getattr(empty, name)) for name, read, optional in _sent(kind) if not optional}
+    return zeros, {empty.DESCRIPTOR.fields_by_name[name]: (name, read) for name, read, _ in _sent(kind)}
 
 
 @cache
@@ -92,15 +104,35 @@ def _plain(item: Any) -> Any:
 @cache
 def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
     """Makes of a field what a value has in it that is of type `hint`. `inner`: of an element; see _element."""
+    if hint is Partition:
+        return _once(partial(of_proto, hint))
     if is_dataclass(hint):
         return partial(of_proto, hint)  # type: ignore[arg-type]
     outer, types = get_origin(hint), get_args(hint)
     if outer not in (Mapping, tuple, frozenset):
         return _plain
     if inner:
-        whole = _reader(hint)
-        return lambda message: whole(getattr(message, message.DESCRIPTOR.fields[0].name))
+        return _once(partial(_only_field, _reader(hint)))
     one = _reader(types[1] if outer is Mapping else types[0], inner=True)
+    # Protobuf's containers are slow to iterate by items() and by element; keys and slices are made in C.
     if outer is Mapping:
-        return dict if one is _plain else lambda items: {key: one(item) for key, item in items.items()}
-    return outer if one is _plain else lambda items: outer(map(one, items))
+        return lambda items: {key: one(items[key]) for key in items}
+    return (lambda items: outer(items[:])) if one is _plain else lambda items: outer(map(one, items[:]))
+
+
+def _only_field(read: Callable[[Any], Any], message: Any) -> Any:
+    return read(getattr(message, message.DESCRIPTOR.fields[0].name))
+
+
+def _once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Reads a message that equals the one before only once: a thousand ranks report the same steps and partitions."""
+    last: tuple[Any, Any] = (None, None)
+
+    def reader(message: Any) -> Any:
+        nonlocal last
+        found, data = last, message.SerializeToString()
+        if found[0] != data:
+            found = last = (data, read(message))
+        return found[1]
+
+    return reader

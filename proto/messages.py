@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from .ids import NO_STEP
 from .plan import AT_FIRST, Partition, Stage
@@ -131,8 +131,9 @@ class Join:
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps wholly copied under that partition."""
-        found = {one.partition: one.held for one in self.before} | {self.held_under: self.held}
-        return found.get(partition, {})
+        if partition == self.held_under:
+            return self.held
+        return next((one.held for one in self.before if one.partition == partition), {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +276,9 @@ class Source:
     step: int = NO_STEP
 
 
+LIVE: Final = Source("live")
+
+
 @dataclass(frozen=True, slots=True)
 class Participant:
     """A rank in a generation: which process, on which host, and what its state comes from."""
@@ -287,7 +291,7 @@ class Participant:
 
 class _Sources(dict[int, Source]):
     def __missing__(self, rank: int) -> Source:
-        return Source("live")
+        return LIVE
 
 
 @dataclass(frozen=True, slots=True)

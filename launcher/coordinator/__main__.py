@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import gc
 import hmac
 import os
 import sys
@@ -125,6 +126,9 @@ def main() -> int:
     parser.add_argument("--standby", action="store_true", help="do not lead until agents ask for it")
     parser.add_argument("--hosts", type=int, default=1, help="hosts that the job starts with")
     arguments = parser.parse_args()
+    # The reports of a thousand ranks live until the Form: by default they set off collections that free nothing.
+    gc.freeze()
+    gc.set_threshold(100_000)
     return asyncio.run(serve(arguments, process.begin(arguments, "coordinator")))
 
 

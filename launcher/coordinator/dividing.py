@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from holdfast.proto.elastic import EQUAL, Costs, repartition, reroute, step_seconds
@@ -173,12 +173,14 @@ class Dividing:
         """The newest step that the ranks of `wanted` can get, from whichever partition kept it."""
         found: list[tuple[bool, Division]] = []
         for kept in sorted(self.known.values(), key=lambda partition: partition.number, reverse=True):
-            held = {rank: replace(joined, held=joined.under(kept.number)) for rank, joined in reports.items()}
+            held, elsewhere = dict(reports), reachable(kept.number)
+            for rank in [rank for rank, joined in reports.items() if joined.held_under != kept.number]:
+                held[rank] = replace(reports[rank], held=reports[rank].under(kept.number))
             if kept == wanted:
-                decision = choose(held, reachable(kept.number), solo=solo)
+                decision = choose(held, elsewhere, solo=solo)
             else:
-                decision = self._go_over(held, kept, wanted, reachable(kept.number))
-            whole = self._is_whole(kept, decision, held_everywhere(list(held.values()), reachable(kept.number)))
+                decision = self._go_over(held, kept, wanted, elsewhere)
+            whole = self._is_whole(kept, decision, held_everywhere(list(held.values()), elsewhere))
             if not whole and isinstance(decision, Resume) and decision.sources:
                 # It is only in the memory of ranks: they are to keep it at once.
                 live = all(source.rung in ("live", "peer") for source in decision.sources.values())
@@ -205,12 +207,14 @@ class Dividing:
         """The reports as they count for the ranks of that partition."""
         units = _units(self.stages(wanted))
         replicates = all(joined.replicates for joined in joins.values())
+        alike: dict[frozenset[int], list[int]] = {}
+        for rank in sorted(units):
+            alike.setdefault(units[rank], []).append(rank)
         found = {}
         for rank, joined in joins.items():
             before = joined.partitions[-1]
             if before.number != wanted.number:
-                mine = units.get(rank, frozenset())
-                peers = tuple(sorted(other for other, theirs in units.items() if theirs == mine))
+                peers = tuple(alike.get(units.get(rank, frozenset()), ()))
                 joined = replace(joined, peers=peers if replicates else (rank,))
                 if joined.live_step and not self._stays(rank, before, wanted, replicates=replicates):
                     joined = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
@@ -276,7 +280,8 @@ def _members(stages: Iterable[Stage]) -> frozenset[int]:
     return frozenset(rank for stage in stages for rank in stage.ranks)
 
 
-def _units(stages: Iterable[Stage]) -> dict[int, frozenset[int]]:
+@lru_cache(KNOWN)  # asked for once for each rank
+def _units(stages: tuple[Stage, ...]) -> Units:
     """What each rank hosts."""
     found: dict[int, frozenset[int]] = {}
     begin = 0

@@ -108,6 +108,8 @@ class ElasticMembership(Membership, ABC):
 
     def absent(self) -> Collection[int]:
         """See Membership. Those that no host has room for, and those that are on their way back; never rank 0."""
+        if not self._waiting and not self._coming:
+            return ()
         gone = self._waiting.keys() | self._coming
         return gone - {0} if self._may_go_on(gone) else ()
 

@@ -28,7 +28,7 @@ from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement
 from holdfast.proto.messages import Announce, Form, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
-from holdfast.proto.recovery.decide import Impossible
+from holdfast.proto.recovery.decide import Impossible, united
 
 from ..messages import FIRST, LEASE_NS, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
@@ -280,15 +280,12 @@ class Job(ElasticMembership):
 
     def _reachable(self, joins: Mapping[int, Join], partition: int) -> dict[int, frozenset[int]]:
         """Slot -> steps that hosts hold, or can decode from what they hold, as it was kept under that partition."""
-        data: dict[int, frozenset[int]] = {}
         parity: dict[int, dict[tuple[int, int], frozenset[int]]] = {}
         told = {self.ranks[rank].host for rank in joins}
         silent = [host for index, host in self.book.live().items() if host.connected and index not in told]
-        for one in [one for host in silent for one in host.held if one.partition == partition]:
-            data |= {slot: data.get(slot, frozenset()) | steps for slot, steps in one.held.items()}
+        left = [one.held for host in silent for one in host.held if one.partition == partition]
+        data = united([*left, *(joined.under(partition) for joined in joins.values())])
         for joined in joins.values():
-            for slot, steps in joined.under(partition).items():
-                data[slot] = data.get(slot, frozenset()) | steps
             for chunk in [one for one in joined.parity if one.partition == partition]:
                 held, where = parity.setdefault(chunk.placement, {}), (chunk.stripe, chunk.index)
                 held[where] = held.get(where, frozenset()) | chunk.steps

@@ -25,6 +25,7 @@ from typing import Any
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import (
+    LIVE,
     Address,
     Announce,
     Fence,
@@ -34,7 +35,6 @@ from holdfast.proto.messages import (
     Join,
     Participant,
     Restored,
-    Source,
     StopJob,
     WhereAre,
 )
@@ -401,7 +401,7 @@ class Membership:
         self.state, self._trained = State.RUNNING, self.trainer
         self.members = {rank: self._joins[rank].incarnation for rank in ranks}
         members = tuple(
-            Participant(rank, self.members[rank], self.ranks[rank].host, decision.sources.get(rank, Source("live")))
+            Participant(rank, self.members[rank], self.ranks[rank].host, decision.sources.get(rank, LIVE))
             for rank in ranks
         )
         numbers = stages([joined for _, joined in sorted(self._joins.items())])

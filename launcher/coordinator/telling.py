@@ -27,16 +27,18 @@ def told(form: Form) -> Iterator[tuple[int, Any]]:
     common = concerned.pop(-1)
     both = replace(form, members=common, spans=spans(form.ranks), addresses={})
     message = envelope(pb.RankOrder, both)
+    # Protobuf merges messages that are concatenated: each address is encoded once, not once for each who needs it.
+    shared, addresses = message.SerializeToString(), form.addresses.items()
+    entries = {rank: pb.RankOrder(form={"addresses": {rank: at}}).SerializeToString() for rank, at in addresses}
     links = form.links or (frozenset[int](),) * len(form.members)
     for member, wanted in zip(form.members, links, strict=True):
-        mine, known = concerned.get(member.rank, ()), {rank: form.addresses[rank] for rank in wanted}
-        if not mine and not known:
+        mine = concerned.get(member.rank, ())
+        if not mine and not wanted:
             yield member.rank, message
             continue
-        own = pb.RankOrder()
-        own.CopyFrom(message)
-        own.form.members.extend(to_proto(one) for one in mine)
-        own.form.addresses.update(known)
+        own = pb.RankOrder.FromString(b"".join([shared, *map(entries.__getitem__, wanted)]))
+        for one in mine:
+            own.form.members.append(to_proto(one))
         yield member.rank, own
 
 
@@ -70,10 +72,10 @@ def spans(ranks: Iterable[int]) -> tuple[int, ...]:
 
 def links(talked: Mapping[int, Iterable[int]]) -> dict[int, frozenset[int]]:
     """Rank -> those whose addresses it needs: one of the two named the other. A new process knows nobody, others it."""
-    found: dict[int, set[int]] = {rank: set() for rank in talked}
-    for rank, others in talked.items():
+    there = frozenset(talked)
+    found = {rank: set(others) & there for rank, others in talked.items()}
+    for rank, others in found.items():
+        others.discard(rank)
         for other in others:
-            if other in found and other != rank:
-                found[rank].add(other)
-                found[other].add(rank)
+            found[other].add(rank)
     return {rank: frozenset(others) for rank, others in found.items()}

@@ -21,11 +21,12 @@ either kept by all or redone by all. Nothing here reads a clock or a socket. Inv
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 
 from ..ids import NO_STEP
-from ..messages import Join, Source
+from ..messages import LIVE, Join, Source
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,10 +54,15 @@ Reachable = Mapping[int, frozenset[int]]
 
 def held_everywhere(reports: Sequence[Join], reachable: Reachable) -> dict[int, frozenset[int]]:
     """Slot -> steps that any host holds or can rebuild."""
-    held = dict(reachable)
-    for report in reports:
-        for slot, steps in report.held.items():
-            held[slot] = held.get(slot, frozenset()) | steps
+    return united([reachable, *(report.held for report in reports)])
+
+
+def united(holdings: Iterable[Reachable]) -> dict[int, frozenset[int]]:
+    """Slot -> steps that any of these has."""
+    held: dict[int, frozenset[int]] = {}
+    for one, _ in groupby(holdings):  # the ranks of a host mostly report the same
+        for slot, steps in one.items():
+            held[slot] = held[slot] | steps if slot in held else steps
     return held
 
 
@@ -70,7 +76,7 @@ def ranks_without_source(
         sorted(
             report.rank
             for report in reports
-            if not live & ({report.rank} if solo else set(report.peers))
+            if live.isdisjoint((report.rank,) if solo else report.peers)
             and not all(step in held.get(peer, frozenset()) for peer in report.peers)
             and step not in report.disk
         )
@@ -90,12 +96,11 @@ def choose_sources(
     held = held_everywhere(reports, reachable)
     sources: dict[int, Source] = {}
     for turn, report in enumerate(sorted(reports, key=lambda report: report.rank)):
-        peers = sorted(live & set(report.peers))
         if report.rank in live:
-            sources[report.rank] = Source("live")
+            sources[report.rank] = LIVE
         elif all(step in report.held.get(peer, frozenset()) for peer in report.peers):
             sources[report.rank] = Source("snapshot")
-        elif peers and not solo:
+        elif not solo and (peers := sorted(live.intersection(report.peers))):
             sources[report.rank] = Source("peer", peers[turn % len(peers)])
         elif all(step in held.get(peer, frozenset()) for peer in report.peers):
             sources[report.rank] = Source("parity")
