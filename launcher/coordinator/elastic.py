@@ -284,8 +284,9 @@ class ElasticMembership(Membership, ABC):
         members = self.dividing.members(now)
         if not members <= self._joins.keys() or not (self._leaving or self._better or len(members) < len(self._joins)):
             return False
-        step = min(self._joins[rank].live_step for rank in members)
-        return step > 0 and any(step not in self._joins[rank].under(now.number).get(rank, ()) for rank in members)
+        live = {self._joins[rank].live_step for rank in members}
+        step = max(live)  # ranks that the fence cut off at its barrier have it ready, and apply it
+        return min(live) > 0 and any(step not in self._joins[rank].under(now.number).get(rank, ()) for rank in members)
 
     def _flush(self, now_ns: int) -> list[Action]:
         """Put the change off by one generation of the ranks as they were, which begins with a snapshot."""

@@ -189,6 +189,8 @@ class Session:
     def check_faults(self) -> None:
         """Raise ConfigError for a scripted fault that could never fire."""
         ranks = self.identity.world_size
+        if self.identity.incarnation:
+            return  # checked at the start; a script may have fewer ranks by now
         for fault in self.injector.faults:
             if not 0 <= fault.rank < ranks:
                 raise ConfigError(f"fault {str(fault)!r} is for rank {fault.rank}, the job has {ranks} ranks")

@@ -66,10 +66,8 @@ class Protected:
         self._batches: Batches | None = None
         self._loader: Any = None
         self._uncommitted = 0
-        self._ranks_before = 0
-        """World size of the state that was loaded."""
-        self._inexact_since = 0
-        """First step after the job changed its size; 0: it never did."""
+        self._ranks_before = 0  # world size of the state that was loaded
+        self._inexact_since = 0  # first step after the job changed its size; 0: it never did
         self._within: int | None = None
         """The epoch that the loop over epochs() is in."""
         self._last = 0
@@ -88,9 +86,8 @@ class Protected:
                 raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
             self._device = device = choose_device(None, session.identity.local_rank)
             self._others = others = self._meet(disk or CheckpointRequest())
+            session.check_faults()
             identity = session.identity
-            if not identity.incarnation:  # later there may be fewer ranks
-                session.check_faults()
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)

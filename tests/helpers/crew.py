@@ -144,6 +144,9 @@ class FakeSession:
 
     def check(self) -> None: ...
 
+    def pace(self, pace: object) -> None:
+        """Nobody listens."""
+
     def committed(self, *news: object, **more: object) -> None: ...
 
 

@@ -123,8 +123,9 @@ class Oracle:
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
         self.check_side(form, coordinator, members)
-        reached = [p.live for p in members.values() if p is not None and p.live > 0]
-        self.redone += max(0, min(reached, default=0) - form.resume_step)
+        reached = {p.live for p in members.values() if p is not None and p.live > 0}
+        if len(reached) == 1:  # else a fence split a barrier: real ranks then roll forward, simulated ones cannot
+            self.redone += max(0, min(reached) - form.resume_step)
         self.sent = {one.rank: self.every[one.rank, one.incarnation].agent for one in form.members}
         if all(
             process is not None and self.reach(process.machine, coordinator.machine) for process in members.values()

@@ -289,7 +289,8 @@ class Process(Client):
 
     def keeps(self) -> Holdings:
         one, other = self.steps()
-        return Holdings(one, other, *self.machine.page())
+        same = self.form is not None and self.kept.placement == self.form.placement
+        return Holdings(one, other, *self.machine.page(), protected=self.kept.protected if same else NO_STEP)
 
     def step(self) -> None:
         form = self.form
