@@ -1,6 +1,6 @@
 """Throughput when a rank is lost for good and comes back, on emulated devices: layers that wait for what they cost.
 
-    python benchmarks/shrink.py [--grids 2x2,4x2] [--layer-ms 1.5] [--rounds 3] [--straggler] [--markdown FILE]
+    python benchmarks/shrink.py [--grids 2x2,4x2] [--layer-ms 1.5] [--rounds 3] [--case loss] [--markdown FILE]
 
 Each rank is a device that computes one thing at a time: a layer waits for its forward, twice as long for its backward,
 and computes real, small numbers, so two cores show what so many devices would do. One job is measured before the loss,
@@ -24,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -170,6 +171,20 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     }
 
 
+def beside_control(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
+    """`back` against a job that lost nobody and runs at the same moment: the machine's own drift is in both."""
+    lost = stages * replicas - 1
+    orders = {3: f"gone {lost}", 9: f"back {lost},await {lost}"}
+    with ThreadPoolExecutor() as pool:
+        control = pool.submit(run, stages, replicas, layer_ms, MICROBATCHES, 55, {})
+        steps, events = run(stages, replicas, layer_ms, MICROBATCHES, 45, orders)
+    back = [event["first_step"] for event in events if event["event"] == "repartition"][-1]
+    ours, theirs = [at for step, at, _ in steps if step > back], [at for _, at, _ in control.result()[0]]
+    begin, end = max(ours[0], theirs[0]), min(ours[-1], theirs[-1])
+    each = [[b - a for a, b in pairwise(times) if begin <= a and b <= end] for times in (theirs, ours)]
+    return {"back": statistics.median(each[0]) / statistics.median(each[1]), "steps_compared": len(each[1])}
+
+
 def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     """One job whose rank 1 becomes SLOWDOWN times as slow."""
     last = SLOW_AT + 30
@@ -186,13 +201,20 @@ def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     }
 
 
+CASES = {
+    "loss": (measure, "A rank is lost for good, and comes back"),
+    "back": (beside_control, "A job that has grown back, beside one that lost nobody"),
+    "straggler": (straggle, "A rank becomes slow"),
+}
+
+
 def main() -> int:
     """Measure the grids in turn."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--grids", default="2x2,4x2", help="stages x replicas")
     parser.add_argument("--layer-ms", type=float, default=1.5, help="forward of one layer")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--straggler", action="store_true", help="a rank becomes slow instead of being lost")
+    parser.add_argument("--case", choices=CASES, default="loss")
     parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
     for name in ("stages", "replicas", "layers", "microbatches", "steps", "slow-at"):
         parser.add_argument(f"--{name}", type=int, help=argparse.SUPPRESS)
@@ -202,19 +224,19 @@ def main() -> int:
     if arguments.job:
         train(arguments)
         return 0
-    title = "A rank becomes slow" if arguments.straggler else "A rank is lost for good, and comes back"
+    case, title = CASES[arguments.case]
     report = Report(arguments.markdown, title)
     grids = [tuple(map(int, grid.split("x"))) for grid in arguments.grids.split(",")]
     rounds: dict[tuple[int, ...], list[dict[str, float]]] = {grid: [] for grid in grids}
     for _ in range(arguments.rounds):
         for stages, replicas in grids:
-            found = (straggle if arguments.straggler else measure)(stages, replicas, arguments.layer_ms)
+            found = case(stages, replicas, arguments.layer_ms)
             rounds[stages, replicas].append(found)
             report.line({"stages": stages, "replicas": replicas, **{name: round(v, 3) for name, v in found.items()}})
     names = list(next(iter(rounds.values()))[0])
     rows = [[f"{s}x{r}", *(shown(spread([one[name] for one in found])) for name in names)]
             for (s, r), found in rounds.items()]  # fmt: skip
-    report.table(["stages x replicas", *names], rows, "Ratios are of samples a second before the fault.")
+    report.table(["stages x replicas", *names], rows, "Ratios are of samples a second without the fault.")
     report.close()
     return 0
 

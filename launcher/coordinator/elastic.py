@@ -87,8 +87,7 @@ class ElasticMembership(Membership, ABC):
         absent, actions = {*self.absent()}, list[Action]()
         spread = self._spread and not self._min_ranks
         headless = 0 in self._waiting and not self.together and self._may_go_on(self._waiting)
-        last = self._makes_way(holders, able) if headless else None
-        if last is not None:
+        while headless and (last := self._makes_way(holders, able)) is not None:
             actions += self._retire(now_ns, last)
             del holders[last]
         for rank, index in assign(list(self._waiting), holders, able, spread=spread).items():
@@ -129,7 +128,9 @@ class ElasticMembership(Membership, ABC):
         room = {index: host.capacity - host.drained - load[index] for index, host in able.items()}
         if max(room.values(), default=0) > 0:
             return None
-        return max((rank for rank, index in holders.items() if room.get(index) == 0), default=None)
+        # A host has more ranks than places while a drain is under way: then several leave.
+        there = [rank for rank, index in holders.items() if index in room and room[index] + load[index] > 0]
+        return max(there, key=lambda rank: (room[holders[rank]], rank in self._leaving, rank), default=None)
 
     def _gives_up(self, now_ns: int, rank: int) -> None:
         """A rank has no host any more."""

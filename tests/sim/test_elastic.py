@@ -118,6 +118,7 @@ FOUND = {
     1480: "the job ends while a rank starts on the host that holds the missing state",
     1962: "an operator's order keeps a restarted coordinator from recalling what was told",
     2938: "the oracle counts on a host that was cut off when the step to resume from was chosen",
+    2952: "rank 0 finds no place on a host that has more ranks than places",
     2966: "ranks form before the agent is back, and the next coordinator hears of no members",
     3088: "the next coordinator counts on a rank that has left its place to another",
 }
