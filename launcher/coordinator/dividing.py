@@ -105,8 +105,7 @@ class Dividing:
         if not speeds and len(members) == self.world_size:
             return self.home if self.now.stages else None
         best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
-        for plan in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
-            found = _with_all(plan, members) if plan else None
+        for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
             if found and seconds(found) <= WORTH_MOVING * seconds(best):
                 best = found
         return best if best != stages else None
@@ -131,8 +130,9 @@ class Dividing:
         for more in ROOM:
             found = repartition(stages, members, costs, speeds=speeds, room=dict.fromkeys(members, int(usual * more)))
             if found is not None:
-                return found
-        return repartition(stages, members, costs, speeds=speeds)
+                return _with_all(found, members)
+        found = repartition(stages, members, costs, speeds=speeds)
+        return _with_all(found, members) if found is not None else None
 
     def members(self, partition: Partition) -> frozenset[int]:
         """Its ranks."""
@@ -259,7 +259,7 @@ class Dividing:
 
 
 def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage, ...] | None:
-    """The planner leaves a very slow rank out, but a member must work: it gets one microbatch of the shortest stage."""
+    """The planner leaves out a rank that gains nothing. A member must work: one microbatch of the shortest stage."""
     found = list(stages)
     for rank in sorted(members - _members(stages)):
         giving = [stage for stage in found if max(stage.microbatches) > 1]

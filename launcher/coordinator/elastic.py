@@ -90,7 +90,8 @@ class ElasticMembership(Membership, ABC):
         while headless and (last := self._makes_way(holders, able)) is not None:
             actions += self._retire(now_ns, last)
             del holders[last]
-        for rank, index in assign(list(self._waiting), holders, able, spread=spread).items():
+        wanted = self._waiting.keys() - self._late(self._waiting)
+        for rank, index in assign(wanted, holders, able, spread=spread).items():
             del self._waiting[rank]
             self._coming |= {rank} & absent
             record = self.ranks[rank]
@@ -110,7 +111,7 @@ class ElasticMembership(Membership, ABC):
         if not self._waiting and not self._coming:
             return ()
         gone = self._waiting.keys() | self._coming
-        return gone - {0} if self._may_go_on(gone) else ()
+        return gone - {0} if self._may_go_on(gone) else self._late(gone)
 
     def _may_go_on(self, without: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
@@ -230,7 +231,7 @@ class ElasticMembership(Membership, ABC):
         """See Membership: the job goes on with it."""
         if rank not in self._coming:
             return []
-        if self._is_late(rank):
+        if self._late([rank]):
             return [JobDone()] if self.is_over() else []
         if self._is_done():
             self._coming.discard(rank)
@@ -243,15 +244,15 @@ class ElasticMembership(Membership, ABC):
         """Whether the last step is."""
         return any(record.has_left(self.trainer) for record in self.ranks.values())
 
-    def _is_late(self, rank: int) -> bool:
-        """Whether it comes back when there is nothing left to do, and no state of its own."""
-        return self._is_done() and rank not in self.dividing.members(self.dividing.now)
+    def _late(self, ranks: Collection[int]) -> set[int]:
+        """Those of them that would come back when there is nothing left to do, and no state of their own."""
+        return {*ranks} - self.dividing.members(self.dividing.now) if self._is_done() else set()
 
     def on_join(self, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
         """See Membership."""
         if rank == 0:
             self.dividing.home = joined.stages  # who is absent depends on it
-        if rank in self._coming and (self.state is State.RUNNING or self._is_late(rank)):
+        if rank in self._coming and (self.state is State.RUNNING or self._late([rank])):
             return self.on_ready(now_ns, rank)  # the others did not wait for it
         self._coming.discard(rank)
         return super().on_join(now_ns, rank, generation, joined)

@@ -116,6 +116,7 @@ FOUND = {
     493: "a rank whose host is not known yet cannot be drained",
     1210: "the next coordinator goes on without rank 0, or waits for a host in vain",
     1480: "the job ends while a rank starts on the host that holds the missing state",
+    1829: "a rank without layers is started after the last step, and the coordinator raises",
     1962: "an operator's order keeps a restarted coordinator from recalling what was told",
     2938: "the oracle counts on a host that was cut off when the step to resume from was chosen",
     2952: "rank 0 finds no place on a host that has more ranks than places",
