@@ -129,12 +129,12 @@ class Group:
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
         """Start sending a contiguous tensor, of any device. Raises Fenced or PeerLost."""
         sent = tensor if tensor.is_cpu else _host_memory(tensor).copy_(tensor)  # waits until the GPU has computed it
-        return self._start(dst, lambda group: group.send([sent], dst, tag))
+        return self._start(dst, lambda: self._gloo().send([sent], dst, tag))
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Work:
         """Start receiving into a contiguous tensor of exactly the sent size. Raises Fenced or PeerLost."""
         room = tensor if tensor.is_cpu else _host_memory(tensor)
-        work = self._start(src, lambda group: group.recv([room], src, tag))
+        work = self._start(src, lambda: self._gloo().recv([room], src, tag))
         return work if room is tensor else _Landing(work, room, tensor)
 
     def wait(self, work: Work) -> None:
@@ -221,15 +221,21 @@ class Group:
         if self._port:
             shut_down(self._port, self._store.ports())
 
-    def _start(self, peer: int, start: Callable[[Any], Any]) -> Work:
+    def _gloo(self) -> Any:
+        """The process group. Never bind it to a name: a traceback would keep it beyond close(), and the main thread
+        would then run its destructor, which can block for many minutes after a peer has died."""
+        if self._process_group is None:
+            raise RuntimeError("the group is closed")
+        return self._process_group
+
+    def _start(self, peer: int, start: Callable[[], Any]) -> Work:
         if self._fenced is not None:
             raise self._fenced.again()
         one = self._connections.get(peer)
         if one is None:
             one = self._connections[peer] = Pairing(lambda: self._store.need(peer))
-        group = self._process_group
         try:
-            work: Work = one.start(lambda: start(group))
+            work: Work = one.start(start)
         except RuntimeError as error:
             raise self._lost(error) from None
         return work

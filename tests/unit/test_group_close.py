@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from typing import Any
 
-from holdfast.proto.errors import Fenced
+import pytest
+import torch
+
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.runtime.comm.connection import Pairing
 from holdfast.runtime.comm.group import Group
 
 TIMES = 300
@@ -39,3 +44,20 @@ def test_only_the_reaper_destroys_a_group_whether_it_is_closed_or_aborted_first(
     for _ in range(TIMES):
         assert ended.acquire(timeout=10.0)
     assert set(destroyed) == {"holdfast-reaper"}
+
+
+def test_the_error_of_an_operation_does_not_keep_the_process_group_from_the_reaper() -> None:
+    class Broken:
+        @staticmethod
+        def send(*_: object) -> None:
+            raise RuntimeError("Connection closed by peer")
+
+    group = Group(generation=1, rank=0, world_size=2, backend=None, ask=print)  # type: ignore[arg-type]
+    group._process_group, group._connections[1] = Broken(), Pairing(list)
+    group._connections[1]._stands = True
+    alive = weakref.ref(group._process_group)
+    with pytest.raises(PeerLost) as kept:
+        group.isend(torch.zeros(1), 1, 0)
+    group.close()
+    assert group._reaper.wait(30)
+    assert alive() is None, kept
