@@ -17,11 +17,13 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from . import exits
+
 
 class HoldfastError(Exception):
     """Base of all errors of ours. Fields are printed after the message, in the order given."""
 
-    exit_code: ClassVar[int] = 1
+    exit_code: ClassVar[int] = exits.FAILED
 
     def __init__(self, message: str, **fields: object) -> None:
         super().__init__(message)
@@ -38,7 +40,7 @@ class HoldfastError(Exception):
 class ConfigError(HoldfastError):
     """What the operator asked for cannot be done; nothing has started."""
 
-    exit_code: ClassVar[int] = 2
+    exit_code: ClassVar[int] = exits.USAGE
 
 
 class PeerLost(HoldfastError):

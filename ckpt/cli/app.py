@@ -1,6 +1,6 @@
 """Finds the verb and calls it; every error becomes one line on stderr, and an exit code that scripts can rely on.
 
-    0 ok   1 usage   2 corrupt (or: differs)   3 incomplete   4 mapping   5 unsafe   6 storage   7 lossy
+    0 ok   1 corrupt (or: differs)   2 usage   3 incomplete   4 mapping   5 unsafe   6 storage   7 lossy
 
 A verb is a module with EXAMPLES, add(parser) for its arguments, and run(arguments, console) for the exit code; only
 the one that was asked for is imported. An error that is none of ours is a bug of ours, and keeps its traceback.
@@ -50,11 +50,11 @@ examples:
   holdfast ckpt reshard checkpoints/global_step100 out --to deepspeed:zero3,dp=6
   holdfast ckpt export checkpoints/global_step100 my-model
 
-exit codes: 0 ok, 1 usage, 2 corrupt or different, 3 incomplete, 4 mapping, 5 unsafe, 6 storage, 7 lossy
+exit codes: 0 ok, 1 corrupt or different, 2 usage, 3 incomplete, 4 mapping, 5 unsafe, 6 storage, 7 lossy
 """
 
 NEXT: Final[Mapping[int, str]] = {
-    2: "`holdfast ckpt verify` lists every fault, `holdfast ckpt repair` rebuilds from copies",
+    1: "`holdfast ckpt verify` lists every fault, `holdfast ckpt repair` rebuilds from copies",
     3: "bring the missing part back, or take another checkpoint",
     4: "see docs/CHECKPOINTS.md on mapping files; `holdfast ckpt inspect --tensors` lists names and shapes",
     5: "nothing was executed; ask who made the file, and save it again as safetensors",
@@ -72,7 +72,7 @@ def run(argv: Sequence[str]) -> int:
     arguments = list(argv)
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(usage(), end="")
-        return 0 if arguments else 1
+        return 0 if arguments else UsageError.exit_code
     try:
         return _run(arguments[0], arguments[1:])
     except HoldfastError as error:
@@ -116,7 +116,7 @@ def exit_code(error: HoldfastError) -> int:
     """Errors of the checkpoint library say theirs; any other of ours is about what was asked for."""
     from ..universal.errors import CheckpointError
 
-    return error.exit_code if isinstance(error, CheckpointError) else 1
+    return error.exit_code if isinstance(error, CheckpointError) else UsageError.exit_code
 
 
 def one_line(verb: str, error: HoldfastError) -> str:

@@ -2,8 +2,7 @@
 
     holdfast ckpt VERB PATH ... [--json] [--dry-run] [--max-memory 256M] [--jobs 2] [--layout map.toml] ...
 
-Reads nothing and opens nothing. Invariant: every refusal is a UsageError, exit code 1; argparse's own 2 would
-say "corrupt".
+Reads nothing and opens nothing. Invariant: every refusal is a UsageError, one line and exit code 2.
 """
 
 from __future__ import annotations

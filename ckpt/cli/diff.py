@@ -1,4 +1,4 @@
-"""`diff`: what differs between two checkpoints of any formats and layouts; 0 if nothing does, else 2.
+"""`diff`: what differs between two checkpoints of any formats and layouts; 0 if nothing does, else 1.
 
     A (--layout) ──┐
                    ├─▶ per tensor and state: bits, ulps, max |a - b|, cosine ─▶ table, worst first
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "other": other,
     }
     console.result(value, _lines(found, found if arguments.all else unequal, other, same=same))
-    return 0 if same else 2
+    return 0 if same else 1
 
 
 def accepted(diff: TensorDiff, arguments: argparse.Namespace) -> bool:

@@ -91,7 +91,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "ok": not left and not lost,
     }
     console.result(value, _lines(path, damages, rebuilt, made, lost, left, dry_run=arguments.dry_run))
-    return code_of(left) or (2 if lost else 0)
+    return code_of(left) or (1 if lost else 0)
 
 
 def _lines(

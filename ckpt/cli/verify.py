@@ -1,7 +1,7 @@
 """`verify`: every fault of a checkpoint, by file, tensor and byte range; an exit code by what kind they are.
 
     --quick    structure, sizes, completeness; no payload          0  nothing found
-    --sample p quick, and about that share of the chunks           2  bytes or structure are wrong
+    --sample p quick, and about that share of the chunks           1  bytes or structure are wrong
     --full     every byte against its digest                       3  only: something is missing
 
 Repairs nothing. Invariant: with digests, --full finds every changed byte; without them it says so.
@@ -145,10 +145,10 @@ def chunks_of(checkpoint: Checkpoint) -> Iterator[DigestedChunk]:
 
 
 def code_of(found: list[FileFault]) -> int:
-    """0, or 3 if all that is wrong is that something is missing, else 2."""
+    """0, or 3 if all that is wrong is that something is missing, else 1."""
     if not found:
         return 0
-    return 3 if all(finding.kind == "missing" for finding in found) else 2
+    return 3 if all(finding.kind == "missing" for finding in found) else 1
 
 
 def _as_json(finding: FileFault) -> dict[str, Any]:
@@ -173,7 +173,7 @@ def _lines(path: Path, mode: str, found: list[FileFault], read: int, *, proven: 
     if found:
         count = f"{len(found)} fault{'s' if len(found) > 1 else ''}"
         broken = any(finding.kind != "copies" for finding in found)
-        hint = "; next: `holdfast ckpt repair` rebuilds chunks from copies" if code_of(found) == 2 and broken else ""
+        hint = "; next: `holdfast ckpt repair` rebuilds chunks from copies" if code_of(found) == 1 and broken else ""
         return [*(describe(finding) for finding in found), f"{path}: {count}{hint}"]
     how = {"quick": "structure", "sample": f"structure and {human(read)}", "full": f"all {human(read)}"}[mode]
     return [f"{path}: ok ({how if proven or mode == 'quick' else 'structure; no digests'})"]

@@ -1,8 +1,8 @@
 """What can go wrong with a checkpoint, by what the person at the terminal does about it.
 
     CheckpointError              exit
-    ├─ UsageError                1    asked for something that cannot be done; nothing has started
-    ├─ CorruptError              2    bytes are not what they should be
+    ├─ UsageError                2    asked for something that cannot be done; nothing has started
+    ├─ CorruptError              1    bytes are not what they should be
     ├─ IncompleteError           3    something is missing, or was never committed
     ├─ MappingError              4    names or shapes do not fit the mapping
     ├─ UnsafeError               5    reading it would run code
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from holdfast.proto import exits
 from holdfast.proto.errors import HoldfastError
 
 
@@ -26,13 +27,13 @@ class CheckpointError(HoldfastError):
 class UsageError(CheckpointError):
     """What was asked for cannot be done; nothing has started."""
 
-    exit_code: ClassVar[int] = 1
+    exit_code: ClassVar[int] = exits.USAGE
 
 
 class CorruptError(CheckpointError):
     """Bytes, or a structure, that no correct writer leaves behind."""
 
-    exit_code: ClassVar[int] = 2
+    exit_code: ClassVar[int] = exits.FAILED
 
 
 class IncompleteError(CheckpointError):

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from holdfast.proto import exits
 from holdfast.proto.errors import ConfigError
 
 COMMANDS: Final = {
@@ -41,7 +42,7 @@ def usage() -> str:
     """The text of `holdfast --help`."""
     lines = "\n".join(f"  {name:<9} {text}" for name, (_, text) in COMMANDS.items())
     about = "Fault-tolerant distributed training for PyTorch."
-    return f"usage: holdfast COMMAND ...\n\n{about}\n\ncommands:\n{lines}\n\n{EXAMPLES}"
+    return f"usage: holdfast COMMAND ...\n\n{about}\n\ncommands:\n{lines}\n\n{EXAMPLES}\n{exits.HELP}"
 
 
 def version(argv: Sequence[str]) -> int:

@@ -101,13 +101,13 @@ def test_every_verb_has_help_with_examples_of_itself(capsys: Capture, verb: str)
     assert f"  holdfast ckpt {verb} " in capsys.readouterr().out
 
 
-def test_usage_errors_are_exit_code_1_and_one_line(capsys: Capture, saved: Path) -> None:
-    assert "did you mean inspect?" in complaint(capsys, "inspekt", code=1)
-    assert "no such file" in complaint(capsys, "inspect", saved / "nope", code=1)
-    assert "--help" in complaint(capsys, "inspect", saved, "--bogus", code=1)
-    assert "not a size" in complaint(capsys, "convert", saved, "x", "--max-memory", "much", code=1)
-    assert "from 1 to" in complaint(capsys, "verify", saved, "--jobs", "0", code=1)
-    assert run() == 1
+def test_usage_errors_are_exit_code_2_and_one_line(capsys: Capture, saved: Path) -> None:
+    assert "did you mean inspect?" in complaint(capsys, "inspekt", code=2)
+    assert "no such file" in complaint(capsys, "inspect", saved / "nope", code=2)
+    assert "--help" in complaint(capsys, "inspect", saved, "--bogus", code=2)
+    assert "not a size" in complaint(capsys, "convert", saved, "x", "--max-memory", "much", code=2)
+    assert "from 1 to" in complaint(capsys, "verify", saved, "--jobs", "0", code=2)
+    assert run() == 2
     assert "verbs:" in capsys.readouterr().out
 
 
@@ -157,7 +157,7 @@ def test_inspect_shows_what_a_mapping_would_make(capsys: Capture, saved: Path) -
     names = {tensor["name"] for tensor in found["tensors"]}
     assert "decoder.layers.1.self_attention.linear_qkv.weight" in names
     assert "--set kv_heads=N" in complaint(capsys, "inspect", saved, "--layout", "llama-torchtitan", code=4)
-    assert "no mapping has" in complaint(capsys, "inspect", saved, *words, "--set", "x=1", code=1)
+    assert "no mapping has" in complaint(capsys, "inspect", saved, *words, "--set", "x=1", code=2)
 
 
 def test_a_runs_folder_stands_for_its_latest_checkpoint(capsys: Capture, saved: Path) -> None:
@@ -171,11 +171,11 @@ def test_verify_names_file_tensor_and_range_and_tells_damage_from_absence(capsys
     path, start = payload(saved, "exp_avg")
     damage(path, start + 5)
     assert ask(capsys, "verify", "--quick", saved)["ok"]
-    found = ask(capsys, "verify", saved, code=2)["findings"]
+    found = ask(capsys, "verify", saved, code=1)["findings"]
     assert [f["kind"] for f in found] == ["digest"]
     assert found[0]["state"] == "exp_avg"
     assert found[0]["range"][0] <= start + 5 < found[0]["range"][1]
-    assert len(ask(capsys, "verify", saved, "--sample", "1", code=2)["findings"]) == 1
+    assert len(ask(capsys, "verify", saved, "--sample", "1", code=1)["findings"]) == 1
     damage(path, start + 5)
     path.unlink()
     assert ask(capsys, "verify", "--quick", saved, code=3)["findings"][0]["kind"] == "missing"
@@ -201,13 +201,13 @@ def test_a_difference_is_told_in_bits_ulps_and_values(capsys: Capture, tmp_path:
     changed = np.array([np.nextafter(np.float32(1), np.float32(2)), 2.0, 0.0, 4.5], np.float32)
     models.save(tmp_path / "a", {("w", "fp32"): base, ("n", "buffer"): np.array([1 << 60])})
     models.save(tmp_path / "b", {("w", "fp32"): changed, ("n", "buffer"): np.array([(1 << 60) + 3])})
-    found = {t["name"]: t for t in ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=2)["tensors"]}
+    found = {t["name"]: t for t in ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=1)["tensors"]}
     assert (found["w"]["differing"], found["w"]["first"], found["w"]["max_abs"]) == (3, 0, 0.5)
     assert found["w"]["max_ulp"] == int(np.float32(4.5).view(np.uint32)) - int(np.float32(4).view(np.uint32))
     assert found["w"]["cosine"] == pytest.approx(float(base @ changed / np.linalg.norm(base) / np.linalg.norm(changed)))
     assert found["n"]["max_abs"] == 3.0
     ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "3")
-    ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "2.9", code=2)
+    ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "2.9", code=1)
 
 
 def test_the_first_difference_is_found_behind_the_first_block(capsys: Capture, tmp_path: Path) -> None:
@@ -216,7 +216,7 @@ def test_the_first_difference_is_found_behind_the_first_block(capsys: Capture, t
     changed[500_000:500_003] = 1
     models.save(tmp_path / "a", {("w", "fp32"): base})
     models.save(tmp_path / "b", {("w", "fp32"): changed})
-    (found,) = ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=2)["tensors"]
+    (found,) = ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=1)["tensors"]
     assert (found["first"], found["differing"], found["cosine"]) == (500_000, 3, None)
 
 
@@ -224,16 +224,16 @@ def test_a_nan_equals_itself_and_is_infinitely_far_from_a_number(capsys: Capture
     models.save(tmp_path / "a", {("w", "fp32"): np.array([np.nan, 1.0], np.float32)})
     models.save(tmp_path / "b", {("w", "fp32"): np.array([np.nan, np.nan], np.float32)})
     ask(capsys, "diff", tmp_path / "a", tmp_path / "a")
-    (found,) = ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=2)["tensors"]
+    (found,) = ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=1)["tensors"]
     assert (found["differing"], found["max_abs"], found["cosine"]) == (1, "inf", None)
-    ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "1e30", code=2)
+    ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "1e30", code=1)
 
 
 def test_steps_and_hyper_parameters_are_compared_by_parameter(capsys: Capture, tmp_path: Path) -> None:
     tensors = models.states("w", (2, 2))
     models.save(tmp_path / "a", tensors, Details(steps={"w": 3}))
     models.save(tmp_path / "b", tensors, Details(steps={"w": 4}))
-    assert ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=2)["other"] == ["step w: 3 and 4"]
+    assert ask(capsys, "diff", tmp_path / "a", tmp_path / "b", code=1)["other"] == ["step w: 3 and 4"]
     ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--tensors-only")
 
 
@@ -274,11 +274,11 @@ def test_masters_can_be_exported_in_place_of_the_rounded_weights(capsys: Capture
 
 def test_what_cannot_work_is_refused_before_anything_is_written(capsys: Capture, saved: Path) -> None:
     before = sorted(saved.parent.iterdir())
-    assert "is there already" in complaint(capsys, "convert", saved, saved, code=1)
-    assert "more memory" in complaint(capsys, "convert", saved, saved.parent / "b", "--max-memory", "1M", code=1)
-    assert "folder to write to" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=1)
-    assert "unknown target" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "onnx", code=1)
-    assert "leave it out" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "hf", "--resume", code=1)
+    assert "is there already" in complaint(capsys, "convert", saved, saved, code=2)
+    assert "more memory" in complaint(capsys, "convert", saved, saved.parent / "b", "--max-memory", "1M", code=2)
+    assert "folder to write to" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=2)
+    assert "unknown target" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "onnx", code=2)
+    assert "leave it out" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "hf", "--resume", code=2)
     assert sorted(saved.parent.iterdir()) == before
 
 
@@ -297,7 +297,7 @@ def test_nobody_waits_for_the_disk_who_said_so(saved: Path, target: str, monkeyp
 def test_a_damaged_source_leaves_no_target(capsys: Capture, saved: Path) -> None:
     path, start = payload(saved, "fp32")
     damage(path, start)
-    found = complaint(capsys, "convert", saved, saved.parent / "b", code=2)
+    found = complaint(capsys, "convert", saved, saved.parent / "b", code=1)
     assert path.name in found
     assert "state=fp32" in found
     assert not [p for p in saved.parent.iterdir() if p.name != "a"]
@@ -469,9 +469,9 @@ def test_an_adopted_checkpoint_is_untouched_and_can_be_verified_from_then_on(cap
     assert ask(capsys, "inspect", z1)["adopted"]
     victim = next(path for path in before if "optim_states" in path.name)
     damage(victim, len(before[victim]) // 2)
-    assert ask(capsys, "verify", z1, code=2)["findings"]
+    assert ask(capsys, "verify", z1, code=1)["findings"]
     assert Path(found["path"]).name.endswith(".holdfast")
-    assert "already of our format" in complaint(capsys, "adopt", saved, code=1)
+    assert "already of our format" in complaint(capsys, "adopt", saved, code=2)
 
 
 def test_the_slices_of_all_ranks_are_the_whole(capsys: Capture, saved: Path) -> None:
@@ -482,7 +482,7 @@ def test_the_slices_of_all_ranks_are_the_whole(capsys: Capture, saved: Path) -> 
         found = ask(capsys, "slice", saved, "--rank", rank, "--world", 3, "--out", out)
         assert found["bytes_read"] <= 1.05 * found["bytes"] + 21 * 4096
     assert ask(capsys, "diff", saved, folder, "--common", "--tensors-only", "--weights-only")["counts"] == {"same": 21}
-    assert "below the world" in complaint(capsys, "slice", saved, "--rank", 3, "--world", 3, "--out", "x", code=1)
+    assert "below the world" in complaint(capsys, "slice", saved, "--rank", 3, "--world", 3, "--out", "x", code=2)
 
 
 def test_a_slice_can_be_a_stream(saved: Path) -> None:
@@ -518,9 +518,9 @@ def test_a_merge_takes_steps_from_the_checkpoints_and_says_what_it_lacks(capsys:
         "same": 21
     }
     assert "--values or --metric" in complaint(
-        capsys, "merge", saved, b, "--out", saved.parent / "n", "--weights", "score-power", code=1
+        capsys, "merge", saved, b, "--out", saved.parent / "n", "--weights", "score-power", code=2
     )
-    assert "two or more" in complaint(capsys, "merge", saved, "--out", saved.parent / "n", code=1)
+    assert "two or more" in complaint(capsys, "merge", saved, "--out", saved.parent / "n", code=2)
 
 
 def test_a_merge_goes_into_any_format(capsys: Capture, saved: Path) -> None:
@@ -550,7 +550,7 @@ def test_pruning_a_run_keeps_the_newest_the_best_and_what_latest_names(capsys: C
     assert (tmp_path / "s1").exists()
     assert ask(capsys, *words)["removed"] == ["s1"]
     assert sorted(p.name for p in tmp_path.iterdir()) == ["latest", "notes", "s2", "s3", "s4"]
-    assert "newest checkpoint always stays" in complaint(capsys, "prune", tmp_path, "--keep-last", 0, code=1)
+    assert "newest checkpoint always stays" in complaint(capsys, "prune", tmp_path, "--keep-last", 0, code=2)
 
 
 def test_repair_rebuilds_what_a_copy_proves(capsys: Capture, saved: Path) -> None:
@@ -563,7 +563,7 @@ def test_repair_rebuilds_what_a_copy_proves(capsys: Capture, saved: Path) -> Non
     gone, cut = payload(saved, "fp32")[0], payload(saved, "exp_avg_sq")[0]
     gone.unlink()
     os.truncate(cut, 3000)
-    assert len(ask(capsys, "repair", saved, code=2)["lost"]) > 1
+    assert len(ask(capsys, "repair", saved, code=1)["lost"]) > 1
     assert ask(capsys, "repair", saved, "--from", copy, "--dry-run")["rebuilt"] > 1
     found = ask(capsys, "repair", saved, "--from", copy)
     assert found["ok"]
@@ -590,7 +590,7 @@ def test_repair_never_takes_bytes_that_are_not_the_same(capsys: Capture, saved: 
     path, start = payload(saved, "exp_avg")
     damage(path, start)
     damaged = path.read_bytes()
-    assert ask(capsys, "repair", saved, "--from", b, code=2)["rebuilt"] == 0
+    assert ask(capsys, "repair", saved, "--from", b, code=1)["rebuilt"] == 0
     assert path.read_bytes() == damaged
 
 
@@ -598,5 +598,5 @@ def test_repair_puts_a_damaged_manifest_back_from_the_same_save_only(capsys: Cap
     copy, b = saved.parent / "copy", other(saved, "b")
     shutil.copytree(saved, copy)
     damage(saved / "MANIFEST.json", 100)
-    complaint(capsys, "repair", saved, "--from", b, code=2)
+    complaint(capsys, "repair", saved, "--from", b, code=1)
     assert ask(capsys, "repair", saved, "--from", copy)["ok"]

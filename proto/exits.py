@@ -1,0 +1,23 @@
+"""Exit codes of every `holdfast` command: a contract with schedulers and scripts.
+
+`holdfast ckpt` adds 3 to 7 for kinds of failure (ckpt/universal/errors.py). docs/CLUSTERS.md shows this table.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+DONE: Final = 0
+FAILED: Final = 1
+USAGE: Final = 2
+AGAIN: Final = 75
+"""EX_TEMPFAIL of sysexits.h."""
+
+MEANINGS: Final = {
+    DONE: "done",
+    FAILED: "failed, or stopped with state that could not be saved",
+    USAGE: "wrong arguments: do not run it again",
+    AGAIN: "stopped, state saved: run it again",
+}
+
+HELP: Final = "exit codes:\n" + "".join(f"  {code:<3} {meaning}\n" for code, meaning in MEANINGS.items())
