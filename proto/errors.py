@@ -7,6 +7,7 @@
     │  ├─ SnapshotIncomplete      ckpt: names the missing pieces                  effect none
     │  └─ SnapshotCorrupt         ckpt: digest differs; treated as missing        effect none
     ├─ ProtocolViolation          a peer broke the contract: end that session     effect unknown
+    ├─ TryAgain                   scheduler: start this host again                effect none     exit 75
     └─ JobFailed                  operator: the job ended, this says why          effect unknown   exit 1
     Fenced(BaseException)         not an error: this rank must leave the step and join `generation`
 
@@ -61,6 +62,12 @@ class SnapshotCorrupt(SnapshotError):
 
 class ProtocolViolation(HoldfastError):
     """A peer sent what the protocol does not allow."""
+
+
+class TryAgain(HoldfastError):
+    """This host cannot take part now, and has lost nothing."""
+
+    exit_code: ClassVar[int] = exits.AGAIN
 
 
 class JobFailed(HoldfastError):

@@ -74,6 +74,7 @@ class Word(IntEnum):
     TOKENS = 14
     LOSS_MICRO = 15  # last loss in millionths, two's complement
     HOLD = 16  # HELD or LET_GO once the job is being stopped; written by the agent
+    PARKED = 32  # 1: the training thread has seen HELD, and waits between two steps
     OWED = 17  # 1: a barrier was passed, and the state behind it is not wholly copied yet
     OWN_END = 18  # 1: the script has a handler of its own for SIGTERM, monitor thread
     FOUND = 19  # ACTION << 8 | Finding: what was found belongs to that action only

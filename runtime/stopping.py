@@ -99,4 +99,5 @@ class Stopping:
         """Between two steps: if the job is being stopped the process stays here, until it may go on to end itself."""
         pause = threading.Event()
         while self._page.get(Word.HOLD) == HELD:
+            self._page.set(Word.PARKED, 1)
             pause.wait(POLL_S)

@@ -10,7 +10,8 @@ The host whose memory has rank 0's state leads: rank 0 reads from its page what 
 need not know who that is: they look for an attempt that somebody has begun, and take part in it until it is over. Who
 is about to begin one looks first, too; of two that begin at the same moment one gives way. (After a recovery there may
 be a copy of rank 0's state on another host.) At the end of the job the last checkpoint is written in the same way, and
-the others wait for it. The loop, and what a failure costs, are service.py's. Invariants:
+the others wait for it; a host that ends alone leads that one itself.
+The loop, and what a failure costs, are service.py's. Invariants:
 
 * a checkpoint gets its name by one rename, after every host that was chosen said that its part is durable;
 * an attempt that fails for whatever reason leaves no folder, or one that who leads next removes.
@@ -40,7 +41,7 @@ from ..universal.open import open_checkpoint
 from ..universal.write.assembled import Assembled, remove_hidden
 from ..universal.write.save import Part, save_universal
 from ..universal.write.writer import WriteOptions, Writer
-from .attempt import POLL_S, Attempt, attempt_name, begun
+from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
 from .choose import Holdings, committed_steps, common, holders, holdings, name_of, next_due
 from .compose import Composed, compose
 from .copy import Taken, free, take
@@ -55,10 +56,12 @@ LOOK_S: Final = 0.5
 """Between two looks for an attempt that another host has begun."""
 GATHER_S: Final = 15.0
 """Longest that an attempt waits for hosts that have what is missing: one is replaced, or has not stopped yet."""
-FOLLOW_S: Final = 30.0
-"""At the end of the job a host waits so long for one that leads."""
+FOLLOW_S: Final = 1.0
+"""A host that ends waits so long for one that leads, then does so itself: it may be the only one that was stopped."""
 AGAIN_S: Final = 3.0
 """And so long for another attempt, when one has ended that was not for what this host has."""
+NEWEST_S: Final = 2.0
+"""The last checkpoint waits so long for hosts that still copy the newest step, before it takes an older one."""
 
 
 class MultiHostSaver(Saver):
@@ -112,12 +115,16 @@ class MultiHostSaver(Saver):
         leads = self._leading(held)
         steps = sorted(step for slot in self._slots for step in held.get(slot, ()))
         wanted, until = max(steps, default=0), time.monotonic() + FOLLOW_S
+        may_lead = True
         while wanted > max(self._newest_saved(), 0):
             other = self._begun()
             if other is not None:
+                since, before = time.monotonic(), committed_steps(self._options.folder)
                 wanted, until = self._join(other) or wanted, time.monotonic() + AGAIN_S
-            elif leads:
-                saved = self._lead(max(held[0]), last=True)
+                # Where one has waited in vain for a host that is lost, each of the others would, in turn.
+                may_lead = time.monotonic() - since < SILENT_S or committed_steps(self._options.folder) != before
+            elif leads or (may_lead and time.monotonic() > until):
+                saved = self._lead(max(held[0]) if leads else wanted, last=True)
                 if saved or self._begun() is None:  # else it gave way
                     return saved
             elif time.monotonic() > until:
@@ -220,12 +227,12 @@ class MultiHostSaver(Saver):
 
         After a recovery rank 0 may hold an older one, which a rank that was rebuilt elsewhere has not.
         """
-        deadline = time.monotonic() + GATHER_S
+        deadline, older_at = time.monotonic() + GATHER_S, time.monotonic() + min(NEWEST_S, GATHER_S / 2)
         while True:
             names = attempt.names()
             held = {**attempt.held(names), self._host: self._held()}
             steps = [one for one in common(held.values(), self._slots) if last or one >= self._next]
-            if steps:
+            if steps and (not last or steps[-1] >= step or time.monotonic() > older_at):
                 step = steps[-1] if last else steps[0]
                 return step, holders(held, self._slots, step)
             attempt.check(names)

@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import ipaddress
 import json
 import os
 import socket
+import threading
+import time
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any, Final
@@ -32,6 +35,8 @@ PLAIN, MANAGED, MEETING = b"plain", b"managed", b"meeting"
 PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
 RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
+ELSEWHERE: Final = ("198.51.100.1:9", "[2001:db8::1]:9")
+"""Addresses for documentation (RFC 5737, RFC 3849): the route to them is the default route."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +138,8 @@ def own_address(given: str, endpoint: str) -> str:
     """Where other hosts reach this one: what was given, else the address from which it reaches the rendezvous."""
     if given:
         return bare_host(given)
+    if not endpoint:
+        return _public_address()
     try:
         found = socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT), type=socket.SOCK_DGRAM)
         found.sort(key=lambda one: one[0] != socket.AF_INET)  # of a name with both, as most networks have it
@@ -142,6 +149,32 @@ def own_address(given: str, endpoint: str) -> str:
             return str(probe.getsockname()[0])
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot tell which address reaches {endpoint}: {error}; give --local-addr") from None
+
+
+def _public_address() -> str:
+    """The address of this host's name, unless that is loopback; else that of its default route; else loopback."""
+    for towards in (join(socket.gethostname(), RENDEZVOUS_PORT), *ELSEWHERE):
+        with contextlib.suppress(ConfigError):
+            address = ipaddress.ip_address(own_address("", towards))
+            if not address.is_loopback and not address.is_link_local:
+                return str(address)
+    return "127.0.0.1"
+
+
+def await_name(endpoint: str, patience_s: float) -> None:
+    """Return once the endpoint's name resolves, or after so many seconds; whoever uses it next reports the error."""
+    deadline, told = time.monotonic() + patience_s, False
+    while time.monotonic() < deadline:
+        try:
+            socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT))
+            return
+        except ValueError:
+            return
+        except OSError:
+            if not told:
+                tell(f"waiting for the name of {endpoint} to resolve")
+            told = True
+            threading.Event().wait(CONNECT_S / 4)
 
 
 def endpoint_of(arguments: argparse.Namespace) -> str:

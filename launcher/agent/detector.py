@@ -219,25 +219,30 @@ class Standing:
     owes: bool
     """It has passed a barrier, and not yet copied the state behind it."""
     recovers: bool
+    parked: bool = False
+    """It waits between two steps for its end."""
 
     @staticmethod
     def of(page: LeasePage) -> Standing:
         """What the page tells."""
         recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING)
-        return Standing(page.get(Word.STEP) - 1, bool(page.get(Word.OWED)), recovers)
+        return Standing(page.get(Word.STEP) - 1, bool(page.get(Word.OWED)), recovers, bool(page.get(Word.PARKED)))
 
 
 LOST: Final = Standing(step=-1, owes=False, recovers=True)
 
 
-def settled(ranks: Collection[Standing]) -> bool:
+def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:
     """Whether the ranks of a job that is stopped may be ended: waiting longer would keep nothing more. Pure.
 
     Once a barrier is passed the step behind it counts: some rank has reported it, or is about to. So all ranks are let
     through the optimizer, and through the copy of the new state; none begins another step meanwhile
-    (runtime/stopping.py).
+    (runtime/stopping.py). `others`: there are ranks on other hosts, which may pass a barrier with what these have sent
+    already. Only a rank that is parked proves that none will.
     """
     if any(rank.owes for rank in ranks):
         return False
     # While one comes back the others cannot get on: what is copied is all there is.
-    return any(rank.recovers for rank in ranks) or len({rank.step for rank in ranks}) <= 1
+    if not ranks or any(rank.recovers for rank in ranks):
+        return True
+    return len({rank.step for rank in ranks}) == 1 and (not others or any(rank.parked for rank in ranks))

@@ -10,14 +10,42 @@ import contextlib
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, Protocol
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..options import JobOptions
+from .bootstrap import Bootstrap
 from .memory_folder import MemoryFolder
 from .saving import Saving
 from .settings import Setting
 from .standby import Zygote
+
+
+class RunningHost(Protocol):
+    """What signal handlers, the metrics server and the rendezvous may ask of this host's services, from any thread."""
+
+    job: str
+    name: str
+
+    @property
+    def ending(self) -> bool:
+        """Whether it has begun to end."""
+
+    def is_alive(self) -> bool:
+        """Whether it still watches its ranks."""
+
+    def is_cut_off(self) -> bool:
+        """Whether it hears no coordinator."""
+
+    def leading(self) -> tuple[Bootstrap, list[str]] | None:
+        """How to join the job, and its hosts' liveness ports, if this host is in charge."""
+
+    def status(self) -> dict[str, Any] | None:
+        """The job's status, if this host is in charge."""
+
+    def end(self, error: HoldfastError) -> None:
+        """End with that error."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -35,6 +63,10 @@ class LocalRun:
     """What ranks wrote here while the job had other hosts."""
     events: Path | None = None
     folder: Path | None = None
+    host: RunningHost | None = None
+    """Once it has started."""
+    end_time: float = float("inf")
+    """When the scheduler ends this host, in seconds since 1970."""
     saved: bool = False
     """What came of it: the newest state is on disk."""
 

@@ -51,6 +51,8 @@ class Loop:
         self._tick_s = 0.0
         self._next_tick = 0.0
         self._running = True
+        self.turned_at = time.monotonic()
+        """When the thread last came round."""
         self._thread = threading.Thread(target=self._run, name="holdfast-agent", daemon=True)
 
     def start(self) -> None:
@@ -71,6 +73,8 @@ class Loop:
 
     def post(self, call: Call) -> None:
         """Have `call` made by the loop's thread, soon (any thread)."""
+        if not self._running:
+            return  # the descriptor's number may be another file's by now
         self._posted.append(call)
         with contextlib.suppress(OSError):
             os.eventfd_write(self._wake, 1)
@@ -103,6 +107,7 @@ class Loop:
                 if self._selector.get_map().get(key.fd) is key:
                     self._guarded(key.data)
             self._run_due()
+            self.turned_at = time.monotonic()
 
     def _timeout(self) -> float | None:
         due = [self._timers[0][0]] if self._timers else []

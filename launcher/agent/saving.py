@@ -63,6 +63,14 @@ class Saving:
             folder, number = run / f"again-{number}", number + 1
         return replace(self, folder=folder, every=NEVER)
 
+    def refreshed(self) -> Saving:
+        """With what `latest` is now: the job before may have saved while this host waited. Raises ConfigError."""
+        there = committed_steps(self.folder) if self.folder is not None and self.asked == LATEST else {}
+        if max(there, default=NO_STEP) <= self.start:
+            return self
+        resume, start = _start(LATEST, there)
+        return replace(self, resume=resume, start=start)
+
     def as_told(self, told: str | None) -> Saving:
         """What the first host decided instead of what this one found later; None: it cannot be asked."""
         if told is None:

@@ -301,7 +301,7 @@ class SaverProcess(Service):
     def on_start(self, pid: int) -> None:
         """The record shows it."""
         self._began = True
-        self._events.write({"event": "saver_started", "pid": pid})
+        self._events.write({"event": "saver_started", "job": self.here.job, "pid": pid})
 
     def on_news(self, news: dict[str, Any]) -> None:
         """A checkpoint was written, or was not."""

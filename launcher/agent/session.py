@@ -104,6 +104,11 @@ class CoordinatorSession:
         return self._protocol.me.address
 
     @property
+    def doors(self) -> list[str]:
+        """Of this host, and of all others that are not given up."""
+        return sorted({host.door for host in (self._protocol.me, *self._protocol.cluster.hosts) if not host.lost})
+
+    @property
     def silence_s(self) -> float:
         """Seconds since a coordinator in charge said anything; 0 in a job of one host."""
         return self._protocol.silence_ns(time.monotonic_ns()) / 1e9

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import secrets
 import shutil
@@ -21,15 +22,16 @@ import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from holdfast.ckpt.saver.page import SaverPage
 from holdfast.ckpt.sockets import interface_of, listen
 from holdfast.proto import env
 from holdfast.proto.address import join
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 
 from .. import registry
+from ..client import ControlClient
 from ..eventlog import claim
 from ..messages import Host as Described
 from ..processes import become_subreaper, kill_leaders, tell
@@ -58,6 +60,9 @@ DRAIN_PART: Final = 0.5
 """Part of it in which other hosts must take this one's ranks. If they do not, the rest is for saving."""
 SERVE_PART: Final = 0.4
 """Further part for which a host whose ranks were taken offers their state."""
+STUCK_S: Final = 60.0
+"""The agent's loop comes round every second; after this it counts as stuck."""
+STATUS_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +105,7 @@ class HostServices:
         self._smp: SnapshotManager | None = None
         self._protection: Protection | None = None
         self._saver: SaverProcess | None = None
+        self._cut_off = False
         self._supervisor: Supervisor | None = None
         self._loop: Loop | None = None
         self._session: CoordinatorSession | None = None
@@ -113,6 +119,7 @@ class HostServices:
             if why and site.index < 0:
                 raise ConfigError(why)
             self._start()
+            run.host = self
             if why:
                 self.supervisor.refuse(why)
         except BaseException:
@@ -142,6 +149,50 @@ class HostServices:
             resume=saving.told(),
             checkpoints=saving.folder is not None,
         )
+
+    @property
+    def ending(self) -> bool:
+        """Whether this host has begun to end, and may be writing its last checkpoint."""
+        return self._closed or self._deadline is not None
+
+    def is_alive(self) -> bool:
+        """Whether the agent still watches its ranks, or has no need to (any thread)."""
+        return self.ending or self._loop is None or time.monotonic() - self._loop.turned_at < STUCK_S
+
+    def is_cut_off(self) -> bool:
+        """Whether no coordinator with a quorum was heard for a lease; once closed, as it was then (any thread)."""
+        if not self._closed and self._session is not None:
+            self._cut_off = self._session.silence_s > self.run.options.host_lease_s
+        return self._cut_off
+
+    def leading(self) -> tuple[Bootstrap, list[str]] | None:
+        """How to join the job, and its hosts' doors, if this host's coordinator is in charge (any thread)."""
+        session, own = self._session, self._coordinator
+        if session is None or own is None or session.address != own.address or self.is_cut_off():
+            return None
+        return replace(self.bootstrap(), coordinator=own.address), session.doors
+
+    def status(self) -> dict[str, Any] | None:
+        """What this host's coordinator knows of the job, if it is in charge and answers (any thread)."""
+        assert self._coordinator is not None
+        with contextlib.suppress(PeerLost), ControlClient(self._coordinator.address, self.token) as client:
+            found = client.status(STATUS_S)
+            return None if found.get("standby") else found
+        return None
+
+    def end(self, error: HoldfastError) -> None:
+        """This host ends with that error (any thread)."""
+        self.supervisor.end(error)
+
+    def _watch_time_limit(self) -> None:
+        """Stop a grace before the scheduler does: what it allows after its own SIGTERM is not known here."""
+        assert self._loop is not None
+        left_s = self.run.end_time - time.time()
+        if left_s > self.saving.grace_s or not self.supervisor.view().managed:
+            self._loop.later(1.0, self._watch_time_limit)
+        elif not self.ending:
+            tell(f"the allocation ends in {left_s:.0f} s: stopping")
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def _start(self) -> None:
         options, site = self.run.options, self.site
@@ -203,7 +254,7 @@ class HostServices:
         if self.run.memory is not None:
             self.run.memory.move()
         self.close()
-        self.run.zygote = None
+        self.run.zygote = self.run.host = None
 
     def _make_saver(self, saving: Saving, smp: str, name: str, events: Path) -> SaverProcess:
         site = self.site
@@ -311,6 +362,8 @@ class HostServices:
         for service in self._services():
             service.child.watch(self._loop)
         self._preemption.start(self._loop)
+        if time.time() + self.saving.grace_s < self.run.end_time < math.inf:  # else every run would stop at once
+            self._watch_time_limit()
         self._session.start(self._address)
         self._loop.start()
 
@@ -369,11 +422,14 @@ class HostServices:
         if number is not signal.SIGTERM or not (self.site.several and self.run.options.min_ranks):
             return
         assert self._session is not None
-        signal.signal(number, signal.SIG_IGN)  # schedulers often say it twice
         grace_s = self.saving.grace_s
-        self._deadline = time.monotonic() + grace_s
+        self._begin_grace()
         self.supervisor.keep_training()
         self._handed_over = self._session.leave(grace_s * DRAIN_PART, grace_s * SERVE_PART)
+
+    def _begin_grace(self) -> None:
+        left_s = self.run.end_time - time.time()  # a notice of the time limit may come minutes before it
+        self._deadline = self._deadline or time.monotonic() + max(self.saving.grace_s, left_s if left_s < END_S else 0)
 
     def settle(self, number: signal.Signals, *, stopped: bool) -> int:
         """The job ends, its ranks do not: bring them to where nothing that they told is lost.
@@ -381,9 +437,9 @@ class HostServices:
         Returns how many seconds those may take that want to end by themselves.
         """
         grace_s = self.saving.grace_s
-        if stopped and self._deadline is None:
-            self._deadline = time.monotonic() + grace_s
-        self.supervisor.settle(grace_s * SETTLE_PART, number)
+        if stopped:
+            self._begin_grace()
+        self.supervisor.settle(grace_s * SETTLE_PART, number, others=stopped and self.site.several)
         return max(1, int(grace_s * OWN_END_PART))
 
     def _save(self, finished: bool) -> None:
@@ -443,12 +499,18 @@ class HostServices:
             if self._smp is not None:
                 stack.callback(self._smp.close)
             stack.callback(self._save_own)
-            stack.callback(self._save, finished)
-            for part in (self._protection, self._coordinator, self._supervisor, self._door, self._preemption):
+            # A host that is stopped leaves the job only once it has saved: the others, which may not be stopped, or not
+            # yet, then keep that step and write their part, instead of going back to what they can recover.
+            stopped = self._deadline is not None
+            if not stopped:
+                stack.callback(self._save, finished)
+            for part in (self._protection, self._coordinator, self._door, self._preemption, self._session):
                 if part is not None:
                     stack.callback(part.close)
-            if self._session is not None:
-                stack.callback(self._session.close)
+            if stopped:
+                stack.callback(self._save, finished)
+            if self._supervisor is not None:
+                stack.callback(self._supervisor.close)
             if self._loop is not None:
                 stack.callback(self._loop.stop)
 

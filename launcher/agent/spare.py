@@ -12,10 +12,11 @@ from __future__ import annotations
 import argparse
 import os
 import threading
+import time
 from typing import Any, Final
 
 from holdfast.proto import env
-from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 
 from ..client import ControlClient
 from ..processes import tell
@@ -27,6 +28,7 @@ from .starter import Program, python_argv
 POLL_S: Final = 0.1
 WAIT_S: Final = 1.0
 JOIN_S: Final = 10.0
+WELCOME_S: Final = 15.0
 
 
 def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
@@ -42,7 +44,7 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
         bootstrap = found
     else:
         return False
-    _serve(arguments, run, bootstrap)
+    serve(arguments, run, bootstrap)
     return True
 
 
@@ -70,7 +72,7 @@ def _ask(coordinator: str) -> Bootstrap:
     return Bootstrap(state["job"], token, coordinator, coordinator, int(state["world_size"]))
 
 
-def _serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -> None:
+def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -> None:
     """Run until the job has ended. Raises what ended it, if that was no good end."""
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.run import config_from_args
@@ -88,14 +90,19 @@ def _serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -
     )
     host = HostServices(run, site, bootstrap)
     try:
+        # Ranks may be waiting for this host. The zygote is half through its imports; a fresh process would begin them.
+        for standby in host.supervisor.first_standbys(1):
+            standby.discard()
         host.supervisor.stand_by(_template(arguments, host, (entrypoint, *map(str, argv)), python, config))
-        woken, known = threading.Event(), False
+        woken, known, since = threading.Event(), False, time.monotonic()
         while not (view := host.supervisor.view()).good:
             if view.stop is not None:
                 raise view.stop
             if not known and host.index >= 0:
                 known = True
                 tell(f"job {host.job} runs: this host is ready to take ranks of one that is lost")
+            if not known and time.monotonic() - since > WELCOME_S:  # it knows of no other host that it could ask
+                raise TryAgain(f"the coordinator at {bootstrap.coordinator} went while this host was joining")
             woken.wait(POLL_S)
         host.supervisor.freeze()
     except SignalException as error:
@@ -125,6 +132,7 @@ def _template(
         "TORCHELASTIC_RUN_ID": config.run_id,
         "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_MAX_RESTARTS": str(config.max_restarts),
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": config.signals_to_handle,
         "TORCHELASTIC_USE_AGENT_STORE": "False",
         **{name: str(value) for name, value in sized.items()},
     }

@@ -222,10 +222,11 @@ class Supervisor:
             for slot in self._watcher.slots.values():
                 slot.page.lease.set(Word.HOLD, LET_GO)
 
-    def settle(self, patience_s: float, number: signal.Signals) -> None:
+    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
         """The job is stopped: have the ranks keep what they told, and end those that a signal would simply end.
 
         After freeze(). The others get it from torch: scripts that listen to it, and Ctrl-C, which Python raises.
+        `others`: the job has ranks on other hosts.
         """
         over = (SlotState.FINISHED, SlotState.RETIRED)
         slots = [slot for slot in self._watcher.slots.values() if slot.state not in over]
@@ -237,7 +238,7 @@ class Supervisor:
             return Standing.of(slot.page.lease) if lives else LOST
 
         pause, deadline = threading.Event(), time.monotonic() + patience_s
-        while not settled([standing(slot) for slot in slots]) and time.monotonic() < deadline:
+        while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
             pause.wait(SETTLE_POLL_S)
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END):
@@ -551,6 +552,10 @@ class Supervisor:
     def fence(self, reason: str) -> None:
         """This host was given up, or cannot know: its ranks end (any thread)."""
         self._loop.post(lambda: self._fence(reason))
+
+    def end(self, error: HoldfastError) -> None:
+        """This host ends with that error (any thread)."""
+        self._loop.post(lambda: self._end_job(error))
 
     def refuse(self, reason: str) -> None:
         """The job cannot be run like this on this host (any thread)."""

@@ -193,7 +193,6 @@ class HoldfastAgent(LocalElasticAgent):
         try:
             if self._stopped and self._managed():
                 assert self._host is not None
-                _hear_no_more()
                 self._host.hand_over(death_sig)
             if self._host is not None:
                 self._host.supervisor.freeze()
@@ -215,12 +214,6 @@ class HoldfastAgent(LocalElasticAgent):
             stock(death_sig, timeout)
 
         context.close = close  # type: ignore[method-assign]
-
-
-def _hear_no_more() -> None:
-    """Schedulers often say it twice, and what is under way must not be broken off. A second Ctrl-C may do that."""
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-        signal.signal(number, signal.SIG_IGN)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +21,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.recovery.ladder import MODES
 
+from .. import scheduler
 from ..agent import saving
 from ..agent.bootstrap import endpoint_of
 from ..agent.standby import program_at
@@ -64,6 +65,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="SPEC",
         help="scripted faults: rank=2,step=5,at=backward:3,kind=kill;...",
     )
+    add("--metrics", default="", metavar="[HOST:]PORT", help="serve /metrics for Prometheus and /healthz over HTTP")
     add("--snapshots", choices=("on", "off"), default="on", help="snapshots in memory (default on)")
     add("--zero", choices=("0", "1"), default="", help="1: shard the optimizer's state over replicas (ZeRO-1)")
     _add_recovery(parser)
@@ -125,6 +127,7 @@ def _add_patience(parser: argparse.ArgumentParser) -> None:
 
 def _add_hosts(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("holdfast, several hosts").add_argument
+    add("--rdzv-file", default="", metavar="PATH", help="meet by a file in a shared folder; extra hosts are spares")
     add(
         "--redundancy",
         default=DEFAULT.redundancy,
@@ -159,7 +162,7 @@ def _add_hosts(parser: argparse.ArgumentParser) -> None:
         type=float,
         default=DEFAULT.host_wait_s,
         metavar="S",
-        help="longest such wait (default %(default)g)",
+        help="longest such wait, and for hosts of --rdzv-file (default %(default)g)",
     )
     add(
         "--host-lease",
@@ -189,6 +192,19 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
     separator = ["--"] if argv[at + 1 : at + 2] == ["--"] else []  # whose it is, torchrun's parser decides
     arguments = parser.parse_args([*argv[: at + 1], *separator])
     arguments.training_script_args += argv[at + 1 + len(separator) :]
+    return arguments
+
+
+def parse_on_cluster(
+    parser: argparse.ArgumentParser, argv: Sequence[str], environment: Mapping[str, str]
+) -> argparse.Namespace:
+    """As parse_before_script; options that neither `argv` nor PET_* give come from the scheduler's variables."""
+    unsaid = {name: parser.get_default(name) for name in scheduler.OPTIONS if f"PET_{name.upper()}" not in environment}
+    parser.set_defaults(**dict.fromkeys(unsaid))
+    arguments = parse_before_script(parser, argv)
+    for name, value in (unsaid | scheduler.defaults(environment, vars(arguments))).items():
+        if getattr(arguments, name) is None:
+            setattr(arguments, name, value)
     return arguments
 
 
@@ -254,6 +270,9 @@ def _check(arguments: argparse.Namespace) -> None:
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: less would lose "
             "hosts while another coordinator takes over"
         )
+    for name in ("rdzv_endpoint", "standalone", "join") if arguments.rdzv_file else ():
+        if getattr(arguments, name):
+            raise ConfigError(f"--rdzv-file and --{name.replace('_', '-')} both say how hosts meet: give one of them")
     if arguments.min_ranks < 0:
         raise ConfigError(f"--min-ranks must be 0 or more, got {arguments.min_ranks}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):

@@ -3,8 +3,7 @@
     argv ──▶ torchrun's parser + our options ──▶ checks (exit 2 before anything starts)
          ──▶ torch.distributed.run.run, with our agent in the place of torch's LocalElasticAgent
 
-Exit codes: 0 all ranks ended well; 1 the job failed, or was stopped with nothing saved; 2 it cannot be done as asked;
-75 it was stopped by a signal and its newest state is on disk: run it again (EX_TEMPFAIL of sysexits.h).
+Exit codes are those of proto/exits.py.
 What the user got wrong is one line on stderr. Not here: supervision (torch_agent.py, supervisor.py).
 """
 
@@ -26,24 +25,26 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NoReturn
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
-from holdfast.proto import env
+from holdfast.proto import env, exits
 from holdfast.proto.errors import ConfigError, HoldfastError
 
-from .. import registry
-from ..agent.bootstrap import place
+from .. import registry, scheduler
+from ..agent.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.localrun import LocalRun, RunFolder
 from ..agent.saving import Saving, check_history, plan_saving
 from ..agent.settings import Settings, settings_of_program
 from ..agent.standby import begin_early
+from ..eventlog import EventLog
 from ..options import MANAGED_BUDGET
 from ..processes import tell
-from .arguments import add_options, job_options, parse_before_script
+from .arguments import add_options, job_options, parse_on_cluster
 
-SAVED: Final = os.EX_TEMPFAIL
+LAST_CALL_S: Final = 30.0  # torchrun's
 CPP_LOG: Final = "TORCH_CPP_LOG_LEVEL"
 
 EXAMPLES: Final = """\
@@ -55,11 +56,10 @@ examples:
   holdfast run --nproc-per-node 4 --faults rank=2,step=5,at=backward:3,kind=kill train.py
   holdfast run --nproc-per-node 8 --min-ranks 6 train.py                    (goes on with 6 if no more can be had)
   holdfast run --nnodes 8 --nproc-per-node 4 --rdzv-endpoint host0:29400 --redundancy rs:6+2 train.py   (on 8 hosts)
+  holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py      (on 8 or more: docs/CLUSTERS.md)
 
 Every option of torchrun works as there. When a rank dies or hangs, a script with holdfast.protect() goes on at the last
 step with all ranks started again, and with holdfast.Trainer only that rank is replaced. Others run as under torchrun.
-
-Exit code 75: a signal stopped the run, and its newest state is on disk: run it again, with --resume.
 """
 
 
@@ -79,7 +79,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser: argparse.ArgumentParser = get_args_parser()
     parser.prog = "holdfast run"
     parser.description = "Run a distributed training script and keep it running while its processes fail."
-    parser.epilog = EXAMPLES
+    parser.epilog = f"{EXAMPLES}\n{exits.HELP}"
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.error = partial(_refuse, parser)  # type: ignore[method-assign]
     for action in parser._actions:
@@ -104,12 +104,12 @@ def _refuse(parser: argparse.ArgumentParser, message: str) -> NoReturn:
         message = f"unknown option {name}" + (f"; did you mean {near[0]}?" if near else "")
     elif "training_script" in message:
         message = "no script given"
-    raise Stopped(2, f"{message} (see holdfast run --help)")
+    raise Stopped(exits.USAGE, f"{message} (see holdfast run --help)")
 
 
 def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """Arguments for torch, and what is ours. Raises ConfigError, Stopped; starts nothing."""
-    arguments = parse_before_script(build_parser(), argv)
+    arguments = parse_on_cluster(build_parser(), argv, os.environ)
     options = job_options(arguments)
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
@@ -124,7 +124,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
         options = replace(options, standbys=0)
     token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
     saving = plan_saving(arguments, most)
-    return arguments, LocalRun(options=options, token=token, saving=saving, settings=settings.given)
+    end_time = scheduler.end_time(os.environ)
+    return arguments, LocalRun(options=options, token=token, saving=saving, settings=settings.given, end_time=end_time)
 
 
 def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
@@ -202,15 +203,12 @@ def _path_of_ranks() -> Iterator[None]:
         sys.path[:] = before
 
 
-def launch(arguments: argparse.Namespace, run: LocalRun) -> None:
-    """Run the job to its end. Raises Stopped for every end but a good one."""
+def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = ()) -> None:
+    """Run the job to its end. Raises Stopped for every end but a good one. `early`: signals that came before."""
     from torch.distributed import DistError
-    from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.api import SignalException
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, record
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.elastic.rendezvous import RendezvousError
-
-    from ..agent.spare import serve_as_spare
 
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # --tee into a pipe or a file: lines as they come
@@ -218,22 +216,98 @@ def launch(arguments: argparse.Namespace, run: LocalRun) -> None:
     run.events, run.folder = folder.events, folder.folder
     if arguments.max_restarts is None:
         arguments.max_restarts = 0
-    if arguments.nnodes not in ("1", "1:1"):
-        place(arguments)
+    code, reason = exits.DONE, ""
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
-        with _signals(arguments.signals_to_handle), _agent(run):
-            if not serve_as_spare(arguments, run):
-                _check_history(run.saving)
-                record(torchrun.run)(arguments)
+        with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments.metrics, run):
+            for number in tuple(early):
+                signal.raise_signal(number)
+            _take_part(arguments, run)
     except ChildFailedError as error:
-        raise Stopped(1, f"the job failed\n{error}") from None
+        code, reason = exits.FAILED, f"the job failed\n{error}"
     except SignalException as error:
-        raise Stopped(SAVED if run.saved else 1, f"stopped by {error.sigval.name}") from None
+        safe = run.saved or not (run.host or run.memory or arguments.run_path)  # nothing had started
+        code, reason = exits.AGAIN if safe else exits.FAILED, f"stopped by {error.sigval.name}"
     except (RendezvousError, DistError) as error:
-        raise Stopped(1, f"no rendezvous: {str(error).splitlines()[0]}") from None
+        code, reason = exits.FAILED, f"no rendezvous: {str(error).splitlines()[0]}"
+    except HoldfastError as error:
+        code, reason = error.exit_code, str(error)
     finally:
         folder.tidy()
+    if run.host is not None and run.events is not None and run.events.is_file():
+        told = {"exit_code": code, "meaning": exits.MEANINGS.get(code, ""), "reason": reason.partition("\n")[0]}
+        EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **told})
+    if code:
+        raise Stopped(code, reason)
+
+
+def _take_part(arguments: argparse.Namespace, run: LocalRun) -> None:
+    """Start a job with the other hosts, or serve the one that runs."""
+    from ..agent.spare import serve_as_spare
+
+    if arguments.nnodes not in ("1", "1:1"):
+        if arguments.rdzv_file:
+            return _meet_by_file(arguments, run)
+        if scheduler.names_come_late(os.environ):
+            await_name(run.options.endpoint, run.options.host_wait_s)
+        place(arguments)
+    if not serve_as_spare(arguments, run):
+        _start(arguments, run)
+
+
+def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
+    from torch.distributed import run as torchrun
+    from torch.distributed.elastic.multiprocessing.errors import record
+
+    _check_history(run.saving)
+    record(torchrun.run)(arguments)
+
+
+def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
+    """As _take_part, and leave the job's exit code in the file for hosts that are still queued."""
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.run import parse_min_max_nnodes
+
+    from ..agent.rendezvous import FileRendezvous
+    from ..agent.spare import serve
+
+    least, most = parse_min_max_nnodes(arguments.nnodes)
+    last_call = re.search(r"last_call_timeout=(\d+)", arguments.rdzv_conf)
+    run_id = "" if arguments.rdzv_id == "none" else arguments.rdzv_id
+    path = Path(arguments.rdzv_file).absolute()
+    rendezvous = FileRendezvous(path, run_id, run.options, lambda: run.host)
+    code = None
+    try:
+        # At least two: a job that starts on one host listens on loopback, where nobody could join it.
+        met = rendezvous.meet(
+            max(least, 2), most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare
+        )
+        if isinstance(met, int):
+            tell(f"job {run_id} has ended already, with exit code {met}; another --rdzv-id starts a new one")
+            raise Stopped(met)
+        if isinstance(met, Bootstrap):
+            serve(arguments, run, met)
+        else:
+            arguments.rdzv_backend, arguments.rdzv_endpoint, arguments.rdzv_id = "static", met.endpoint, met.run_id
+            arguments.nnodes, arguments.node_rank = str(met.hosts), met.rank
+            arguments.local_addr = own_address(run.options.local_address, met.endpoint)
+            run.options, run.saving = replace(run.options, endpoint=met.endpoint), run.saving.refreshed()
+            _start(arguments, run)
+        code = exits.DONE
+    except (HoldfastError, ChildFailedError) as error:
+        code = exits.USAGE if isinstance(error, ConfigError) else exits.FAILED
+        raise
+    finally:
+        rendezvous.close(code)
+
+
+def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[object]:
+    """From before the rendezvous, which may take longer than a liveness probe waits."""
+    if not bind:
+        return contextlib.nullcontext()
+    from ..agent.metrics import serving
+
+    return serving(bind, lambda: not run.host or run.host.is_alive(), lambda: run.host.status() if run.host else None)
 
 
 def _check_history(saving: Saving) -> None:
@@ -276,18 +350,25 @@ def _without_hangup(names: str) -> str:
 
 
 @contextlib.contextmanager
-def _signals(names: str) -> Iterator[None]:
+def _signals(names: str, run: LocalRun) -> Iterator[None]:
     """Death signals raise from the beginning: torch sets its handlers only when the ranks start."""
-    from torch.distributed.elastic.multiprocessing.api import SignalException
+    api: Any = importlib.import_module("torch.distributed.elastic.multiprocessing.api")
+    heard = False
 
     def stop(number: int, frame: FrameType | None) -> None:
-        raise SignalException(f"got signal {number}", sigval=signal.Signals(number))
+        # Schedulers often say it twice, and the last checkpoint must not be broken off. Ctrl-C may do that.
+        nonlocal heard
+        if number == signal.SIGINT or not (heard or (run.host is not None and run.host.ending)):
+            heard = True
+            raise api.SignalException(f"got signal {number}", sigval=signal.Signals(number))
 
     known = [name.strip() for name in names.split(",") if name.strip() in signal.Signals.__members__]
     before = {name: signal.signal(signal.Signals[name], stop) for name in known}
+    stock, api._terminate_process_handler = api._terminate_process_handler, stop
     try:
         yield
     finally:
+        api._terminate_process_handler = stock
         for name, handler in before.items():
             signal.signal(signal.Signals[name], handler)
 
@@ -297,6 +378,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv = sys.argv[1:] if argv is None else list(argv)
     # Stock restarts of the whole group find the dead ranks' addresses in the shared store and fail with gloo.
     os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    # As PID 1 a process never gets a signal that it has no handler for; and to raise would break torch's import.
+    early: list[int] = []
+    handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
     zygote = begin_early(argv, os.environ)  # what takes longest first: it imports while we do
     # The first host may be lost: torch's rendezvous in C++ would print a stack for each word it cannot say to it.
     quiet = CPP_LOG not in os.environ
@@ -306,7 +390,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         run.zygote = zygote
         if quiet:
             del os.environ[CPP_LOG]  # read by now, and not meant for the ranks
-        launch(arguments, run)
+        launch(arguments, run, early)
     except Stopped as stopped:
         if stopped.message:
             print(f"holdfast: error: {stopped.message}", file=sys.stderr)
@@ -319,6 +403,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     finally:
         if zygote is not None:
             zygote.close()
+        signal.signal(signal.SIGTERM, handler)
         gc.freeze()  # Python looks for garbage when it ends, in all that torch made too: half a second
     return 0
 

@@ -93,6 +93,8 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     }
     leads = not arguments.standby and not (generation and arguments.hosts > 1)
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
+    if job is not None:
+        job.book.reserved = arguments.hosts
     server = grpc.aio.server(interceptors=[TokenCheck(token)], options=[("grpc.so_reuseport", 0)])
     protocol = CoordinatorProtocol(arguments.world_size, job, options)
     control = Control(arguments.job, protocol, log, token)

@@ -72,6 +72,8 @@ class HostBook:
 
     def __init__(self, lease_ns: int, hosts: Iterable[Host] = ()) -> None:
         self.lease_ns = lease_ns
+        self.reserved = 0
+        """Numbers below this are for the hosts that the job starts with: a spare may say hello before them."""
         self.all: dict[int, Host] = {host.index: host for host in hosts}
 
     def live(self) -> dict[int, Host]:
@@ -109,7 +111,7 @@ class HostBook:
 
     def hello(self, now_ns: int, told: Host) -> Host | None:
         """An agent introduces itself; None if that number was given up, or is another's. A new one gets the next."""
-        index = told.index if told.index >= 0 else max(self.all, default=-1) + 1
+        index = told.index if told.index >= 0 else max([self.reserved - 1, *self.all]) + 1
         known = self.all.get(index)
         if known is not None and (known.lost or known.door != told.door):
             return None  # a door is an agent's own as long as it lives

@@ -44,6 +44,13 @@ def test_stopped_ranks_may_end_once_nothing_is_lost_that_anybody_was_told(ranks:
     assert settled(ranks) is may_end
 
 
+def test_with_ranks_on_other_hosts_one_must_be_parked_for_those_may_still_finish_the_step() -> None:
+    assert not settled([at(7), at(7)], others=True)
+    assert settled([at(7), Standing(7, owes=False, recovers=False, parked=True)], others=True)
+    assert settled([at(7), LOST], others=True)
+    assert settled([], others=True)
+
+
 def test_a_rank_tells_by_its_lease_page_how_far_it_is() -> None:
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     assert Standing.of(page) == at(-1, recovers=True), "it has just been started"

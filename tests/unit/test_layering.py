@@ -56,6 +56,7 @@ PURE: Final = (
     "holdfast.runtime.rank_protocol",
     "holdfast.launcher.messages",
     "holdfast.launcher.options",
+    "holdfast.launcher.scheduler",
     "holdfast.launcher.agent.detector",
     "holdfast.launcher.agent.protocol",
     "holdfast.launcher.coordinator.actions",

@@ -391,9 +391,27 @@ def test_of_two_that_begin_at_the_same_moment_one_gives_way(team: Any, runs: Pat
 
 def test_a_host_alone_ends_without_a_leader(team: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast.ckpt.saver.multihost.FOLLOW_S", 0.3)
+    monkeypatch.setattr("holdfast.ckpt.saver.multihost.GATHER_S", 0.3)
     hosts = team(None, None)
     hosts[1].fill(1, 0, 6, "1.w")
-    assert hosts[1].end() == []
+    assert hosts[1].end() == ["checkpoint_failed 6"]
+
+
+def test_a_host_that_is_stopped_alone_has_all_save_its_newest_step_also_one_that_still_copies(
+    team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.ckpt.saver.multihost.NEWEST_S", 30.0)
+    hosts = team(None, None)
+    for slot, host in enumerate(hosts):
+        host.fill(slot, 0, 5, f"{slot}.w")
+    hosts[1].fill(1, 1, 6, "1.w")
+    await_(lambda: hosts[0].page.due == 10)
+    hosts[1].saver.stop()
+    await_(lambda: list(runs.glob(".step-*/host0.*.held-*")))
+    hosts[0].fill(0, 1, 6, "0.w")
+    hosts[1].end()
+    assert list(committed_steps(runs)) == [6]
+    check(runs / "step-00000006", 6, ["0.w", "1.w"])
 
 
 # ---- decisions ----------------------------------------------------------------------------------------------

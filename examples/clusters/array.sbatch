@@ -1,0 +1,35 @@
+#!/bin/bash
+# A job array of one-host tasks: HOSTS of them train, further running ones are spares, queued ones replace the lost.
+#
+#     sbatch array.sbatch train.py --config llama.toml
+#     HOSTS=8 sbatch --array=0-15%9 --gpus-per-node=8 array.sbatch --nproc-per-node 8 train.py
+#
+#SBATCH --job-name=holdfast
+#SBATCH --array=0-7%3
+#SBATCH --nodes=1
+#SBATCH --exclusive
+#SBATCH --requeue
+#SBATCH --open-mode=append
+set -u
+run=${RUN:-$SLURM_SUBMIT_DIR/run} # on a file system that all nodes share; a later array resumes from it
+task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+
+# Holdfast saves and stops --checkpoint-grace seconds before this time. Slurm 22.05 does not set the variable.
+end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$task" --format %e)}
+[[ $end =~ ^[0-9]+$ ]] && export SLURM_JOB_END_TIME=$end
+
+holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
+    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@" &
+agent=$!
+
+# With proctrack/cgroup only this shell gets Slurm's SIGTERM. A signal also ends `wait`, so wait again.
+trap 'kill -TERM $agent 2>/dev/null' TERM USR1
+while kill -0 $agent 2>/dev/null; do wait $agent; done
+wait $agent
+code=$?
+
+# 75: run me again. A task that was cancelled or preempted is no longer RUNNING, and its fate is Slurm's decision.
+if [ $code = 75 ] && [ "$(squeue --noheader --jobs "$task" --format %T)" = RUNNING ]; then
+    scontrol requeue "$task"
+fi
+exit $code

@@ -1,0 +1,70 @@
+# Three pods train and one is a spare. A pod that is lost is replaced alone: the others keep their memory.
+# Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany.
+apiVersion: jobset.x-k8s.io/v1alpha2
+kind: JobSet
+metadata:
+  name: train
+spec:
+  network: {enableDNSHostnames: true, publishNotReadyAddresses: true} # JobSet makes the headless service
+  replicatedJobs:
+    - name: node
+      replicas: 1
+      template:
+        spec:
+          completionMode: Indexed
+          completions: 4
+          parallelism: 4
+          backoffLimit: 100 # pods that are killed, for their memory or by the liveness probe
+          podFailurePolicy:
+            rules:
+              - action: Ignore # evicted or preempted
+                onPodConditions: [{type: DisruptionTarget, status: "True"}]
+              - action: Ignore # stopped, state saved
+                onExitCodes: {containerName: node, operator: In, values: [75]}
+              - action: FailJob # failed, or wrong arguments
+                onExitCodes: {containerName: node, operator: In, values: [1, 2]}
+          template:
+            metadata:
+              labels: {app.kubernetes.io/name: holdfast}
+              annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9400"}
+            spec:
+              restartPolicy: Never
+              terminationGracePeriodSeconds: 60 # a little more than --checkpoint-grace
+              affinity:
+                podAntiAffinity: # parity on the same node would be lost with the state
+                  requiredDuringSchedulingIgnoredDuringExecution:
+                    - topologyKey: kubernetes.io/hostname
+                      labelSelector: {matchLabels: {app.kubernetes.io/name: holdfast}}
+              containers:
+                - name: node
+                  image: your-image-with-holdfast
+                  command:
+                    - holdfast
+                    - run
+                    - --rdzv-file=/shared/$(NAME)/rendezvous
+                    - --rdzv-id=$(JOB_UID)
+                    - --local-addr=$(POD_IP)
+                    - --failure-domain=$(ZONE)
+                    - --lost-host=wait
+                    - --log-dir=/shared/$(NAME)
+                    - --checkpoint-dir=/shared/$(NAME)/checkpoints
+                    - --checkpoint-grace=50
+                    - --resume=latest
+                    - --metrics=9400
+                  args: [--nnodes=3, --nproc-per-node=1, train.py]
+                  env:
+                    - name: NAME
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+                    - name: JOB_UID
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
+                    - name: POD_IP
+                      valueFrom: {fieldRef: {fieldPath: status.podIP}}
+                    - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is a domain
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+                  ports: [{name: metrics, containerPort: 9400}]
+                  startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 5, failureThreshold: 60}
+                  livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 6}
+                  volumeMounts: [{name: shared, mountPath: /shared}, {name: shm, mountPath: /dev/shm}]
+              volumes:
+                - {name: shared, persistentVolumeClaim: {claimName: shared}}
+                - {name: shm, emptyDir: {medium: Memory}}

@@ -1,0 +1,82 @@
+# Kubeflow Trainer: a runtime for any number of jobs, and one job. Trainer gives the size as PET_* variables.
+# Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany.
+apiVersion: trainer.kubeflow.org/v1alpha1
+kind: TrainingRuntime
+metadata:
+  name: holdfast
+  labels: {trainer.kubeflow.org/framework: torch}
+spec:
+  mlPolicy: {numNodes: 1, torch: {}}
+  template:
+    spec:
+      network: {enableDNSHostnames: true, publishNotReadyAddresses: true} # JobSet makes the headless service
+      replicatedJobs:
+        - name: node
+          template:
+            metadata:
+              labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
+            spec:
+              backoffLimit: 100 # pods that are killed, for their memory or by the liveness probe
+              podFailurePolicy:
+                rules:
+                  - action: Ignore # evicted or preempted
+                    onPodConditions: [{type: DisruptionTarget, status: "True"}]
+                  - action: Ignore # stopped, state saved
+                    onExitCodes: {containerName: node, operator: In, values: [75]}
+                  - action: FailJob # failed, or wrong arguments
+                    onExitCodes: {containerName: node, operator: In, values: [1, 2]}
+              template:
+                metadata:
+                  labels: {app.kubernetes.io/name: holdfast}
+                  annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9400"}
+                spec:
+                  restartPolicy: Never
+                  terminationGracePeriodSeconds: 60 # a little more than --checkpoint-grace
+                  affinity:
+                    podAntiAffinity: # parity on the same node would be lost with the state
+                      requiredDuringSchedulingIgnoredDuringExecution:
+                        - topologyKey: kubernetes.io/hostname
+                          labelSelector: {matchLabels: {app.kubernetes.io/name: holdfast}}
+                  containers:
+                    - name: node
+                      image: your-image-with-holdfast
+                      command:
+                        - holdfast
+                        - run
+                        - --rdzv-file=/shared/$(NAME)/rendezvous
+                        - --rdzv-id=$(JOB_UID)
+                        - --local-addr=$(POD_IP)
+                        - --failure-domain=$(ZONE)
+                        - --lost-host=wait
+                        - --log-dir=/shared/$(NAME)
+                        - --checkpoint-dir=/shared/$(NAME)/checkpoints
+                        - --checkpoint-grace=50
+                        - --resume=latest
+                        - --metrics=9400
+                      env:
+                        - name: NAME
+                          valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+                        - name: JOB_UID
+                          valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
+                        - name: POD_IP
+                          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+                        - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is a domain
+                          valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+                      ports: [{name: metrics, containerPort: 9400}]
+                      startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 5, failureThreshold: 60}
+                      livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 6}
+                      volumeMounts: [{name: shared, mountPath: /shared}, {name: shm, mountPath: /dev/shm}]
+                  volumes:
+                    - {name: shared, persistentVolumeClaim: {claimName: shared}}
+                    - {name: shm, emptyDir: {medium: Memory}}
+---
+apiVersion: trainer.kubeflow.org/v1alpha1
+kind: TrainJob
+metadata:
+  name: train
+spec:
+  runtimeRef: {name: holdfast, kind: TrainingRuntime}
+  trainer:
+    numNodes: 3
+    numProcPerNode: 1
+    args: [train.py]

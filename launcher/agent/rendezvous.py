@@ -1,0 +1,269 @@
+"""Hosts that find each other through --rdzv-file: all run the same command, and none is special.
+
+    the file says        this host
+    nothing, or is stale begins a round: opens a lobby, and gives each host there a seat once they are enough
+    gathering            waits in that lobby; one that leaves meanwhile is not counted
+    running              joins the coordinator in charge, as a spare
+    over                 ends as the job did, if it has the same --rdzv-id: it was still queued then
+
+Seated hosts go through torchrun's static rendezvous. After that the host whose coordinator is in charge keeps the file
+current. A round is stale when all its doors refuse, or when nobody has written for several leases. Not here: the file
+itself (rendezvous_file.py), spares (spare.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hmac
+import json
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from holdfast.ckpt.sockets import listen, readable
+from holdfast.proto import exits
+from holdfast.proto.address import join, split
+from holdfast.proto.errors import ConfigError, JobFailed, PeerLost, TryAgain
+
+from ..client import ControlClient
+from ..options import JobOptions
+from ..processes import tell
+from .bootstrap import CONNECT_S, Bootstrap, own_address
+from .localrun import RunningHost
+from .rendezvous_file import RendezvousFile, Round
+
+POLL_S: Final = 0.1
+BEAT_S: Final = 2.0
+STALE_LEASES: Final = 5
+"""Another coordinator has taken over long before, if one can."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRank:
+    """A seat in torchrun's static rendezvous."""
+
+    rank: int
+    hosts: int
+    endpoint: str
+    run_id: str
+    """The first host's: the others may be jobs of their own to the scheduler."""
+
+
+class FileRendezvous:
+    """See the module's docstring."""
+
+    def __init__(self, path: Path, run_id: str, options: JobOptions, host: Callable[[], RunningHost | None]) -> None:
+        """`run_id`: what all starts of one job have in common, and no other job; empty: there is no such name."""
+        self._file = RendezvousFile(path)
+        self._run_id = run_id
+        self._options = options
+        self._host = host
+        self._deadline = time.monotonic() + options.host_wait_s
+        self._seen: tuple[Round | None, float] = (None, 0.0)
+        self._round: Round | None = None  # that this host is part of
+        self._speaks = False  # for that round
+        self._store: Any = None
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._keep_current, name="holdfast-rendezvous", daemon=True)
+
+    def meet(self, least: int, most: int, last_call_s: float, *, spare: bool) -> NodeRank | Bootstrap | int:
+        """A seat in a job that starts, the job that runs, or the exit code of the job that is over.
+
+        A job starts with `most` hosts, or `last_call_s` after it had `least`. A `spare` takes no seat. Raises
+        ConfigError if the file cannot be used, JobFailed after --host-wait seconds.
+        """
+        try:
+            self._file.path.parent.mkdir(parents=True, exist_ok=True)
+            while True:
+                found = self._read()
+                if found is not None and found.exit_code is not None and found.run_id == self._run_id != "":
+                    return found.exit_code
+                met: NodeRank | Bootstrap | None = None
+                if found is None or self._is_stale(found):
+                    met = None if spare else self._begin(found, least, most, last_call_s)
+                elif met := (self._join(found) if found.bootstrap else None if spare else self._queue(found)):
+                    self._round = found
+                if met is not None:
+                    self._thread.start()
+                    return met
+                self._check_time("no job that this host can join")
+                self._closed.wait(POLL_S)
+        except OSError as error:
+            raise ConfigError(f"--rdzv-file {self._file.path} cannot be used: {error.strerror or error}") from None
+
+    def close(self, exit_code: int | None) -> None:
+        """This host leaves. `exit_code`: of the whole job, if that ends too."""
+        self._closed.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+        # Only the host in charge knows that the job has failed: another one may merely be cut off.
+        if self._round is not None and exit_code is not None and (self._speaks or exit_code == exits.DONE):
+            self._write(Round(name=self._round.name, run_id=self._round.run_id, exit_code=exit_code))
+
+    # ---- coming ---------------------------------------------------------------------------------------
+
+    def _read(self) -> Round | None:
+        try:
+            found = self._file.read()
+        except OSError as error:
+            if error.errno != errno.ESTALE:  # NFS: it was replaced while we read it
+                raise
+            return self._seen[0]
+        if found != self._seen[0]:
+            self._seen = found, time.monotonic()
+        return found
+
+    def _is_stale(self, found: Round) -> bool:
+        silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s
+        # The lobby closes once the file names the next door: refusals count only if it still says the same.
+        return silent or (all(map(_refuses, found.doors)) and self._read() == found)
+
+    def _check_time(self, what: str) -> None:
+        if time.monotonic() > self._deadline:
+            raise JobFailed(
+                f"--rdzv-file {self._file.path}: {what} after {self._options.host_wait_s:g} s (--host-wait)"
+            )
+
+    def _join(self, found: Round) -> Bootstrap | None:
+        bootstrap = Bootstrap.decoded(found.bootstrap)
+        with contextlib.suppress(PeerLost), ControlClient(bootstrap.coordinator, bootstrap.token) as client:
+            if not client.status(CONNECT_S).get("standby"):
+                return bootstrap
+        return None  # another coordinator is about to take over, or the round to become stale
+
+    def _queue(self, found: Round) -> NodeRank | None:
+        """Wait in its lobby; None if that closes without a seat for this host."""
+        if not found.lobby:
+            return None
+        with contextlib.suppress(OSError, ValueError), socket.create_connection(split(found.lobby), CONNECT_S) as line:
+            line.sendall(found.name.encode())
+            while not readable(line, BEAT_S):
+                self._check_time("too few hosts")
+                now = self._read()
+                if now is None or now.name != found.name or self._is_stale(now):
+                    return None
+            with line.makefile("rb") as answer:
+                return NodeRank(**json.loads(answer.readline()))
+        return None
+
+    def _begin(self, stale: Round | None, least: int, most: int, last_call_s: float) -> NodeRank | None:
+        """Gather the hosts of a new round; None if another host does."""
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+        address = own_address(self._options.local_address, "")
+        listener, door = listen(address, backlog=socket.SOMAXCONN)
+        new = Round(name=secrets.token_hex(16), run_id=self._run_id, lobby=door, doors=[door])
+        with contextlib.closing(Lobby(listener, new.name)) as lobby:
+            if not self._file.begin(new, stale) or not self._gather(lobby, new, least, most, last_call_s):
+                return None
+            # torch's rendezvous shares this server: the port is never free in between.
+            self._store = TCPStore(address, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
+            seat = NodeRank(
+                0, min(most, 1 + len(lobby.waiting)), join(address, self._store.port), self._run_id or "none"
+            )
+            self._round, self._speaks = replace(new, lobby="", doors=[seat.endpoint]), True
+            self._file.write(self._round)
+            lobby.seat(seat)
+        return seat
+
+    def _gather(self, lobby: Lobby, new: Round, least: int, most: int, last_call_s: float) -> bool:
+        """Until enough hosts wait there. False if others took this host for dead, and have begun another round."""
+        beat_at = too_few_at = time.monotonic()
+        told = 0
+        while (count := 1 + lobby.count(POLL_S)) < most:
+            now = time.monotonic()
+            if count < least:
+                too_few_at = now
+                self._check_time(f"only {count} of {least} hosts")
+            elif now - too_few_at > last_call_s:
+                break
+            if now - beat_at > BEAT_S:
+                if count != told:
+                    tell(f"{count} of {most} hosts are there ({self._file.path})")
+                new, beat_at, told = replace(new, beat=new.beat + 1), now, count
+                self._file.write(new)
+                if (self._read() or new).name != new.name:
+                    return False
+        return True
+
+    # ---- while the job runs ---------------------------------------------------------------------------
+
+    def _keep_current(self) -> None:
+        assert self._round is not None
+        written_at, writable = 0.0, True
+        while not self._closed.wait(POLL_S):
+            current, host = self._round, self._host()
+            if host is not None and host.is_cut_off() and self._file.is_replaced(current):
+                host.end(TryAgain("no coordinator is heard, and other hosts start the job again from disk"))
+            leading = host.leading() if host is not None else None
+            if leading is not None:
+                current = replace(current, lobby="", bootstrap=leading[0].encoded(), doors=leading[1])
+            self._speaks = leading is not None or (self._speaks and not current.bootstrap)
+            if self._speaks and (current != self._round or time.monotonic() - written_at > BEAT_S):
+                self._round, written_at = replace(current, beat=current.beat + 1), time.monotonic()
+                writable = self._write(self._round, quiet=not writable)
+
+    def _write(self, current: Round, *, quiet: bool = False) -> bool:
+        try:
+            self._file.write(current)
+        except OSError as error:
+            if not quiet:
+                tell(f"--rdzv-file {self._file.path} cannot be written: {error.strerror}; new hosts may miss the job")
+            return False
+        return True
+
+
+class Lobby:
+    """Hosts that wait for a seat, one connection each. They prove that they can read the file by its round's name."""
+
+    def __init__(self, listener: socket.socket, password: str) -> None:
+        self.waiting: list[socket.socket] = []
+        self._unknown: list[socket.socket] = []
+        self._listener = listener
+        self._password = password.encode()
+
+    def count(self, wait_s: float) -> int:
+        """How many wait now, after at most `wait_s` seconds for one more."""
+        while readable(self._listener, wait_s):
+            line, wait_s = self._listener.accept()[0], 0.0
+            line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # one that loses its power says nothing
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT):
+                line.setsockopt(socket.IPPROTO_TCP, option, 2)
+            self._unknown.append(line)
+        for line in list(filter(readable, self._unknown)):
+            self._unknown.remove(line)
+            with contextlib.suppress(OSError):
+                if hmac.compare_digest(line.recv(256), self._password):
+                    self.waiting.append(line)
+                    continue
+            line.close()
+        for line in list(filter(readable, self.waiting)):  # they say nothing more, so that is their end
+            self.waiting.remove(line)
+            line.close()
+        return len(self.waiting)
+
+    def seat(self, first: NodeRank) -> None:
+        """Give the seats after `first` to those that have waited longest."""
+        for rank, line in zip(range(1, first.hosts), self.waiting, strict=False):
+            with contextlib.suppress(OSError):  # torch's rendezvous will say that it is missing
+                line.sendall(json.dumps(asdict(replace(first, rank=rank))).encode() + b"\n")
+
+    def close(self) -> None:
+        """Whoever has no seat looks at the file again."""
+        for one in (self._listener, *self._unknown, *self.waiting):
+            one.close()
+
+
+def _refuses(door: str) -> bool:
+    """Whether that process is certainly gone: silence proves nothing."""
+    try:
+        socket.create_connection(split(door), CONNECT_S / 4).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

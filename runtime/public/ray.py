@@ -1,0 +1,153 @@
+"""`holdfast run` on a Ray cluster: one actor a node, each with one agent. Needs the extra `holdfast[ray]`.
+
+    launch() ──▶ placement group, one bundle a node ──▶ actor ──▶ holdfast run --rdzv-file STORAGE/... script
+    a node is lost ──▶ Ray moves its bundle and restarts the actor there ──▶ the same command joins the job
+
+Ray starts and replaces agents, and nothing else: no state and no decision of the job passes through it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import ray
+
+from holdfast.proto import exits
+from holdfast.proto.errors import ConfigError
+
+POLL_S: Final = 0.2
+ANSWER_S: Final = 10.0
+"""At the end of the job an actor that does not answer for so long has no node, and is not waited for."""
+KILLS_MAX: Final = 10
+"""An agent that is killed so often on one node, for its memory perhaps, fails the job."""
+
+
+class _Agent:
+    """The actor. The agent is a process of its own: it needs a main thread for signals, and reaps all its children."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._stopped = threading.Event()
+
+    def run(self, arguments: list[str]) -> int:
+        address = ray.util.get_node_ip_address()
+        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--local-addr", address, *arguments]
+        kills = 0
+        while kills < KILLS_MAX:
+            with self._lock:
+                if self._stopped.is_set():
+                    return exits.AGAIN
+                # Signals to the worker's process group are not for it; when its actor ends it gets SIGTERM.
+                self._process = subprocess.Popen(
+                    ["setpriv", "--pdeathsig", "TERM", *command], stdin=subprocess.DEVNULL, start_new_session=True
+                )
+            code = self._process.wait()
+            if code >= 0 and code != exits.AGAIN:
+                return code
+            if self._stopped.is_set() and code not in (exits.AGAIN, -signal.SIGTERM):
+                break
+            kills += code < 0
+        return exits.FAILED
+
+    def ping(self) -> None:
+        pass
+
+    def stop(self) -> None:
+        with self._lock:
+            self._stopped.set()
+            if self._process is not None:
+                self._process.terminate()
+
+
+def launch(
+    script: str | os.PathLike[str],
+    arguments: Sequence[str] = (),
+    *,
+    storage: str | os.PathLike[str],
+    nnodes: int,
+    nproc_per_node: int = 1,
+    spares: int = 0,
+    resources: Mapping[str, float] | None = None,
+    options: Sequence[str] = (),
+) -> int:
+    """Run `script` with `arguments` on `nnodes` nodes, and return the exit code of `holdfast run`.
+
+    `storage` is a folder that all nodes share, for checkpoints, the event record and the rendezvous; a later call
+    with the same folder resumes. `spares` more nodes stand by. `resources` are Ray's, of each node (default: one CPU
+    a rank), such as {"CPU": 32, "GPU": 8}. `options` are further ones of `holdfast run`.
+
+    Waits until Ray has the nodes. SIGTERM or Ctrl-C saves the last committed step and returns 75. Raises ConfigError
+    for counts that make no sense.
+    """
+    if min(nnodes, nproc_per_node) < 1 or spares < 0 or (spares and nnodes < 2):
+        counts = {"nnodes": nnodes, "nproc_per_node": nproc_per_node, "spares": spares}
+        raise ConfigError("nnodes and nproc_per_node must be at least 1, and spares need 2 nodes or more", **counts)
+    folder = Path(storage).absolute()
+    command = [
+        f"--nnodes={nnodes}", f"--nproc-per-node={nproc_per_node}", "--lost-host=wait", f"--log-dir={folder}",
+        f"--rdzv-file={folder / 'rendezvous'}", f"--rdzv-id={secrets.token_hex(8)}",
+        f"--checkpoint-dir={folder / 'checkpoints'}", "--resume=latest", *options, os.fspath(script), *arguments,
+    ]  # fmt: skip
+    bundle = dict(resources or {"CPU": nproc_per_node})
+    group = ray.util.placement_group([bundle] * (nnodes + spares), strategy="STRICT_SPREAD")
+    try:
+        ray.get(group.ready())
+        agents = [_actor(group, index, bundle) for index in range(nnodes + spares)]
+        return _wait(agents, [agent.run.remote(command) for agent in agents])
+    finally:
+        ray.util.remove_placement_group(group)  # with its actors
+
+
+def _actor(group: Any, index: int, bundle: Mapping[str, float]) -> Any:
+    custom = dict(bundle)
+    return ray.remote(
+        num_cpus=custom.pop("CPU", 0),
+        num_gpus=custom.pop("GPU", 0),
+        memory=custom.pop("memory", None),
+        resources=custom,
+        max_restarts=-1,
+        max_task_retries=-1,
+        max_concurrency=2,  # stop() beside run()
+        scheduling_strategy=ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(group, index),
+    )(_Agent).remote()
+
+
+def _wait(agents: list[Any], runs: list[Any]) -> int:
+    """Until the job has ended; the exit code that says most about it."""
+    with _stop_requests() as stop:
+        while not stop.is_set() and not ray.wait(runs, timeout=POLL_S)[0]:
+            pass
+        done = not stop.is_set() and ray.get(ray.wait(runs)[0]) == [exits.DONE]
+        # The first to end may be a spare: the others write the last checkpoint for as long as it takes.
+        codes: set[int] = set()
+        pending = dict(zip(runs, agents, strict=True))
+        while pending:
+            asked = {run: (agent.ping if done else agent.stop).remote() for run, agent in pending.items()}
+            ended, left = ray.wait(list(pending), num_returns=len(pending), timeout=ANSWER_S)
+            codes.update(ray.get(ended))
+            pending = {run: pending[run] for run in left if ray.wait([asked[run]], timeout=0)[0]}
+    if exits.DONE in codes:
+        return exits.DONE
+    return exits.USAGE if exits.USAGE in codes else exits.AGAIN if codes == {exits.AGAIN} else exits.FAILED
+
+
+@contextlib.contextmanager
+def _stop_requests() -> Iterator[threading.Event]:
+    stop = threading.Event()
+    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, lambda *_: stop.set()) for number in numbers}
+    try:
+        yield stop
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
