@@ -23,6 +23,10 @@ SOURCES = $(shell find $(addsuffix /.,$(PACKAGES)) -name __pycache__ -prune -o -
 PROTOC = $(BIN)/python -m grpc_tools.protoc -Iholdfast/proto/gen=proto \
 	--python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$(patsubst proto/%,holdfast/proto/gen/%,$(wildcard proto/*.proto))
+# An environment that stands upon $(VENV).
+UPON = $(BIN)/python -m venv $(1) \
+	&& $(BIN)/python -c "import sys; print(*[p for p in sys.path if p.endswith('site-packages')], sep='\n')" \
+		> $$(echo $(1)/lib/python3*/site-packages)/base.pth
 
 # With the checkout on sys.path, ./proto would shadow the package of that name in every `python -m`.
 export PYTHONSAFEPATH := 1
@@ -30,7 +34,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
 .PHONY: help venv demo demo-neighbours test try test-long interop test-interop interop-smoke check format types proto links chaos bench \
-	bench-checkpoints gpu clean
+	bench-checkpoints gpu clean test-cluster
 .DEFAULT_GOAL := help
 
 help:  ## list these words
@@ -66,6 +70,7 @@ test-long: interop  ## hours: campaigns of faults, all lost hosts, thousands of 
 	$(BIN)/python benchmarks/host_losses.py
 	$(BIN)/python benchmarks/patience.py --minutes 20
 	$(MAKE) test-interop
+	HOLDFAST_LONG=20 $(MAKE) test-cluster
 
 # An environment of its own: DeepSpeed has no place among what our users install. It builds nothing but itself here.
 interop:
@@ -78,12 +83,18 @@ test-interop: interop  ## tests against the real DeepSpeed, FSDP2 and Trainers, 
 
 # The short half, in an environment that stands upon $(VENV): what is there already is not installed again.
 interop-smoke: venv  ## each framework's own checkpoint through our format and back, two minutes (ARGS goes to pytest)
-	$(BIN)/python -m venv $(VENV)/smoke
-	$(BIN)/python -c "import sys; print(*[p for p in sys.path if p.endswith('site-packages')], sep='\n')" \
-		> $$(echo $(VENV)/smoke/lib/python3*/site-packages)/base.pth
+	$(call UPON,$(VENV)/smoke)
 	$(VENV)/smoke/bin/pip install -q 'setuptools>=77'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q tests/interop/test_smoke.py $(ARGS)
+
+# Slurm is unpacked from Debian's packages, not installed: no service, user or configuration appears on this machine.
+CLUSTER_PIP ?= ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0
+test-cluster: venv  ## the recipes of docs/CLUSTERS.md on a real Slurm, a real Ray and as pods; as root, on Debian
+	$(call UPON,$(VENV)/cluster)
+	$(if $(CLUSTER_PIP),$(VENV)/cluster/bin/pip install -q $(CLUSTER_PIP))
+	tests/cluster/unpack_slurm.sh $(VENV)/cluster/slurm
+	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
 check: venv  ## lint, formatting, and whether generated code is current
 	$(BIN)/ruff check .
