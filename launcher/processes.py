@@ -204,6 +204,8 @@ def append_logs(stdout: str, stderr: str) -> Iterator[tuple[int | None, ...]]:
     """Open a rank's log files for appending ("" means: inherited). Yields two descriptors or None each."""
     with contextlib.ExitStack() as stack:
         # torch's own handler truncates, which would lose the earlier incarnation and break its tail.
+        for path in filter(None, (stdout, stderr)):  # torch has made no folder for an adopted rank
+            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
         files = [stack.enter_context(open(path, "ab")) if path else None for path in (stdout, stderr)]
         yield tuple(file.fileno() if file is not None else None for file in files)
 

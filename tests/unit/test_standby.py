@@ -18,6 +18,7 @@ from holdfast.launcher.agent import standby
 from holdfast.launcher.agent.loop import Loop
 from holdfast.launcher.agent.standby import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.agent.zygote import HEADER, Assignment, Imported
+from holdfast.launcher.processes import append_logs
 
 
 @pytest.mark.parametrize(
@@ -302,3 +303,8 @@ def test_a_zygote_begins_again_once_without_what_forks_must_not_share(
         ours.close()
         zygote.close()
     assert capfd.readouterr().err.count("last\n") == 2, "it is imported each time"
+
+
+def test_the_logs_of_an_adopted_rank_get_their_folder(tmp_path: Path) -> None:
+    with append_logs(str(tmp_path / "adopted-7/stdout.log"), ""):
+        assert (tmp_path / "adopted-7/stdout.log").exists()
