@@ -24,7 +24,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from holdfast.ckpt.parity.placement.place import decodable, place
+from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement
 from holdfast.proto.messages import Announce, Form, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
@@ -388,8 +388,10 @@ class Job(ElasticMembership):
             return []
         first = self._protected[0] != placement
         self._protected = (placement, step)
-        tolerance = {"losses_tolerated": self._current.m}
-        return [Record({"event": "protected", "placement": placement, "step": step, **tolerance})] if first else []
+        if not first:
+            return []
+        tolerated = min(survivable(self._current, ()).values(), default=0)  # below m where a host has two shards
+        return [Record({"event": "protected", "placement": placement, "step": step, "losses_tolerated": tolerated})]
 
     def on_mismatch(self, rank: int, step: int, reason: str) -> list[Action]:
         """A rank's host found replicas that differ. Every rank of that host may say so: the operator hears it once."""

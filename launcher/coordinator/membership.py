@@ -268,11 +268,13 @@ class Membership:
 
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """A member's state is the resume step's."""
+        before = self.exactness.since
         self.exactness.heard(restored.inexact_since)
         recovery = self._recovery
         if restored.generation == self.generation and recovery is not None:
             recovery.heard(rank, restored)
-        return []
+        since = self.exactness.since  # a checkpoint or a loader may bring it, and no recovery would record that
+        return [Record({"event": "inexact", "since": since})] if since != before else []
 
     def on_committed(
         self, rank: int, generation: int, step: int, committed_ns: int, loss: float, first: bool

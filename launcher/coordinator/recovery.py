@@ -140,4 +140,6 @@ def formed_event(
     if division.partition.number:
         stages = [[stage.units, list(stage.ranks), list(stage.microbatches)] for stage in division.partition.stages]
         event |= {"partition": division.partition.number, "stages": stages}
+    if formation.since:
+        event["inexact_since"] = formation.since
     return event | ({"exact": False, "inexact": formation.told} if formation.told else {})
