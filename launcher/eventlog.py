@@ -52,12 +52,19 @@ def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:
     return generation, members
 
 
+def records_folder(events: Path) -> Path:
+    """The folder with the steps and host states that belong to an event record: events.d, events.1.d."""
+    return events.with_name(events.name.replace(".jsonl", "") + ".d")
+
+
 def claim(path: Path, job: str, *, anew: bool) -> None:
     """Make `path` the record of `job`: one of another job, or with `anew` any, is kept under another name."""
-    if not path.exists() or not path.stat().st_size:
+    beside = records_folder(path)
+    if not beside.exists() and (not path.exists() or not path.stat().st_size):
         return
-    with path.open("rb") as file:
-        first = file.readline()
+    with path.open("a+b") as file:  # a host that was never in charge has steps, but no events
+        file.seek(0)
+        first = next((line for line in file if b'"job":' in line), b"")  # the saver may write before the coordinator
     try:
         ours = json.loads(first).get("job") == job
     except (ValueError, AttributeError):
@@ -65,6 +72,8 @@ def claim(path: Path, job: str, *, anew: bool) -> None:
     if ours and not anew:
         return  # hosts with a common file system write one record
     number = 1
-    while (older := path.with_name(f"{path.name}.{number}")).exists():
+    while (older := path.with_name(f"{path.name}.{number}")).exists() or records_folder(older).exists():
         number += 1
     path.rename(older)
+    if beside.exists():
+        beside.rename(records_folder(older))

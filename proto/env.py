@@ -21,4 +21,5 @@ ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: optimizer state sharded over replicas; 
 RECOVERY: Final = "HOLDFAST_RECOVERY"  # how lost state is made up for, see proto/recovery/ladder.py; unset: exact
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: as the script says
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
+REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory

@@ -1,11 +1,14 @@
 """The lease page: how a rank shows that it lives, with no RPC on the path of a healthy step.
 
-One 4 KiB page of shared memory per rank *slot*, owned by the agent and mapped by each incarnation of
+One page of shared memory per rank *slot*, owned by the agent and mapped by each incarnation of
 the rank. Every field is one aligned 8-byte word with one writer, so a reader sees old or new, never half.
 
     training thread ── renew() at each microbatch boundary ──▶ PROGRESS_NS PHASE STEP ACTION LONGEST_NS
     monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND
     agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (the end)
+
+After the words come a ring of the newest commits, from which the agent writes the step record, and room for the stack
+that `holdfast top` asks for. Each is written first, and then published by one word.
 
 The training thread renews the lease itself: a helper thread would hide a hang that holds the GIL. Behind the page
 the same memory takes the stack that a rank writes when the agent, about to end it, asks for it.
@@ -13,10 +16,29 @@ the same memory takes the stack that a rank writes when the agent, about to end 
 
 from __future__ import annotations
 
-from enum import IntEnum
-from typing import Final
+import struct
+from enum import IntEnum, unique
+from typing import Final, NamedTuple
 
-PAGE_BYTES: Final = 4096
+
+class StepCommit(NamedTuple):
+    """One committed step of one rank."""
+
+    time: float  # seconds since the epoch
+    seconds: float  # since the commit before, or since the state was restored
+    loss: float  # NaN: the script gives none
+    step: int
+    tokens: int
+    generation: int
+    trainer: int
+
+
+COMMIT: Final = struct.Struct("<dddqqii")
+"""A StepCommit in the ring, and in the step record on disk."""
+RING: Final = 256
+_RING_AT: Final = 1024
+_STACK_AT: Final = _RING_AT + RING * COMMIT.size
+PAGE_BYTES: Final = 5 * 4096
 
 
 class Phase(IntEnum):
@@ -54,6 +76,7 @@ class Finding(IntEnum):
 _FINDINGS: Final = frozenset(int(finding) for finding in Finding)
 
 
+@unique
 class Word(IntEnum):
     """Index of each 8-byte word in the page."""
 
@@ -71,8 +94,8 @@ class Word(IntEnum):
     STEP_NS = 11  # duration of the last committed step
     COMMIT_NS = 12  # monotonic clock of the last commit
     SKIPPED = 13  # snapshots skipped
-    TOKENS = 14
-    LOSS_MICRO = 15  # last loss in millionths, two's complement
+    COMMITS = 14  # counts what was put into the ring
+    UNTIL = 15  # the last step that the script wants; 0: not known
     HOLD = 16  # HELD or LET_GO once the job is being stopped; written by the agent
     PARKED = 32  # 1: the training thread has seen HELD, and waits between two steps
     OWED = 17  # 1: a barrier was passed, and the state behind it is not wholly copied yet
@@ -80,6 +103,10 @@ class Word(IntEnum):
     FOUND = 19  # ACTION << 8 | Finding: what was found belongs to that action only
     THREAD = 20  # the kernel's number of the training thread
     STACK_SIGNAL = 21  # makes the process write its stack behind this page; 0: it cannot
+    FIRST_LAYER = 22  # of those that this rank runs, +1; 0: a script with a loop of its own
+    LAST_LAYER = 23
+    STACK_ASKED = 24  # names a request for the training thread's stack; 0: none; written by the agent
+    STACK_GIVEN = 25  # the request that was answered last, monitor thread
 
 
 HELD: Final = 1
@@ -94,7 +121,8 @@ class LeasePage:
     def __init__(self, buffer: memoryview) -> None:
         if buffer.nbytes < PAGE_BYTES:
             raise ValueError(f"a lease page has {PAGE_BYTES} bytes, got {buffer.nbytes}")
-        self._words = buffer[:PAGE_BYTES].cast("B").cast("Q")
+        self._bytes = buffer[:PAGE_BYTES].cast("B")
+        self._words = self._bytes.cast("Q")
 
     def get(self, word: Word) -> int:
         """Value of one word."""
@@ -114,6 +142,33 @@ class LeasePage:
         words[Word.PROGRESS_NS] = now_ns
         words[Word.ACTION] = words[Word.ACTION] + 1
         words[Word.PHASE] = phase
+
+    def add_commit(self, commit: StepCommit) -> None:
+        """Put a step into the ring, over the oldest one: the writer never waits for the reader."""
+        count = self._words[Word.COMMITS]
+        COMMIT.pack_into(self._bytes, _RING_AT + count % RING * COMMIT.size, *commit)
+        self._words[Word.COMMITS] = count + 1
+
+    def commits(self, since: int) -> tuple[int, bytes]:
+        """How many commits there were, and those after the first `since` that the ring still holds, packed."""
+        count = self._words[Word.COMMITS]
+        ring = bytes(self._bytes[_RING_AT:_STACK_AT]) * 2
+        # Counted again: what the writer reached during the copy, or is writing now, may be torn.
+        first = min(count, max(since, self._words[Word.COMMITS] + 1 - RING))
+        return count, ring[first % RING * COMMIT.size :][: (count - first) * COMMIT.size]
+
+    def give_stack(self, request: int, text: str) -> None:
+        """Answer a request for the stack; the text is cut to the room there is."""
+        room = PAGE_BYTES - _STACK_AT
+        self._bytes[_STACK_AT:] = text.encode(errors="replace")[:room].ljust(room, b"\0")
+        self._words[Word.STACK_GIVEN] = request
+
+    @property
+    def stack(self) -> str:
+        """The answer to the newest request for the stack; empty while there is none."""
+        if self._words[Word.STACK_GIVEN] != self._words[Word.STACK_ASKED]:
+            return ""
+        return bytes(self._bytes[_STACK_AT:]).rstrip(b"\0").decode(errors="replace")
 
     def find(self, finding: Finding, action: int) -> None:
         """The monitor thread saw the training thread at `finding`, while it was at `action`."""
@@ -144,3 +199,4 @@ class LeasePage:
     def release(self) -> None:
         """Drop the view so that the mapping under it can be closed."""
         self._words.release()
+        self._bytes.release()

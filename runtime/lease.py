@@ -6,11 +6,14 @@ ordered from outside are looked for at each renewal (one memory read).
 
 from __future__ import annotations
 
+import sys
+import threading
 import time
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Sequence
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import LeasePage, Phase, Word
+from holdfast.proto.lease import LeasePage, Phase, StepCommit, Word
 
 from .witness import Witness
 
@@ -21,7 +24,8 @@ class Lease:
     def __init__(self, page: LeasePage, on_order: Callable[[int], None] | None = None) -> None:
         self._page = page
         self._on_order = on_order
-        self._last_ns = time.monotonic_ns()
+        self._last_ns = self._step_began_ns = time.monotonic_ns()
+        self._thread = threading.get_ident()
         self._longest_ns = 0
         self._phase = Phase.STARTING
         self._witness = Witness(page)
@@ -40,18 +44,24 @@ class Lease:
             self._page.set(Word.FAULT_ORDER, 0)
             self._on_order(order - 1)
 
-    def committed(self, step: int, loss: float, seconds: float, tokens: int) -> None:
-        """A step was committed: figures for the display."""
-        page = self._page
+    def committed(self, step: int, loss: float, seconds: float, tokens: int, trainer: int = 1) -> None:
+        """A step was committed: figures for the display and the step record."""
+        page, now_ns = self._page, time.monotonic_ns()
+        whole_s, self._step_began_ns = (now_ns - self._step_began_ns) / 1e9, now_ns
+        page.add_commit(StepCommit(time.time(), whole_s, loss, step, tokens, page.get(Word.GENERATION), trainer))
         page.set(Word.STEP, step + 1)
         page.set(Word.STEP_NS, int(seconds * 1e9))
-        page.set(Word.COMMIT_NS, time.monotonic_ns())
-        page.set(Word.TOKENS, page.get(Word.TOKENS) + tokens)
-        if abs(loss) < 1e12:
-            page.set(Word.LOSS_MICRO, int(loss * 1e6))
+        page.set(Word.COMMIT_NS, now_ns)
+
+    def describe(self, until: int, layers: Sequence[int] = ()) -> None:
+        """For the display: the last step that the script wants, and the layers that this rank runs."""
+        self._page.set(Word.UNTIL, int(until) if 0 < until < 1 << 62 else 0)  # a loop may run until math.inf
+        self._page.set(Word.FIRST_LAYER, min(layers, default=-1) + 1)
+        self._page.set(Word.LAST_LAYER, max(layers, default=-1) + 1)
 
     def joined(self, generation: int, step: int) -> None:
         """A new generation stands."""
+        self._step_began_ns = time.monotonic_ns()
         self._page.set(Word.GENERATION, generation)
         self._page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 
@@ -69,6 +79,11 @@ class Lease:
         self._page.set(Word.OWN_END, int(self.own_end()))
         self._page.set(Word.BEAT_NS, time.monotonic_ns())
         self._witness.look()
+        if (request := self._page.get(Word.STACK_ASKED)) not in (0, self._page.get(Word.STACK_GIVEN)):
+            # Not by the signal that a hung rank gets: that would interrupt system calls of a healthy one.
+            frames = traceback.walk_stack(sys._current_frames().get(self._thread))
+            lines = (f"{frame.f_code.co_qualname}\t{frame.f_code.co_filename}:{line}" for frame, line in frames)
+            self._page.give_stack(request, "\n".join(lines))
 
     @property
     def page(self) -> LeasePage:

@@ -87,7 +87,7 @@ class Worker:
         snapshots.heard(gathered.holdings)
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
-        lease.committed(step, gathered.loss, seconds, gathered.tokens)
+        lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
         tell = first or durability.protected_under() != before.protected_under()
         tell = tell or before.sealed < self._began <= durability.sealed  # what is planned may begin now
         session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
@@ -182,6 +182,7 @@ class Worker:
             snapshots.relaid()
         restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease)
         session.lease.joined(formed.generation, formed.resume_step)
+        session.lease.describe(self.until, engine.plan.worked(engine.rank))
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, told = engine.attach(group, snapshots.holdings())

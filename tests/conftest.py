@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before anything imports torch
+os.environ.setdefault("HOLDFAST_REPORT", "0")  # 5 MB for each of hundreds of jobs
 
 import pytest
 from hypothesis import settings

@@ -41,6 +41,7 @@ from .localrun import LocalRun
 from .loop import Loop
 from .memory_folder import KEPT, MemoryFolder
 from .preemption import Preemption
+from .recorder import Recorder
 from .saving import END_S, LATEST, OWN, Saving
 from .services import Coordinator, Protection, SaverProcess, SnapshotManager
 from .session import CoordinatorSession, Hooks
@@ -107,6 +108,7 @@ class HostServices:
         self._saver: SaverProcess | None = None
         self._cut_off = False
         self._supervisor: Supervisor | None = None
+        self._recorder: Recorder | None = None
         self._loop: Loop | None = None
         self._session: CoordinatorSession | None = None
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
@@ -359,6 +361,9 @@ class HostServices:
         self._coordinator.on_moved = self._moved
         supervisor.on_started, self._smp.ranks = self._smp.rank_started, supervisor.pids
         supervisor.held = self._smp.held
+        if self.run.events is not None:
+            self._recorder = Recorder(self.run.events, self.job, self.name, lambda: self.index, self.site.hosts)
+            supervisor.on_process = self._recorder.follow
         for service in self._services():
             service.child.watch(self._loop)
         self._preemption.start(self._loop)
@@ -491,6 +496,7 @@ class HostServices:
         finished = self._supervisor is None or self._supervisor.finished
         with contextlib.ExitStack() as stack:
             # Run in reverse order, each whatever the others do.
+            stack.callback(self._end_records, finished)  # last: nothing that saves state waits for a report
             stack.callback(shutil.rmtree, self.directory, ignore_errors=True)
             stack.callback(registry.remove, self.job)
             if self.memory is not None:
@@ -513,6 +519,12 @@ class HostServices:
                 stack.callback(self._supervisor.close)
             if self._loop is not None:
                 stack.callback(self._loop.stop)
+
+    def _end_records(self, finished: bool) -> None:
+        if self._recorder is not None and self._coordinator is not None:
+            outcome = "finished" if finished else "failed" if self._deadline is None else "stopped"
+            leads = self.supervisor.coordinator == self._coordinator.address
+            self._recorder.close(outcome, leads=leads, deadline=self._deadline)
 
     def _kill_unknown(self) -> None:
         if self._supervisor is not None and not self._supervisor.attached:

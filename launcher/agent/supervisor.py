@@ -138,6 +138,7 @@ class Supervisor:
         self.template: Program | None = None  # how a rank of another host is started here
         self.on_topology: Callable[[Topology], None] = lambda told: None
         self.on_started: Callable[[int], None] = lambda pid: None  # see Starter
+        self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # it has taken the slot
         self.on_trainer: list[Callable[[int], None]] = []
         self.on_checkpoints: Callable[[str, int | None], None] = lambda folder, every: None  # a script asks for them
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # what the snapshot manager has of ranks
@@ -456,6 +457,7 @@ class Supervisor:
     def _tell_started(self, slot: Slot, source: str) -> None:
         self._sessions.add(slot.proc.pid)
         self._session.started(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._starter.store))
+        self.on_process(slot, self._starter.programs[slot.local_rank])
 
     # ---- orders of the coordinator (posted by the session's thread) --------------------------------
 

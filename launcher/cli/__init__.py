@@ -19,6 +19,9 @@ from holdfast.proto.errors import ConfigError
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script; torchrun's arguments, and ours"),
     "status": ("holdfast.launcher.cli.status", "what a running job does now"),
+    "top": ("holdfast.launcher.cli.top", "watch a job live: ranks, loss, throughput, recoveries"),
+    "report": ("holdfast.launcher.cli.report", "one HTML page of a run, or of two side by side"),
+    "export": ("holdfast.launcher.cli.export", "a run as TensorBoard scalars, a Perfetto trace, or CSV"),
     "drain": ("holdfast.launcher.cli.drain", "have a rank or a host leave a running job, which goes on without it"),
     "plan": ("holdfast.launcher.cli.plan", "who trains which layers when ranks are lost, and how fast that is"),
     "chaos": ("holdfast.launcher.cli.chaos", "hurt a running job on purpose"),

@@ -21,7 +21,9 @@ def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
     parser = argparse.ArgumentParser(prog="holdfast status", description="What a running job does now.")
     parser.add_argument("--job", help="which job; needed if several run")
-    parser.add_argument("--json", action="store_true", help="all there is, for programs")
+    parser.add_argument(
+        "--json", action="store_true", help="all there is, for programs; docs/OBSERVE.md has the fields"
+    )
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
     with ControlClient(job.coordinator, job.token) as client:
@@ -29,8 +31,14 @@ def main(argv: Sequence[str]) -> int:
             state = client.status(ANSWER_S)
         except PeerLost as error:
             raise ConfigError(f"the coordinator of {job.job} does not answer: {error}") from None
-    print(json.dumps(state) if arguments.json else "\n".join(describe(job.job, job.events, state)))
+    print(as_json(job.events, state) if arguments.json else "\n".join(describe(job.job, job.events, state)))
     return 0
+
+
+def as_json(events: str, state: dict[str, Any]) -> str:
+    """A status reply for programs (docs/OBSERVE.md). JSON has no NaN: a loss that is not finite is null."""
+    unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
+    return json.dumps(state | unknown | {"events": events or None})
 
 
 def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:

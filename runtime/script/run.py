@@ -221,6 +221,7 @@ class Protected:
     def steps(self, until: int) -> Iterator[int]:
         """The number of each step that is still to be done; committed when the next one is asked for."""
         self._begins()
+        self._session.lease.describe(until)
         while self.step < until:
             yield from self._one()
         self.end()
@@ -244,7 +245,7 @@ class Protected:
         self._session.done()
 
     def commit(self, loss: float = math.nan) -> None:
-        """The state as it is now is that after the next step. `loss` is shown by `holdfast status`."""
+        """The state as it is now is that after the next step. `loss` is for `holdfast status`, top and report."""
         self._commit(loss, keep=True)
 
     def _commit(self, loss: float, *, keep: bool) -> None:

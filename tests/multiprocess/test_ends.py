@@ -29,8 +29,8 @@ DEADLINE_S = 240.0
 
 
 @contextlib.contextmanager
-def started(folder: Path, kind: str) -> Iterator[subprocess.Popen[bytes]]:
-    environment = {**os.environ, "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": str(folder)}
+def started(folder: Path, kind: str, **more: str) -> Iterator[subprocess.Popen[bytes]]:
+    environment = {**os.environ, "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": str(folder), **more}
     command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--job-id", "ends"]
     with (folder / "out").open("wb") as out, (folder / "err").open("wb") as err:
         run = warm.Popen([*command, str(SCRIPT), kind], cwd=folder, env=environment, stdout=out, stderr=err)
@@ -46,7 +46,7 @@ def steps(folder: Path) -> list[int]:
 
 
 def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
-    with started(tmp_path, "wait") as run:
+    with started(tmp_path, "wait", HOLDFAST_REPORT="1") as run:
         limit = time.monotonic() + DEADLINE_S
         while max(steps(tmp_path), default=0) < 3:
             assert run.poll() is None, (tmp_path / "err").read_text()
@@ -59,6 +59,8 @@ def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
     assert told is not None, err
     assert int(told[1]) >= max(steps(tmp_path))
     assert load(tmp_path / "holdfast-runs/ends").keys() == load(tmp_path / told[2]).keys()
+    assert err.index("[holdfast] report: ") > told.end(), "the save does not wait for the report"
+    assert ">stopped<" in (tmp_path / "holdfast-runs/ends/report.html").read_text()
 
 
 def test_an_error_of_the_script_is_one_traceback_and_ends_the_job_when_it_comes_again(tmp_path: Path) -> None:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.launcher.observe.records import open_run
+
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers"), str(Path(__file__).resolve().parent)]
 
@@ -70,3 +72,7 @@ def test_sharded_state_survives_the_host_of_the_coordinator_and_of_the_store(hos
     (recovery,) = ended.of("recovery")
     assert "parity" in recovery["sources"]
     assert [event["generation"] for event in ended.of("formed")] == [1, 2], "all start once"
+    model = open_run(str(job.folder)).model  # each host has a part of the records
+    assert (model.outcome(model.end), model.steps.recent["step"][-1]) == ("finished", STEPS)
+    assert [one.kind for one in model.outages] == ["host lost"]
+    assert [hosts for _, hosts in model.tolerance][:2] == [1, 0]

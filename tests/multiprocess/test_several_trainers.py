@@ -8,6 +8,8 @@ from pathlib import Path
 
 import torch
 
+from holdfast.launcher.observe.records import open_run
+
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "tests" / "helpers")]
 
@@ -38,3 +40,5 @@ def test_kills_between_two_trainers_and_in_the_second_leave_the_bits_of_one_proc
     assert saved == {"step-00000004", "trainer-2/step-00000009"}
     written = [json.dumps(event) for event in run.events if event["event"] == "checkpoint_written"]
     assert len(written) == 2, written
+    positions = open_run(str(folder)).model.steps.curve()["position"]
+    assert list(positions) == list(range(1, 4 + 9 + 1)), "in a report the second trainer's steps follow the first's"

@@ -1,0 +1,177 @@
+"""The recorder: copies what this host's lease pages show into the run's folder, and writes the report at the end.
+
+    rank 0's ring of commits ──▶ steps-N.bin         every rank's words ──▶ host-N.json         (observe/records.py)
+
+It has a thread and mappings of its own, and takes no lock. Invariant: neither a rank nor the agent's loop ever waits
+for it; a slow or full disk costs records and nothing else.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto import env
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, LeasePage, Word
+
+from ..eventlog import records_folder
+from ..observe.model import HostState, RankState
+from ..observe.records import RunRecords, replacing
+from ..observe.summary import counted, number, summarize
+from ..processes import tell
+from .starter import Program
+from .watcher import Slot, SlotState
+
+STEPS_S: Final = 0.1
+"""How often the ring is emptied: enough for 2,500 steps a second."""
+STATE_S: Final = 0.5
+STATES_PER_S: Final = 32
+"""Of all hosts together, which may share one file server."""
+CLOSE_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class _Followed:
+    """One process. Its page stays readable after the slot has gone to the next one."""
+
+    slot: Slot
+    pid: int
+    incarnation: int
+    page: LeasePage
+    logs: tuple[str, ...]
+    taken: int = 0
+    layers: tuple[int, ...] = ()  # until it says its own: those of the process before
+
+    def state(self) -> RankState:
+        slot, page = self.slot, self.page
+        phase = page.phase.name.lower() if slot.pidfd >= 0 else "ended"
+        if page.get(Word.LAST_LAYER):
+            self.layers = page.get(Word.FIRST_LAYER) - 1, page.get(Word.LAST_LAYER) - 1
+        return RankState(
+            slot.rank,
+            self.pid,
+            self.incarnation,
+            phase if slot.state is SlotState.RUNNING else slot.state.value,
+            step=page.get(Word.STEP) - 1,
+            snapshot_step=page.get(Word.SNAPSHOT_STEP) - 1,
+            lease_age_s=max(0, time.monotonic_ns() - page.get(Word.PROGRESS_NS)) / 1e9,
+            until=page.get(Word.UNTIL),
+            layers=self.layers,
+            logs=self.logs,
+            stack=page.stack,
+        )
+
+
+class Recorder:
+    """See the module's docstring. `index` gives the host's number, or -1 while it has none."""
+
+    def __init__(self, events: Path, job: str, name: str, index: Callable[[], int], hosts: int) -> None:
+        self._events, self._folder = events, records_folder(events)
+        self._job, self._name, self._index = job, name, index
+        self._every_s = max(STATE_S, hosts / STATES_PER_S)
+        self._new: deque[_Followed] = deque()
+        self._ranks: dict[int, _Followed] = {}
+        self._state_due = 0.0
+        self._outcome = ""
+        self._leads = self._warned = False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="holdfast-recorder", daemon=True)
+        if events.is_file():  # not beside a device or a pipe
+            self._thread.start()
+
+    def follow(self, slot: Slot, program: Program) -> None:
+        """A process has taken the slot (any thread; no file is touched)."""
+        if not self._thread.is_alive():
+            return
+        try:
+            page = LeasePage(memoryview(mmap.mmap(slot.page.fd, PAGE_BYTES)))
+        except OSError as error:
+            self._warn(error)
+            return
+        logs = tuple(os.path.abspath(log) for log in (program.stdout, program.stderr) if log and log != os.devnull)
+        self._new.append(_Followed(slot, slot.proc.pid, slot.incarnation, page, logs))
+
+    def close(self, outcome: str, *, leads: bool, deadline: float | None) -> None:
+        """Write the last records and the report, within CLOSE_S and half the time to `deadline` (monotonic).
+
+        `leads`: this host's coordinator was in charge. That host writes the report, and the host of rank 0.
+        """
+        self._outcome, self._leads = outcome, leads
+        self._closing.set()
+        if self._thread.is_alive():
+            self._thread.join(CLOSE_S if deadline is None else min(CLOSE_S, max(0.1, deadline - time.monotonic()) / 2))
+        if self._thread.is_alive():
+            tell(f"no time for a report; write it with: holdfast report {self._events}")
+
+    def _run(self) -> None:
+        closing = False
+        while not closing:
+            closing = self._closing.wait(STEPS_S)
+            try:
+                self._write_steps()
+                if closing or time.monotonic() >= self._state_due:
+                    self._write_state()
+            except OSError as error:
+                self._warn(error)
+        if (self._leads or 0 in self._ranks) and os.environ.get(env.REPORT) != "0":
+            try:
+                self._write_report()
+            except Exception as error:  # whatever it is, the job has ended as it has
+                tell(f"no report: {type(error).__name__}: {error}")
+
+    def _warn(self, error: OSError) -> None:
+        if not self._warned:
+            tell(f"the step record cannot be written: {error}; training goes on")
+        self._warned = True
+
+    def _write_steps(self) -> None:
+        sources = [self._ranks[0]] if 0 in self._ranks else []
+        while self._new:
+            new = self._new.popleft()
+            new.layers = self._ranks.get(new.slot.rank, new).layers
+            self._ranks[new.slot.rank] = new
+            sources += [new] if new.slot.rank == 0 else []
+        for source in sources:
+            source.taken, commits = source.page.commits(source.taken)
+            if commits:
+                self._folder.mkdir(exist_ok=True)
+                with (self._folder / f"steps-{source.incarnation:08}.bin").open("ab") as file:
+                    if torn := file.tell() % COMMIT.size:  # the disk was full in the middle of one
+                        file.truncate(file.tell() - torn)
+                    file.write(commits)
+
+    def _write_state(self) -> None:
+        self._state_due = time.monotonic() + self._every_s
+        if (index := self._index()) < 0:
+            return
+        self._folder.mkdir(exist_ok=True)
+        path = self._folder / f"host-{index}.json"
+        ranks = tuple(one.state() for one in self._ranks.values())
+        state = HostState(self._job, index, self._name, time.time(), self._every_s, self._outcome, ranks)
+        with replacing(path) as file:
+            file.write(json.dumps(asdict(state)))
+        wanted = path.with_suffix(".stack").exists()
+        if wanted:
+            path.with_suffix(".stack").unlink()
+        for one in self._ranks.values():
+            one.page.set(Word.STACK_ASKED, time.monotonic_ns() if wanted else 0)
+
+    def _write_report(self) -> None:
+        model = RunRecords([self._events]).refresh()
+        if not model.generation and not model.steps.count:
+            return  # it never trained, or it is a plain script, which runs as under torchrun
+        from ..observe.report import report_path, write_report  # not at the start of every job
+
+        now, path = time.time(), report_path(self._events)
+        write_report([model], path, now)
+        told = summarize(model, now)
+        figures = f"goodput {number(told.goodput, '.1%')}, {counted(told.recoveries, 'recovery')}, {told.exactness}"
+        tell(f"report: {path} ({figures})")

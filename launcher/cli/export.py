@@ -1,0 +1,99 @@
+"""`holdfast export`: a run as TensorBoard scalars, a Perfetto trace, or CSV."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from rich.console import Console
+from rich.progress import Progress
+
+from holdfast.proto.errors import ConfigError
+
+from ..observe.exports import ScalarWriter, write_csv, write_trace
+from ..observe.records import PORTION, RUN_HELP, RunRecords, open_run, replacing
+from ..observe.steps import Commits
+from ..observe.summary import LIVE
+
+FOLLOW_S: Final = 2.0
+PATIENCE_S: Final = 120.0
+"""Records may pause for so long, on a slow disk say, before --follow takes the job for killed."""
+EXAMPLES: Final = """\
+examples:
+  holdfast export --tensorboard tb/llama --follow      until the job ends; then: tensorboard --logdir tb
+  holdfast export runs/a --trace a.json                open it at ui.perfetto.dev
+  holdfast export runs/a --trace a.json --steps 5000:6000
+  holdfast export runs/a --csv steps.csv --steps ::100
+"""
+
+
+def parse_steps(text: str) -> range:
+    """FIRST:LAST[:EVERY], LAST included; each may be left out. Raises ConfigError."""
+    found = re.fullmatch(r"(\d{0,15}):(\d{0,15})(?::([1-9]\d{0,14}))?", text)
+    steps = range(int(found[1] or 0), int(found[2] or 1 << 62) + 1, int(found[3] or 1)) if found else None
+    if not steps:
+        raise ConfigError(f"--steps is FIRST:LAST[:EVERY], such as 100:200 or ::10, got {text!r}")
+    return steps
+
+
+def _chosen(run: RunRecords, steps: range, read: dict[Path, int]) -> Iterator[Commits]:
+    """The commits after `read` that are among `steps`; with a progress bar if they are many."""
+    quiet = bool(read) or run.model.steps.count <= PORTION or not sys.stderr.isatty()
+    with Progress(console=Console(stderr=True, quiet=quiet), transient=True, disable=quiet) as progress:
+        task = progress.add_task("steps", total=run.model.steps.count)
+        for commits in run.commits(read):
+            at = run.model.steps.positions(commits)
+            yield commits[(at >= steps.start) & (at < steps.stop) & ((at - steps.start) % steps.step == 0)]
+            progress.advance(task, len(commits))
+
+
+def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> None:
+    read: dict[Path, int] = {}
+    with contextlib.closing(ScalarWriter(folder)) as writer:
+        while True:
+            now = time.time()  # before reading: however long the export takes, the job has not been silent for it
+            writer.add(run.refresh(), _chosen(run, steps, read))
+            if not follow or run.model.outcome(now - PATIENCE_S) not in LIVE:
+                return
+            threading.Event().wait(FOLLOW_S)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Entry point of `holdfast export`; returns the exit code."""
+    about = "Write a run's steps and recoveries for other tools."
+    parser = argparse.ArgumentParser(
+        "holdfast export", description=about, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
+    parser.add_argument("--tensorboard", type=Path, metavar="DIR", help="scalars: loss, step time, recovery spans")
+    parser.add_argument("--trace", type=Path, metavar="FILE", help="steps, recoveries, ranks and hosts for Perfetto")
+    parser.add_argument("--csv", type=Path, metavar="FILE", help="one row for each committed step")
+    parser.add_argument("--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="only these steps (default: all)")
+    parser.add_argument("--follow", action="store_true", help="keep writing --tensorboard until the job ends")
+    arguments = parser.parse_args(list(argv))
+    if not (arguments.tensorboard or arguments.trace or arguments.csv):
+        raise ConfigError("nothing to write: give --tensorboard DIR, --trace FILE or --csv FILE")
+    if arguments.follow and not arguments.tensorboard:
+        raise ConfigError("--follow needs --tensorboard DIR")
+    steps, run, path = parse_steps(arguments.steps), open_run(arguments.run), arguments.tensorboard
+    try:
+        if path:
+            _scalars(run, steps, path, follow=arguments.follow)
+            print(f"wrote {path}", file=sys.stderr)
+        for path, write in ((arguments.trace, write_trace), (arguments.csv, write_csv)):
+            if path:
+                with replacing(path) as file:
+                    write(run.model, _chosen(run, steps, {}), file)
+                print(f"wrote {path}", file=sys.stderr)
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+    except KeyboardInterrupt:
+        return 130
+    return 0

@@ -1,0 +1,53 @@
+"""`holdfast report`: one HTML page of a run, or of two side by side; or their figures as JSON."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto.errors import ConfigError
+
+from ..observe.records import RUN_HELP, open_run
+from ..observe.report import report_path, write_report
+from ..observe.summary import summarize
+
+EXAMPLES: Final = """\
+examples:
+  holdfast report                               the job that runs, so far; else the newest run
+  holdfast report holdfast-runs/llama -o a.html
+  holdfast report runs/a runs/b                 both in comparison.html
+  holdfast report runs/a --json | jq .goodput
+
+A job writes its own report when it ends, unless HOLDFAST_REPORT=0.
+"""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Entry point of `holdfast report`; returns the exit code."""
+    about = "Write one HTML page of a run: loss, failures, recoveries, goodput. It opens offline."
+    parser = argparse.ArgumentParser(
+        "holdfast report", description=about, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
+    parser.add_argument("other", nargs="?", metavar="OTHER", help="a run to compare it with")
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("-o", "--out", type=Path, metavar="FILE", help="default: report.html in the run's folder")
+    output.add_argument("--json", action="store_true", help="print the figures instead, one line for each run")
+    arguments = parser.parse_args(list(argv))
+    runs = [open_run(arguments.run), *([open_run(arguments.other)] if arguments.other else [])]
+    if arguments.json:
+        for run in runs:
+            print(json.dumps(asdict(summarize(run.model, time.time()))))
+        return 0
+    path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0]))
+    try:
+        write_report([run.model for run in runs], path, time.time())
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}; give another file with --out") from None
+    print(path.absolute())
+    return 0

@@ -1,0 +1,149 @@
+"""A run in the formats of other tools: TensorBoard scalars, a trace for Perfetto, CSV.
+
+Each takes the model and the commits in portions, and writes as it reads: memory does not grow with the run. The trace
+is in the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing open.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final, TextIO
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.lease import StepCommit
+
+from .model import SPANS, RunModel
+from .steps import Commits
+
+JOB, RANKS, HOSTS = 1, 2, 3
+"""The trace's processes."""
+STEPS, OUTAGES, NOTICES = 4, 5, 6
+"""Threads of the first. Perfetto wants the numbers of threads to differ over all processes."""
+THREADS: Final = 1_000_000
+
+
+def _each(model: RunModel, portions: Iterable[Commits]) -> Iterator[tuple[StepCommit, bool]]:
+    """Every commit, and whether it was kept."""
+    for commits in portions:
+        yield from zip(map(StepCommit._make, commits.tolist()), model.steps.kept(commits).tolist(), strict=True)
+
+
+def write_csv(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
+    """One row for each commit; `kept` is 0 for a step that was rolled back."""
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerow([*StepCommit._fields, "kept"])
+    writer.writerows([*commit, int(kept)] for commit, kept in _each(model, portions))
+
+
+def write_trace(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
+    """Steps, recoveries with their spans, the lives of ranks and hosts; in microseconds since the run began."""
+    file.write('{"displayTimeUnit":"ms","traceEvents":[\n')
+    for count, event in enumerate(_Trace(model).events(portions)):
+        file.write((",\n" if count else "") + json.dumps(event, separators=(",", ":")))
+    file.write("\n]}\n")
+
+
+class _Trace:
+    def __init__(self, model: RunModel) -> None:
+        self._model = model
+
+    def events(self, portions: Iterable[Commits]) -> Iterator[dict[str, Any]]:
+        model, free = self._model, 0.0
+        for pid, name in ((JOB, model.job), (RANKS, "ranks"), (HOSTS, "hosts")):
+            yield self._event("M", "process_name", pid, model.start, {"name": name}) | {"pid": pid}
+        for tid, name in ((STEPS, "steps"), (OUTAGES, "recoveries"), (NOTICES, "events")):
+            yield self._event("M", "thread_name", tid, model.start, {"name": name})
+        for commit, kept in _each(model, portions):
+            # Perfetto drops slices that overlap on a track, if only by a microsecond.
+            start, free = max(free, commit.time - commit.seconds), max(free, commit.time)
+            facts = {"step": commit.step, "generation": commit.generation}
+            yield self._slice("step" if kept else "step, rolled back", STEPS, start, free, facts)
+            if math.isfinite(commit.loss):
+                yield self._event("C", "loss", STEPS, free, {"value": commit.loss})
+        yield from self._outages()
+        yield from self._lives()
+        for entry in (*model.log, *model.checkpoints):
+            yield self._event("i", entry.topic, NOTICES, entry.time, {"text": entry.text})
+        for incident in model.incidents:
+            yield self._event("i", incident.cause, NOTICES, incident.time, {"kind": incident.kind})
+        for time, hosts in model.tolerance:
+            yield self._event("C", "hosts that may be lost", NOTICES, time, {"value": hosts})
+
+    def _outages(self) -> Iterator[dict[str, Any]]:
+        free = self._model.start
+        for outage in self._model.outages:
+            edges = [max(free, outage.time - sum(outage.spans[i:])) for i in range(len(SPANS) + 1)]
+            facts = {"kind": outage.kind, "resume_step": outage.resume_step, "exact": outage.exact}
+            yield self._slice(outage.cause, OUTAGES, edges[0], edges[-1], facts)
+            for span, start, end in zip(SPANS, edges, edges[1:], strict=False):
+                yield self._slice(span, OUTAGES, start, end, {})
+            free = edges[-1]
+
+    def _lives(self) -> Iterator[dict[str, Any]]:
+        model = self._model
+        for pid, noun, lanes in ((RANKS, "rank", model.ranks), (HOSTS, "host", model.hosts)):
+            for index, lane in sorted(lanes.items()):
+                tid = pid * THREADS + index
+                yield self._event("M", "thread_name", tid, model.start, {"name": f"{noun} {index}"})
+                for life in lane.lives:
+                    yield self._slice(model.names.get(life.host, noun), tid, life.start, life.end or model.end, {})
+
+    def _event(self, phase: str, name: str, tid: int, time: float, facts: Mapping[str, object]) -> dict[str, Any]:
+        return {
+            "ph": phase,
+            "name": name,
+            "pid": tid // THREADS or JOB,
+            "tid": tid,
+            "ts": self._us(time),
+            "args": facts,
+        }
+
+    def _slice(self, name: str, tid: int, start: float, end: float, facts: Mapping[str, object]) -> dict[str, Any]:
+        return self._event("X", name, tid, start, facts) | {"dur": max(0, self._us(end) - self._us(start))}
+
+    def _us(self, time: float) -> int:
+        return round((time - self._model.start) * 1e6)
+
+
+class ScalarWriter:
+    """A new event file for TensorBoard in `folder`. Raises ConfigError without tensorboard, and OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        try:
+            from tensorboard.compat.proto.event_pb2 import Event
+            from tensorboard.summary.writer.event_file_writer import EventFileWriter
+        except ImportError:
+            raise ConfigError("--tensorboard needs TensorBoard: pip install tensorboard") from None
+        self._event = Event
+        self._writer = EventFileWriter(str(folder.absolute()), max_queue_size=4096, filename_suffix=".holdfast")
+        self._outages = 0
+
+    def add(self, model: RunModel, portions: Iterable[Commits]) -> None:
+        """Write these commits, unless they were rolled back, and the recoveries that are new since the last call."""
+        for commit, kept in _each(model, portions):
+            values = {"train/step_seconds": commit.seconds}
+            if not math.isnan(commit.loss):
+                values["train/loss"] = commit.loss
+            if commit.tokens:
+                values["train/tokens_per_second"] = commit.tokens / commit.seconds
+            if kept:
+                self._write(commit.time, model.steps.position(commit.trainer, commit.step), values)
+        for outage in model.recoveries[self._outages :]:
+            self._outages += 1
+            spans = zip((*SPANS, "total"), (*outage.spans, outage.seconds), strict=True)
+            values = {f"recovery/{span}_seconds": seconds for span, seconds in spans}
+            values |= {"recovery/count": self._outages, "recovery/exact": float(outage.exact)}
+            self._write(outage.time, model.steps.position(outage.trainer, outage.resume_step), values)
+        self._writer.flush()
+
+    def _write(self, time: float, step: int, values: Mapping[str, float]) -> None:
+        summary = {"value": [{"tag": tag, "simple_value": value} for tag, value in values.items()]}
+        self._writer.add_event(self._event(wall_time=time, step=step, summary=summary))
+
+    def close(self) -> None:
+        """Finish the file."""
+        self._writer.close()

@@ -1,0 +1,62 @@
+"""Where a run's wall time went. Pure.
+
+    start-up │ steps ........ rolled back │ detect reform restore resume │ steps ........ │ shutdown
+             └─ a generation's segment ───┘ the gap between two segments
+
+Goodput is the share of "committed steps". A generation's first step counts as at most a mean step; the rest of it, and
+the step that the failure broke off, are "resume". Rolled-back steps count with their segment's mean. Invariant: no part
+is negative, and the parts add up to the wall time unless a clock was set back.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import Final
+
+from .model import SPANS, Outage, RunModel
+
+USEFUL: Final = "committed steps"
+PARTS: Final = (USEFUL, "start-up", *SPANS, "rolled back", "plan changes", "since the last step", "not recorded")
+
+
+def time_spent(model: RunModel) -> dict[str, float]:
+    """Seconds for each of PARTS."""
+    spent, segments = dict.fromkeys(PARTS, 0.0), model.steps.segments
+    kept_until, generations = model.steps.kept_until(), [outage.generation for outage in model.outages]
+    warm = model.steps.count - len(segments)
+    overall_s = sum(one.seconds - one.first_s for one in segments) / warm if warm else float("inf")
+    for before, segment in zip([None, *segments], segments, strict=False):
+        later_s = max(0.0, segment.seconds - segment.first_s)
+        first_s = min(segment.first_s, later_s / (segment.count - 1) if segment.count > 1 else overall_s)
+        steps = max(1, segment.last - segment.first + 1)
+        kept = max(0, kept_until[segment.generation] - segment.first + 1) / steps
+        spent[USEFUL] += (first_s + later_s) * kept
+        spent["rolled back"] += (first_s + later_s) * (1 - kept)
+        gap_s = segment.first_time - first_s - (before.last_time if before else model.start)
+        if before is None:
+            # Steps may have been made, on a host whose record is not here, before a recovery brought rank 0 here.
+            elsewhere = segment.first > 1 and bisect_right(generations, segment.generation)
+            spent["start-up"] += 0.0 if elsewhere else max(0.0, gap_s)
+            continue
+        gap_s -= max(0, segment.first - before.last - 1) * first_s
+        since, until = (bisect_right(generations, one.generation) for one in (before, segment))
+        _divide(spent, max(0.0, gap_s), model.outages[since:until])
+    if segments:
+        spent["since the last step"] = max(0.0, model.end - segments[-1].last_time)
+    spent["not recorded"] = max(0.0, model.wall_s - sum(spent.values()))
+    return spent
+
+
+def _divide(spent: dict[str, float], gap_s: float, outages: Sequence[Outage]) -> None:
+    if not outages:
+        spent["start-up"] += gap_s  # of the script's next trainer
+    elif all(outage.planned for outage in outages):
+        spent["plan changes"] += gap_s
+    else:
+        # Detect comes last: it begins at the last sign of life, which may lie before the last commit.
+        for span in ("reform", "restore", "detect"):
+            part_s = min(gap_s, sum(outage.spans[SPANS.index(span)] for outage in outages))
+            spent[span] += part_s
+            gap_s -= part_s
+        spent["resume"] += gap_s

@@ -1,0 +1,361 @@
+"""One run as its records tell it. Pure: events, commits and host states go in, in portions of any size.
+
+Times are seconds since the epoch, by the clock of the host that recorded them. Memory grows with ranks and recoveries,
+not with steps. Events of unknown kinds are ignored. Not here: files (records.py), derived figures (summary.py).
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from .steps import Commits, StepHistory
+
+SPANS: Final = ("detect", "reform", "restore", "resume")
+NO_HOST: Final = -1
+KEPT: Final = 500
+"""So many of the newest checkpoints, notices and changes of redundancy are kept."""
+LIVES: Final = 48
+"""Of one rank; beyond that, the shortest interruptions are closed."""
+KINDS: Final = {
+    "host lost": r"^host .* lost",
+    "out of memory": r"out of memory",
+    "hung": r"^(hung|stopped)",
+    "killed": r"^SIG(KILL|TERM|INT|HUP)",
+    "device gone": r"^exit 69$",
+    "crashed": r"^(SIG|signal |exit )",
+    "other": r"",
+}
+"""Kinds of failures, by the reason that was recorded; the first that matches."""
+Fields = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class RankState:
+    """A rank's lease page at one moment. Steps are -1, and `layers` (first and last) empty, where there are none."""
+
+    rank: int
+    pid: int
+    incarnation: int
+    phase: str
+    step: int = -1
+    snapshot_step: int = -1
+    lease_age_s: float | None = None
+    until: int = 0
+    layers: tuple[int, ...] = ()
+    logs: tuple[str, ...] = ()
+    stack: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HostState:
+    """What an agent wrote last. It writes again within `every_s`, unless there is an `outcome`."""
+
+    job: str
+    host: int
+    name: str
+    time: float
+    every_s: float
+    outcome: str
+    ranks: tuple[RankState, ...]
+
+    def is_current(self, now: float) -> bool:
+        """Whether its agent seems to run; generous, since clocks differ and network file systems cache."""
+        return not self.outcome and now - self.time < 10 + 3 * self.every_s
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A recovery, or a planned change. `time` is its end; `spans` are seconds, in the order of SPANS."""
+
+    time: float
+    generation: int
+    trainer: int
+    resume_step: int
+    kind: str
+    cause: str
+    spans: tuple[float, ...]
+    sources: tuple[str, ...]
+    exact: bool
+
+    @property
+    def planned(self) -> bool:
+        """Whether nothing had failed."""
+        return self.kind == "planned"
+
+    @property
+    def seconds(self) -> float:
+        """From the last sign of life to the next committed step."""
+        return sum(self.spans)
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """The loss of a rank or a host, survived or not; `generation` is the last one that stood before it."""
+
+    time: float
+    generation: int
+    kind: str
+    cause: str
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LogLine:
+    """Something else that happened, in words."""
+
+    time: float
+    topic: str
+    text: str
+
+
+@dataclass(slots=True)
+class Life:
+    """A rank's process, or a host, from start to end; no end: it was there when the record ended."""
+
+    host: int
+    start: float
+    end: float | None = None
+    incarnation: int = 0
+
+
+@dataclass(slots=True)
+class Lane:
+    """When one rank or host was there."""
+
+    lives: list[Life] = field(default_factory=list)
+    losses: int = 0
+    state: str = "running"
+
+    def begin(self, life: Life) -> None:
+        """It is there, in the place of whatever was before."""
+        self.end(life.start, "running")
+        lives = self.lives
+        lives.append(life)
+        if len(lives) > LIVES:
+            at = min(range(LIVES - 1), key=lambda i: lives[i + 1].start - (lives[i].end or 0.0))
+            lives[at].end = lives.pop(at + 1).end
+
+    def end(self, time: float, state: str) -> None:
+        """It is not there any more."""
+        self.state = state
+        self.losses += state == "lost"
+        if self.lives and self.lives[-1].end is None:
+            self.lives[-1].end = time
+
+
+def kind_of(cause: Fields) -> str:
+    """One of KINDS, or "planned"."""
+    if cause.get("planned"):
+        return "planned"
+    return next(kind for kind, pattern in KINDS.items() if re.search(pattern, cause["reason"]))
+
+
+def _in_words(cause: Fields) -> str:
+    alone = cause.get("rank") is None or "ranks" in cause
+    reason = "lost its device (exit 69)" if kind_of(cause) == "device gone" else str(cause["reason"])
+    return reason if alone else f"rank {cause['rank']} {reason}"
+
+
+class RunModel:
+    """See the module's docstring."""
+
+    def __init__(self) -> None:
+        self.job = ""
+        self.start, self.end = math.inf, -math.inf
+        self.steps = StepHistory()
+        self.states: dict[int, HostState] = {}
+        self.ranks: dict[int, Lane] = {}
+        self.hosts: dict[int, Lane] = {}
+        self.names: dict[int, str] = {}
+        self.incidents: list[Incident] = []
+        self.outages: list[Outage] = []
+        self.log: deque[LogLine] = deque(maxlen=KEPT)
+        self.checkpoints: deque[LogLine] = deque(maxlen=KEPT)
+        self.checkpoint_count = 0
+        self.tolerance: deque[tuple[float, int]] = deque(maxlen=4 * KEPT)
+        """(since when, how many hosts may be lost at once)."""
+        self.code = ""
+        self.generation = 0
+        """The newest that stood."""
+        self._fenced = 0
+        self.inexact: dict[int, int] = {}
+        """Trainer -> its first step that was not exact."""
+        self.stop_reason = ""
+        self.from_start = False
+        """Whether the event record has the job's beginning."""
+        self.damaged = 0
+        """Entries of the records that could not be read."""
+        self._stages: object = None
+
+    def add_commits(self, commits: Commits) -> None:
+        """The next steps of the record."""
+        if len(commits):
+            self.steps.add(commits)
+            self._saw(float(commits["time"][0] - commits["seconds"][0]))
+            self._saw(float(commits["time"][-1]))
+
+    def add_state(self, state: HostState) -> None:
+        """What an agent says of its host now."""
+        self._saw(state.time)
+        self.states[state.host], self.names[state.host], self.job = state, state.name, self.job or state.job
+
+    def add_event(self, event: Fields) -> None:
+        """The next line of the event record; one that lacks what its kind must have is counted as damaged."""
+        try:
+            time = float(event["time"])
+            for part in (self._membership, self._training, self._protection):
+                part(event["event"], time, event)
+            self._saw(time)
+        except (KeyError, TypeError, ValueError, AttributeError):
+            self.damaged += 1
+
+    def _saw(self, time: float) -> None:
+        self.start, self.end = min(self.start, time), max(self.end, time)
+
+    def _rank(self, rank: int) -> Lane:
+        return self.ranks.setdefault(int(rank), Lane())
+
+    def _membership(self, kind: str, time: float, event: Fields) -> None:
+        match kind:
+            case "coordinator_started":
+                self.job, self.from_start = str(event["job"]), True
+            case "coordinator_restarted" | "coordinator_took_over":
+                words = "restarted" if kind == "coordinator_restarted" else "another one took over"
+                self.log.append(LogLine(time, "coordinator", words))
+            case "host_joined":
+                host = int(event["host"])
+                self.names[host] = str(event["name"])
+                if host not in self.hosts or self.hosts[host].state != "running":
+                    self.hosts.setdefault(host, Lane()).begin(Life(host, time))
+            case "rank_started":
+                self._rank(event["rank"]).begin(Life(int(event["host"]), time, None, int(event["incarnation"])))
+            case "rank_finished" | "rank_retired":
+                self._rank(event["rank"]).end(time, kind.removeprefix("rank_"))
+            case "rank_lost" | "host_lost":
+                ranks = tuple(map(int, event["ranks"] if kind == "host_lost" else [event["rank"]]))
+                self.incidents.append(Incident(time, self.generation, kind_of(event), _in_words(event), ranks))
+                for rank in ranks:
+                    self._rank(rank).end(time, "lost")
+                if kind == "host_lost":
+                    self.hosts.setdefault(int(event["host"]), Lane()).end(time, "lost")
+                    self._tolerate(time, self.tolerated - bool(ranks))
+
+    def _training(self, kind: str, time: float, event: Fields) -> None:
+        trainer = int(event.get("trainer", 1))
+        match kind:
+            case "fence":
+                self._fenced = int(event["generation"])
+            case "formed":
+                self._formed(time, trainer, event)
+            case "recovery" | "repartition":
+                self._recovered(time, trainer, event)
+            case "inexact":
+                self.inexact.setdefault(trainer, int(event["since"]))
+            case "trainer":
+                self.log.append(LogLine(time, "trainer", f"trainer {trainer} of the script begins"))
+            case "stop":
+                self.stop_reason = str(event["reason"])
+                self.log.append(LogLine(time, "stop", self.stop_reason))
+
+    def _formed(self, time: float, trainer: int, event: Fields) -> None:
+        self.generation, step = int(event["generation"]), int(event["resume_step"])
+        if event.get("inexact_since"):
+            self.inexact[trainer] = int(event["inexact_since"])
+        elif step < self.inexact.get(trainer, 0):
+            del self.inexact[trainer]  # every rank is back at a state from before
+        if event.get("inexact"):
+            self.log.append(LogLine(time, "not exact", str(event["inexact"])))
+        if event.get("solo"):
+            return
+        lanes = [self._rank(rank) for rank in event["members"]]
+        for lane, incarnation in zip(lanes, event["members"].values(), strict=True):
+            if not lane.lives or lane.lives[-1].incarnation < incarnation:  # it started while nobody was in charge
+                lane.begin(Life(NO_HOST, time, None, incarnation))
+        if all(lane.lives[-1].host != NO_HOST for lane in lanes):
+            self._tolerate(time, min(self.tolerated, len({lane.lives[-1].host for lane in lanes}) - 1))
+        if (stages := event.get("stages")) != self._stages:
+            self._stages, text = stages, "the script's own plan"
+            if stages:
+                layers = ", ".join(str(stage[0]) for stage in stages)
+                text = f"{len(stages)} stages of {layers} layers"
+                if len(lanes) > len(stages):
+                    text += f" on {', '.join(str(len(stage[1])) for stage in stages)} ranks"
+            self.log.append(LogLine(time, "plan", f"{len(lanes)} ranks after step {step:,}: {text}"))
+
+    def _recovered(self, time: float, trainer: int, event: Fields) -> None:
+        causes = sorted(event["causes"], key=lambda cause: bool(cause.get("planned"))) or [{"reason": "unknown"}]
+        more = f" and {len(causes) - 3} more" if len(causes) > 3 else ""
+        outage = Outage(
+            time,
+            int(event["generation"]),
+            trainer,
+            int(event["resume_step"]),
+            kind_of(causes[0]),
+            "; ".join(map(_in_words, causes[:3])) + more,
+            tuple(float(event[f"{span}_ms"]) / 1e3 for span in SPANS),
+            tuple(map(str, event["sources"])),
+            bool(event["exact"]),
+        )
+        self.outages.append(outage)
+        if not outage.exact:
+            self.inexact.setdefault(trainer, outage.resume_step + 1)
+
+    def _protection(self, kind: str, time: float, event: Fields) -> None:
+        match kind:
+            case "placement":
+                self.code = f"rs:{event['k']}+{event['m']}"
+                self._tolerate(time, 0)
+            case "protected":
+                self._tolerate(time, int(event["losses_tolerated"]))
+            case "checkpoint_written":
+                text = f"step {event['step']:,}: {event['bytes'] / 1e6:,.1f} MB in {event['seconds']:.2f} s"
+                self.checkpoints.append(LogLine(time, "checkpoint", text))
+                self.checkpoint_count += 1
+            case "checkpoint_failed" | "replica_mismatch":
+                self.log.append(LogLine(time, kind.replace("_", " "), f"step {event['step']}: {event['reason']}"))
+
+    def _tolerate(self, time: float, hosts: int) -> None:
+        if max(0, hosts) != self.tolerated:
+            self.tolerance.append((time, max(0, hosts)))
+
+    @property
+    def tolerated(self) -> int:
+        """How many hosts parity can make up for now."""
+        return self.tolerance[-1][1] if self.tolerance else 0
+
+    @property
+    def recoveries(self) -> list[Outage]:
+        """The outages that were not planned."""
+        return [outage for outage in self.outages if not outage.planned]
+
+    @property
+    def inexact_since(self) -> int | None:
+        """Position of the first step that was not exact."""
+        return min((self.steps.position(*first) for first in self.inexact.items()), default=None)
+
+    @property
+    def wall_s(self) -> float:
+        """From the first record to the last."""
+        return max(0.0, self.end - self.start)
+
+    def outcome(self, now: float) -> str:
+        """starting, running, recovering; finished, stopped, failed; or "cut off": the records end without a word."""
+        states = [state for host, state in self.states.items() if self.hosts.get(host, Lane()).state != "lost"]
+        said, lanes = {state.outcome for state in states}, {lane.state for lane in self.ranks.values()}
+        if "finished" in said or lanes - {"retired"} == {"finished"}:
+            return "finished"
+        newest = max(states, key=lambda state: state.time, default=None)
+        # A host may leave a job that goes on: its word counts only if no other one has written since.
+        if newest is not None and newest.outcome:
+            return newest.outcome
+        if self.stop_reason:
+            return "failed"
+        if newest.is_current(now) if newest is not None else now - self.end < 60 or not self.wall_s:
+            committed = max((one[-1].generation for one in (self.steps.segments, self.outages) if one), default=0)
+            return "starting" if not committed else "recovering" if self._fenced > committed else "running"
+        return "cut off"

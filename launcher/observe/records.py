@@ -1,0 +1,171 @@
+"""The files of a run, read as far as they have been written, and read on from there.
+
+    events.jsonl                the coordinator in charge appends to it
+    events.d/steps-N.bin        commits (proto/lease.py) of rank 0's process number N; its agent appends
+    events.d/host-N.json        a HostState; its agent replaces it
+    events.d/host-N.stack       a request for the stacks of that host's ranks; its agent removes it
+
+Every file in the folder has one writer, so it may lie on a network file system. A line or a commit that is not whole is
+left for the next reading. Hosts without a common file system each have a part; parts are merged by time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+import secrets
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, TextIO
+
+import numpy as np
+
+from holdfast.proto.errors import ConfigError
+
+from .. import registry
+from ..eventlog import records_folder
+from .model import HostState, RankState, RunModel
+from .steps import STEP, Commits
+
+EVENTS: Final = "events.jsonl"
+RUNS: Final = Path("holdfast-runs")
+PORTION: Final = 1 << 16
+"""Commits in memory at a time."""
+LAST_TIME: Final = 1e11
+"""No clock shows more seconds since the epoch."""
+RUN_HELP: Final = "a run's folder, its event record, or a job's name (default: the job that runs, else the newest run)"
+
+
+class RunRecords:
+    """Follows the records of one run, and keeps `model` up to date."""
+
+    def __init__(self, events: Sequence[Path]) -> None:
+        self.events = list(events)
+        self.model = RunModel()
+        self._read: dict[Path, int] = {}  # bytes of each event record
+        self._steps: dict[Path, int] = {}  # commits of each step record
+
+    def refresh(self) -> RunModel:
+        """Read what is new. Raises ConfigError if a file cannot be read."""
+        try:
+            there = {path: path.stat().st_size // STEP.itemsize for path in self._files("steps-*.bin")}
+            for commits in _portions(self._steps, there):  # first: the events of their generation are there by then
+                self.model.add_commits(sound := _sound(commits))
+                self.model.damaged += len(commits) - len(sound)
+            for event in heapq.merge(*map(self._events, self.events), key=lambda event: event["time"]):
+                self.model.add_event(event)
+            for path in self._files("host-*.json"):
+                # A network file system may show it missing while it is replaced; a power cut may leave it empty.
+                with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+                    told = json.loads(path.read_bytes())
+                    ranks = tuple(RankState(**row | {"layers": tuple(row["layers"])}) for row in told["ranks"])
+                    self.model.add_state(HostState(**told | {"ranks": ranks}))
+        except OSError as error:
+            raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from None
+        return self.model
+
+    def commits(self, read: dict[Path, int]) -> Iterator[Commits]:
+        """Portions of the commits that the model has, after `read` (file -> commits), which is moved on; {}: all."""
+        return map(_sound, _portions(read, self._steps))
+
+    def ask_for_stacks(self, host: int) -> None:
+        """Have the next states of a host carry its ranks' stacks. Raises OSError."""
+        for path in self._files(f"host-{host}.json"):
+            path.with_suffix(".stack").touch()
+
+    def _files(self, pattern: str) -> list[Path]:
+        found = (path for events in self.events for path in records_folder(events).glob(pattern))
+        return sorted(found, key=lambda path: path.name)
+
+    def _events(self, path: Path) -> Iterator[dict[str, Any]]:
+        if not path.is_file():
+            return
+        with path.open("rb") as file:
+            file.seek(self._read.setdefault(path, 0))
+            for line in file:
+                if not line.endswith(b"\n"):
+                    return
+                self._read[path] += len(line)
+                if event := _event(line):
+                    yield event
+                elif line.strip():
+                    self.model.damaged += 1
+
+
+def _portions(read: dict[Path, int], until: dict[Path, int]) -> Iterator[Commits]:
+    for path, count in until.items():
+        for first in range(read.get(path, 0), count, PORTION):
+            read[path] = min(count, first + PORTION)
+            yield np.fromfile(path, STEP, read[path] - first, offset=first * STEP.itemsize)
+
+
+def _sound(commits: Commits) -> Commits:
+    """Without what cannot be a commit: a power cut leaves zeros."""
+    sound = (commits["seconds"] > 0) & (commits["seconds"] < commits["time"]) & (commits["time"] < LAST_TIME)
+    return commits if sound.all() else commits[sound]
+
+
+def _event(line: bytes) -> dict[str, Any]:
+    """Empty if the line is none."""
+    try:
+        event: dict[str, Any] = json.loads(line)
+        return event if 0 < event["time"] < LAST_TIME else {}
+    except (ValueError, TypeError, KeyError):
+        return {}
+
+
+def open_run(name: str | None) -> RunRecords:
+    """The run that a user means (RUN_HELP), read. Raises ConfigError if there is none, or more than one."""
+    records = RunRecords(_find(name))
+    model = records.refresh()
+    if model.end < model.start:
+        raise ConfigError(f"{records.events[0]} has no records of a run; give the folder that `holdfast run` wrote")
+    return records
+
+
+def _find(name: str | None) -> list[Path]:
+    if name is not None and Path(name).exists():
+        return _within(Path(name))
+    running = [job for job in registry.list_jobs() if name in (None, job.job)]
+    if len(running) > 1:
+        raise ConfigError(f"several jobs run: {', '.join(job.job for job in running)}; name one")
+    if running and not running[0].events:
+        raise ConfigError(f"{running[0].job} keeps no records: it was started with --events none")
+    if running:
+        return [Path(running[0].events)]
+    past = [path for path in RUNS.glob(f"*/{EVENTS}") if name in (None, path.parent.name)]
+    if not past:
+        what = f"no run {name!r}: no such file or running job" if name else "no job runs"
+        raise ConfigError(f"{what}, and there is none in {RUNS}/; give a run's folder")
+    return [max(past, key=lambda path: path.stat().st_mtime)]
+
+
+def _within(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
+    found = list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
+    if not found:
+        raise ConfigError(f"no {EVENTS} in {path} or its subfolders; give a run's folder, or the file of --events")
+    if len(found) > 1:
+        parts = [RunRecords([events]).refresh() for events in found]
+        if sum(part.from_start for part in parts) > 1 or len({part.job for part in parts} - {""}) > 1:
+            raise ConfigError(f"{path} holds several runs; give one, such as {found[-1].parent}")
+    return found
+
+
+@contextlib.contextmanager
+def replacing(path: Path) -> Iterator[TextIO]:
+    """A text file that takes the place of `path` when it is whole, and is removed otherwise. Raises OSError."""
+    if path.exists() and not path.is_file():  # a pipe or a device is written to, not replaced
+        with path.open("w", encoding="utf-8") as file:
+            yield file
+        return
+    path = path.resolve()
+    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    try:
+        with aside.open("x", encoding="utf-8") as file:
+            yield file
+        aside.replace(path)
+    finally:
+        aside.unlink(missing_ok=True)

@@ -1,0 +1,139 @@
+"""The report: one HTML file of one run, or of two side by side, that needs no other file and no network.
+
+    RunModel ──▶ tables (page/report.html), figures as JSON ──▶ page/report.js draws them with plotly.js, embedded
+
+Invariants: the size has a bound whatever the run's length, and the page says what it leaves out; text from the records
+is escaped.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+import jinja2
+import numpy as np
+
+from holdfast.proto.errors import ConfigError
+
+from .model import KEPT, SPANS, Lane, RunModel
+from .records import EVENTS, replacing
+from .summary import counted, duration, number, summarize
+
+LANES: Final = 64
+HOST_LANES: Final = 16
+MARKS: Final = 3000
+CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_min", "seconds_max")
+
+
+def report_path(events: Path) -> Path:
+    """Where a run's report lies unless the user says otherwise."""
+    return events.with_name("report.html" if events.name == EVENTS else f"{events.name}.html")
+
+
+def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
+    """Write the page of one or two runs, whole or not at all. Raises OSError; ConfigError without plotly."""
+    plotly = importlib.util.find_spec("plotly")  # only its JavaScript is needed
+    if plotly is None or plotly.origin is None:
+        raise ConfigError("a report needs plotly: pip install plotly")
+    folder = Path(__file__).with_name("page")
+    templates = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
+    )
+    templates.filters |= {"duration": duration, "number": number, "counted": counted}
+    page = templates.get_template("report.html").render(
+        runs=[_tables(model, now) for model in models],
+        figures=[_figures(model) for model in models],
+        comparison=compare_losses(*models) if len(models) == 2 else "",
+        spans=SPANS,
+        kept=KEPT,
+        lanes=LANES,
+        host_lanes=HOST_LANES,
+        marks=MARKS,
+        plotly=(Path(plotly.origin).parent / "package_data" / "plotly.min.js").read_text("utf-8"),
+        script=(folder / "report.js").read_text("utf-8"),
+        style=(folder / "report.css").read_text("utf-8"),
+    )
+    with replacing(path) as file:
+        file.write(page)
+
+
+def compare_losses(one: RunModel, other: RunModel) -> str:
+    """A sentence on whether two runs had the same losses, as far as their models keep single steps."""
+    left, right = _losses(one), _losses(other)
+    common = sorted(left.keys() & right.keys())
+    if not common:
+        return "The runs have no single steps with a loss in common; compare the curves."
+    steps = f"{counted(len(common), 'step')} compared ({common[0]:,} to {common[-1]:,})"
+    different = [step for step in common if left[step] != right[step]]
+    if not different:
+        return f"The loss is bit-identical in all {steps}."
+    most = max(abs(left[step] - right[step]) for step in different)
+    return f"The loss differs in {len(different):,} of {steps}: first at step {different[0]:,}, by up to {most:.3g}."
+
+
+def _losses(model: RunModel) -> dict[int, float]:
+    steps = model.steps
+    curve, recent = steps.curve(), steps.recent[steps.kept(steps.recent)]
+    columns = (curve["position"], curve["loss"]) if steps.width == 1 else (steps.positions(recent), recent["loss"])
+    # A loss that is not finite differs from any that is, unless the script reports none at all.
+    pairs = zip(*columns, strict=True) if curve["losses"].any() else ()
+    return {int(step): float(loss) if math.isfinite(loss) else math.inf for step, loss in pairs}
+
+
+def _tables(model: RunModel, now: float) -> dict[str, Any]:
+    return {
+        "model": model,
+        "summary": summarize(model, now),
+        "began": datetime.fromtimestamp(model.start, UTC).strftime("%Y-%m-%d %H:%M UTC"),
+        "has_loss": bool(model.steps.curve()["losses"].any()),
+        "outages": list(enumerate(model.outages, 1))[-KEPT:],
+        "log": sorted([*model.log, *model.checkpoints], key=lambda line: line.time),
+    }
+
+
+def _figures(model: RunModel) -> dict[str, Any]:
+    """What report.js draws; times are seconds since the run began."""
+
+    def since(time: float | None) -> float:
+        return round((model.end if time is None else time) - model.start, 3)
+
+    def lanes(every: Mapping[int, Lane], most: int) -> list[dict[str, Any]]:
+        shown = sorted(sorted(every, key=lambda index: (-every[index].losses, index))[:most])
+        return [
+            {"index": i, "lives": [[since(one.start), since(one.end), one.host] for one in every[i].lives]}
+            for i in shown
+        ]
+
+    steps, curve = model.steps, model.steps.curve()
+    outages = [
+        {"number": i, "step": steps.position(one.trainer, one.resume_step), "spans": one.spans}
+        | {"kind": one.kind, "cause": one.cause}
+        for i, one in list(enumerate(model.outages, 1))[-MARKS:]
+    ]
+    ended = model.outages[-1].generation if model.outages else 0
+    fatal = [one for one in model.incidents if one.generation >= ended and one.ranks][-LANES:] if steps.count else []
+    return {
+        "job": model.job,
+        "wall": model.wall_s,
+        "width": steps.width,
+        "curve": {name: [float(f"{v:.10g}") if np.isfinite(v) else None for v in curve[name]] for name in CURVE},
+        "outages": outages,
+        "unrecovered": [{"step": steps.segments[-1].last, "kind": one.kind, "cause": one.cause} for one in fatal],
+        "incidents": [
+            {"time": since(one.time), "kind": one.kind, "cause": one.cause, "ranks": one.ranks[:LANES]}
+            for one in model.incidents[-MARKS:]
+        ],
+        "ranks": lanes(model.ranks, LANES),
+        "hosts": lanes(model.hosts, HOST_LANES) if len(model.hosts) > 1 else [],
+        "names": model.names,
+        "tolerance": [[since(time), hosts] for time, hosts in model.tolerance],
+        "tolerance_whole": len(model.tolerance) != model.tolerance.maxlen,
+        "checkpoints": [[since(line.time), line.text] for line in model.checkpoints],
+        "plans": [[since(line.time), line.text] for line in model.log if line.topic == "plan"],
+        "inexact": model.inexact_since,
+    }

@@ -1,0 +1,141 @@
+"""The figures of a run that every view shows, and how they are written. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+
+from .goodput import USEFUL, time_spent
+from .model import SPANS, RunModel
+
+LIVE: Final = ("starting", "running", "recovering")
+NONE: Final = "\N{EN DASH}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunSummary:
+    """What `holdfast report --json` prints; docs/OBSERVE.md explains each field. None: the records do not tell."""
+
+    job: str
+    outcome: str
+    ranks: int
+    hosts: int
+    step: int | None
+    until: int | None
+    loss: float | None
+    step_s: float | None
+    tokens_per_s: float | None
+    left_s: float | None
+    wall_s: float
+    goodput: float | None
+    spent_s: dict[str, float]
+    recoveries: int
+    spans_s: dict[str, dict[str, float]]
+    exact: bool | None
+    inexact_since: int | None
+    checkpoints: int
+    gaps: list[str]
+
+    @property
+    def exactness(self) -> str:
+        """In words."""
+        if self.exact is None:
+            return "exactness unknown"
+        return "exact" if self.exact else f"NOT exact since step {self.inexact_since:,}"
+
+
+def summarize(model: RunModel, now: float) -> RunSummary:
+    """The figures at `now` (seconds since the epoch)."""
+    recent, curve, spent, outcome = model.steps.recent, model.steps.curve(), time_spent(model), model.outcome(now)
+    rows = [row for state in sorted(model.states.values(), key=lambda one: one.time) for row in state.ranks]
+    until = next((row.until for row in reversed(rows) if row.until), None)
+    step = loss = step_s = rate = left_s = goodput = None
+    if len(recent):
+        step, loss, step_s = int(recent["step"][-1]), float(recent["loss"][-1]), float(np.median(curve["seconds"]))
+        rate = float(np.median(curve["tokens"] / curve["seconds"])) or None
+        goodput = spent[USEFUL] / sum(spent.values())
+        if until and outcome in LIVE:
+            left_s = max(0, until - step) * float(recent["seconds"].mean())
+    times = [(*outage.spans, outage.seconds) for outage in model.recoveries]
+    since = model.inexact_since
+    return RunSummary(
+        job=model.job,
+        outcome=outcome,
+        ranks=len(model.ranks.keys() | {row.rank for row in rows}),
+        hosts=len(model.names),
+        step=step,
+        until=until,
+        loss=loss if loss is not None and math.isfinite(loss) else None,
+        step_s=step_s,
+        tokens_per_s=rate,
+        left_s=left_s,
+        wall_s=model.wall_s,
+        goodput=goodput,
+        spent_s=spent,
+        recoveries=len(times),
+        spans_s={name: percentiles([row[i] for row in times]) for i, name in enumerate((*SPANS, "total")) if times},
+        # Each generation's record repeats what is not exact, so the newest one is enough.
+        exact=False if since is not None else True if model.generation and not _events_lag(model) else None,
+        inexact_since=since,
+        checkpoints=model.checkpoint_count,
+        gaps=_gaps(model, outcome),
+    )
+
+
+def _events_lag(model: RunModel) -> bool:
+    return bool(model.steps.segments) and model.steps.segments[-1].generation > model.generation
+
+
+def _gaps(model: RunModel, outcome: str) -> list[str]:
+    """What the records lack."""
+    segments, found = model.steps.segments, []
+    if outcome == "cut off":
+        found.append("The records end without an outcome: the job was killed, or continued on other hosts.")
+    if model.wall_s and (not model.from_start or _events_lag(model)):
+        found.append("Events are missing: another host recorded them. Put all hosts' run folders into one folder.")
+    if not segments and outcome != "starting":
+        found.append("No steps are recorded here. The host of rank 0 records them, under Trainer or protect().")
+    missing = sum(one.last - one.first + 1 - one.count for one in segments)
+    missing += sum(max(0, after.first - one.last - 1) for one, after in pairwise(segments))
+    if missing > 0:
+        found.append(f"No record of {counted(missing, 'step')}: rank 0 or its host was lost, or the disk fell behind.")
+    if model.damaged:
+        found.append(f"{counted(model.damaged, 'damaged record')} skipped.")
+    return found
+
+
+def percentiles(values: Sequence[float]) -> dict[str, float]:
+    """p50, p99 and worst, by nearest rank: each is a value that occurred."""
+    ordered = sorted(values)
+    parts = {"p50": 50, "p99": 99, "worst": 100}
+    return {name: ordered[math.ceil(len(ordered) * part / 100) - 1] for name, part in parts.items()}
+
+
+def duration(seconds: float | None) -> str:
+    """For people: 340 ms, 2.41 s, 3 min 20 s, 5 h 2 min, 30 d 4 h."""
+    if seconds is None:
+        return NONE
+    if seconds < 0.9995:
+        return f"{seconds * 1e3:.{1 if 0 < seconds < 0.00995 else 0}f} ms"
+    if seconds < 59.95:
+        return f"{seconds:.{2 if seconds < 9.995 else 1}f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return f"{days} d {hours} h" if days else f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
+
+
+def number(value: float | None, form: str = ",") -> str:
+    """Formatted, or a dash."""
+    return NONE if value is None else format(value, form)
+
+
+def counted(count: int, noun: str) -> str:
+    """1 rank, 4 ranks, 2 recoveries."""
+    plural = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
+    return f"{count:,} {noun if count == 1 else plural}"

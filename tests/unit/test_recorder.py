@@ -1,0 +1,92 @@
+"""From a rank's lease page to the run's folder, with a disk that is full or does not answer."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from holdfast.launcher.agent.recorder import Recorder
+from holdfast.launcher.agent.starter import Program
+from holdfast.launcher.agent.watcher import Slot
+from holdfast.launcher.observe.records import open_run
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, LeasePage, StepCommit, Word
+from holdfast.runtime.lease import Lease
+
+
+@pytest.fixture
+def recorder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Recorder]:
+    monkeypatch.setenv("HOLDFAST_REPORT", "1")
+    monkeypatch.setattr("holdfast.launcher.agent.recorder.CLOSE_S", 120.0)  # for a loaded machine
+    (tmp_path / "events.jsonl").touch()
+    (tmp_path / "events.d").mkdir()
+    made = Recorder(tmp_path / "events.jsonl", "job", "node", lambda: 0, 1)
+    yield made
+    made.close("finished", leads=True, deadline=None)
+
+
+def live_and_die(recorder: Recorder, incarnation: int, steps: range) -> None:
+    """A process of rank 0."""
+    slot = Slot.vacant(0, 0, incarnation, 0)
+    recorder.follow(slot, Program(command=(), environment={}, stdout="", stderr="", error_file="", python=None))
+    lease = Lease(slot.page.lease)
+    lease.joined(incarnation + 1, steps.start - 1)
+    for step in steps:
+        lease.committed(step, 1 / step, 0.1, 8)
+    slot.page.close()
+
+
+def test_a_reader_that_is_late_gets_the_newest_commits_in_order() -> None:
+    page, taken = LeasePage(memoryview(bytearray(PAGE_BYTES))), 0
+    for more in (0, 200, 200, 1000, 1):
+        steps = range(taken, taken + more)
+        for step in steps:
+            page.add_commit(StepCommit(1.0, 1.0, 1.0, step, 0, 1, 1))
+        taken, packed = page.commits(taken)
+        assert [StepCommit(*one).step for one in COMMIT.iter_unpack(packed)] == list(steps[1 - RING :])
+
+
+def test_the_monitor_thread_answers_with_the_stack_of_the_training_thread() -> None:
+    lease = Lease(LeasePage(memoryview(bytearray(PAGE_BYTES))))
+    lease.page.set(Word.STACK_ASKED, 7)
+    assert not lease.page.stack
+    monitor = threading.Thread(target=lease.beat)
+    monitor.start()
+    monitor.join()
+    assert "test_the_monitor_thread_answers" in lease.page.stack
+
+
+def test_steps_of_processes_that_died_at_once_are_recorded_after_a_torn_one(recorder: Recorder, tmp_path: Path) -> None:
+    (tmp_path / "events.d/steps-00000000.bin").write_bytes(b"torn")
+    live_and_die(recorder, 0, range(1, 4))
+    live_and_die(recorder, 1, range(3, 6))
+    recorder.close("failed", leads=False, deadline=None)
+    assert list(open_run(str(tmp_path)).model.steps.curve()["loss"]) == [1 / step for step in range(1, 6)]
+    assert ">failed<" in (tmp_path / "report.html").read_text()
+
+
+def test_a_full_disk_costs_two_lines(recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "events.d/steps-00000001.bin").symlink_to("/dev/full")
+    (tmp_path / "report.html").mkdir()
+    live_and_die(recorder, 0, range(1, 4))
+    live_and_die(recorder, 1, range(4, 6))
+    recorder.close("finished", leads=True, deadline=None)
+    steps, report = capsys.readouterr().err.splitlines()
+    assert "No space left on device; training goes on" in steps
+    assert "no report: IsADirectoryError" in report
+
+
+def test_a_disk_that_hangs_holds_up_neither_steps_nor_a_stop(
+    recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    os.mkfifo(stuck := tmp_path / "events.d/steps-00000000.bin")
+    live_and_die(recorder, 0, range(1, 4 * RING))
+    recorder.close("stopped", leads=True, deadline=time.monotonic())
+    assert "no time for a report" in capsys.readouterr().err
+    reader = os.open(stuck, os.O_RDONLY | os.O_NONBLOCK)
+    recorder.close("stopped", leads=True, deadline=None)
+    os.close(reader)
