@@ -1,139 +1,169 @@
-"""The main job, with stages killed while it trains, next to the same job left alone. Then: are they equal?
+"""Train a 4-stage decoder while its ranks are killed, train it again undisturbed, and compare every bit.
 
-    python examples/demo.py [--steps 240] [--kills 5] [--keep DIR]
+    python examples/demo.py [--steps 120] [--out demo-out]
 
-Killed stages are replaced, but for one: its device is gone, the other three ranks share its layers, and a while later
-it comes back. Shows live progress of both runs, every recovery with its four spans, and at the end compares all
-parameters and optimizer state with torch.equal. Exit code 0 only if every kill fired and was survived, and every bit
-agrees.
+Ranks are killed, crash and hang, and each is replaced. One loses its device: the other three share its layers until it
+is given back. A terminal shows the picture of `holdfast top`; a pipe gets a line for each recovery. Exit code 0 only if
+every fault fired and was survived, the rank came back, and all parameters and optimizer state are bit-identical.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import shutil
+import contextlib
+import os
+import shlex
 import subprocess
 import sys
-import tempfile
-import threading
 import time
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
-import torch
-from safetensors.torch import load_file
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+from safetensors import deserialize
+
+from holdfast.launcher.eventlog import claim
+from holdfast.launcher.observe.model import RunModel
+from holdfast.launcher.observe.records import RunRecords
+from holdfast.launcher.observe.report import write_report
+from holdfast.launcher.observe.screen import GREEN, GREY, RED, dashboard, progress
+from holdfast.launcher.observe.summary import duration, number, summarize
 
 HERE = Path(__file__).resolve().parent
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 GONE = 3
 """The rank that nobody replaces."""
-AWAY_S = 6.0
+FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.55, 0, "kill"), (0.70, 1, "segv"), (0.85, 2, "hang"))
+"""(part of the run, rank, kind): by step, so that all fire on a machine of any speed."""
+SHOWN_AS = {"kill": "killed", "segv": "crashed", "hang": "hung", "gone": "device gone"}
+BACK = 0.34
+"""Early, so that the rank is back before a fast machine has finished."""
+REFRESH_S = 0.25
 
 
-def job(arguments: argparse.Namespace, out: Path, *more: str) -> list[str]:
-    """The command both runs have in common."""
-    return [
-        *HOLDFAST, "run", "--nproc-per-node", "4", "--standbys", "1", "--events", str(out / "events.jsonl"), *more,
+def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[RunModel]:
+    """Run the job in `out`; gives its model a few times a second, last when it has ended. Exits if the job fails."""
+    job = f"{out.name}-{os.getpid()}"
+    command = [
+        *HOLDFAST, "run", "--nproc-per-node", "4", "--job-id", job, "--log-dir", str(out), *options,
         str(HERE / "pretrain.py"), "--preset", arguments.preset, "--steps", str(arguments.steps),
-        "--validate-every", str(max(1, arguments.steps // 4)), "--log-every", str(max(1, arguments.steps // 12)),
-        "--microbatch-size", "2", "--out", str(out / "state"),
+        "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
+    for path in out.glob("state/rank-*.safetensors"):  # nothing of an earlier demo may be shown, or compared
+        path.unlink()
+    claim(out / "events.jsonl", job, anew=True)
+    records, output = RunRecords([out / "events.jsonl"]), out / "output.log"
+    output.write_text(f"{shlex.join(command)}\n")
+    with (
+        output.open("a") as log,
+        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+    ):
+        try:
+            while process.returncode is None:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(REFRESH_S)
+                yield records.refresh()
+        finally:
+            process.terminate()
+    if process.returncode:
+        last = "\n".join(output.read_text(errors="replace").splitlines()[-8:])
+        raise SystemExit(f"{last}\ndemo: the job ended with exit code {process.returncode}; see {output}")
 
 
-def give_back(events: Path, ended: threading.Event) -> None:
-    """Once the others share the layers of the rank that is gone, and have trained on for a while, have it back."""
-    while not ended.wait(0.2):
-        if events.exists() and '"event":"rank_retired"' in events.read_text():
-            ended.wait(AWAY_S)
-            subprocess.run([*HOLDFAST, "drain", str(GONE), "--undo"], check=False, stdout=subprocess.DEVNULL)
-            return
+def with_faults(arguments: argparse.Namespace, out: Path, console: Console) -> RunModel:
+    """The first run, shown live."""
+    faults = ";".join(f"rank={r},step={int(at * arguments.steps)},at=backward:1,kind={kind}" for at, r, kind in FAULTS)
+    given, told = False, 0
+    with Live(console=console, auto_refresh=False) as live:
+        for model in train(arguments, out, "--min-ranks", "3", "--lease-min", "1", "--faults", faults):
+            away = GONE in model.ranks and model.ranks[GONE].state == "retired"
+            if away and not given and (model.steps.recent["step"] >= BACK * arguments.steps).any():
+                back = [*HOLDFAST, "drain", str(GONE), "--undo", "--job", model.job]
+                subprocess.run(back, check=False, stdout=subprocess.DEVNULL)  # the verdict tells whether it came
+                given = True
+            live.update(dashboard(model, time.time(), console.width, console.height - 1), refresh=True)
+            for outage in model.outages[told:] if not console.is_interactive else ():
+                print(
+                    f"  step {outage.resume_step}: {outage.cause}; next step in {duration(outage.seconds)}", flush=True
+                )
+            told = len(model.outages)
+    return model
 
 
-def run(title: str, command: list[str]) -> float:
-    """Run a command with its output on the terminal; its wall time in seconds."""
-    print(f"\n=== {title}\n    {' '.join(command)}", flush=True)
-    started = time.monotonic()
-    code = subprocess.run(command, check=False).returncode
-    if code:
-        raise SystemExit(f"demo: {title}: exit code {code}")
-    return time.monotonic() - started
+def undisturbed(arguments: argparse.Namespace, out: Path, console: Console) -> RunModel:
+    """The second run, as a progress bar."""
+    with Live(console=console, auto_refresh=False) as live:
+        for model in train(arguments, out):
+            live.update(progress(summarize(model, time.time()), console.width), refresh=True)
+    return model
 
 
-def recoveries(events: Path) -> list[dict[str, object]]:
-    """Recovery records of a run, and those of planned changes."""
-    lines = (json.loads(line) for line in events.read_text().splitlines())
-    return [event for event in lines if event["event"] in ("recovery", "repartition")]
-
-
-def state(folder: Path) -> dict[str, torch.Tensor]:
-    """All ranks' final state."""
-    whole: dict[str, torch.Tensor] = {}
-    for path in sorted(folder.glob("*.safetensors")):
-        whole |= load_file(path)
-    return whole
-
-
-def compare(broken: Path, unbroken: Path) -> bool:
-    """Say whether the two final states are equal, bit for bit."""
-    left, right = state(broken / "state"), state(unbroken / "state")
-    different = [name for name in sorted(left.keys() | right.keys()) if name not in left or name not in right]
-    different += [name for name in left.keys() & right.keys() if not torch.equal(left[name], right[name])]
-    elements = sum(tensor.numel() for tensor in left.values())
-    if different:
-        print(f"NOT EQUAL: {len(different)} of {len(left)} tensors differ, first {sorted(different)[0]}")
-        return False
-    print(
-        f"BIT-IDENTICAL: {len(left)} tensors, {elements:,} numbers (parameters and optimizer state), torch.equal on all"
+def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
+    """Whether the final states are equal in every type, shape and byte; and that in words."""
+    left, right = (
+        {name: tensor for path in out.glob("state/*.safetensors") for name, tensor in deserialize(path.read_bytes())}
+        for out in (broken, unbroken)
     )
-    return True
+    different = [name for name in sorted(left.keys() | right.keys()) if left.get(name) != right.get(name)]
+    if different or not left:
+        return False, f"NOT EQUAL: {len(different)} of {len(left)} tensors differ: {', '.join(different[:3])}"
+    return True, f"BIT-IDENTICAL: all {len(left)} tensors of weights and optimizer state"
+
+
+def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> dict[str, tuple[bool, str]]:
+    """Five lines by their heading, each with whether it is as it should be."""
+    hurt, calm = (summarize(model, time.time()) for model in (broken, unbroken))
+    kinds = ", ".join(dict.fromkeys(one.kind for one in broken.incidents))
+    planned = Counter((rank, SHOWN_AS[kind]) for _, rank, kind in FAULTS)
+    fired = (planned & Counter((rank, one.kind) for one in broken.incidents for rank in one.ranks)).total()
+    total, back = hurt.spans_s.get("total", {}), broken.ranks[GONE].state == "finished"
+    times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))}"
+    losses = f"{number(hurt.loss, '.8f')} with faults, {number(calm.loss, '.8f')} without"
+    return {
+        "faults": (fired == len(FAULTS), f"{fired} of {len(FAULTS)} survived: {kinds}"),
+        "recovery": (bool(hurt.exact), f"{times} to the next step; a step takes {duration(calm.step_s)}"),
+        "elastic": (back, f"went on with 3 ranks; rank {GONE} {'came' if back else 'DID NOT come'} back"),
+        "loss": (hurt.loss == calm.loss, losses),
+        "state": state,
+    }
 
 
 def main() -> int:
-    """Both runs and the verdict."""
+    """Both runs, the verdict and the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=240, help="optimizer steps of each run (240)")
-    parser.add_argument("--kills", type=int, default=5, help="SIGKILLs in the first run (5)")
-    parser.add_argument("--every", default="6s", help="mean time between them (6s)")
-    parser.add_argument("--seed", type=int, default=1, help="decides when and whom (1)")
+    parser.add_argument("--steps", type=int, default=120, help="optimizer steps of each run (120)")
     parser.add_argument("--preset", default="demo", help="size of the model (demo)")
-    parser.add_argument("--keep", type=Path, help="keep event records and final states there")
+    parser.add_argument("--out", type=Path, default=Path("demo-out"), help="for both runs and the report (demo-out)")
     arguments = parser.parse_args()
-    folder = arguments.keep or Path(tempfile.mkdtemp(prefix="holdfast-demo-"))
-    broken, unbroken = folder / "with-kills", folder / "without"
-    for out in (broken, unbroken):
-        shutil.rmtree(out, ignore_errors=True)
-        out.mkdir(parents=True)
-    chaos = [
-        *HOLDFAST, "chaos", "--seed", str(arguments.seed), "--every", arguments.every, "--kinds", "kill",
-        "--count", str(arguments.kills), "--json", str(broken / "chaos.json"), "--",
-    ]  # fmt: skip
-    gone = f"rank={GONE},step={max(2, arguments.steps // 4)},at=backward:1,kind=gone"
-    ended = threading.Event()
-    back = threading.Thread(target=give_back, args=(broken / "events.jsonl", ended))
+    if arguments.steps < 100:
+        parser.error("--steps must be at least 100, to leave room for every fault")
+    folders, console = (arguments.out / "with-faults", arguments.out / "undisturbed"), Console(highlight=False)
     try:
-        back.start()
-        hurt = job(arguments, broken, "--min-ranks", "3", "--faults", gone)
-        slow = run(f"4 stages: {arguments.kills} kills, and one stage is gone for a while", [*chaos, *hurt])
-        ended.set()
-        fast = run("the same job, left alone", job(arguments, unbroken))
-        faults = json.loads((broken / "chaos.json").read_text())["faults"]
-        survived = sum(fault["survived"] for fault in faults)
-        print(
-            f"\n=== verdict\n{survived} of {arguments.kills} kills survived in {slow:.0f} s, without any {fast:.0f} s"
-        )
-        for event in recoveries(broken / "events.jsonl"):
-            spans = ", ".join(f"{name} {event[f'{name}_ms']:.0f} ms" for name in ("reform", "restore", "resume"))
-            why = "" if event["event"] == "recovery" else f"; {event['causes'][0]['reason']}"  # type: ignore[index]
-            total = f"{event['total_ms']:.0f} ms after detection"
-            print(f"  resumed from step {event['resume_step']:>4}, {total} ({spans}){why}")
-        equal = compare(broken, unbroken)
-    finally:
-        ended.set()
-        back.join()
-        if arguments.keep is None:
-            shutil.rmtree(folder, ignore_errors=True)
-    return 0 if equal and survived == arguments.kills else 1
+        for folder in folders:
+            folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        parser.error(f"cannot write {error.filename}: {error.strerror}; give another --out")
+    console.width = min(console.width, 110)
+    console.print(f"[bold]1/2  A decoder trains on 4 pipeline stages, and {len(FAULTS)} faults hit it")
+    broken = with_faults(arguments, folders[0], console)
+    console.print("\n[bold]2/2  The same job, undisturbed")
+    unbroken = undisturbed(arguments, folders[1], console)
+    lines = verdict(broken, unbroken, compare(*folders))
+    console.print()
+    for name, (good, text) in lines.items():
+        mark = (" ✓ ", GREEN) if good else (" ✗ ", RED)
+        console.print(Text.assemble(mark, (f"{name:<9}", GREY), (text, "bold" if name == "state" else "")))
+    report = arguments.out.absolute() / "report.html"
+    write_report([broken, unbroken], report, time.time())
+    print(f"\n   report   {report.as_uri()}")
+    return 0 if all(good for good, _ in lines.values()) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

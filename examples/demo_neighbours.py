@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -22,7 +24,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from curve import Line, svg
-from demo import HERE, HOLDFAST, recoveries, run
+from demo import HERE, HOLDFAST
 
 RANKS = 4
 
@@ -44,6 +46,19 @@ def job(arguments: argparse.Namespace, out: Path, *options: str) -> list[str]:
         "--log-every", str(max(1, arguments.steps // 12)), "--microbatch-size", "2",
         "--step-log", str(out / "steps.jsonl"),
     ]  # fmt: skip
+
+
+def run(title: str, command: list[str]) -> None:
+    """Run a command with its output on the terminal. Its folder is temporary, so it writes no report."""
+    print(f"\n=== {title}\n    {' '.join(command)}", flush=True)
+    if code := subprocess.run(command, check=False, env=os.environ | {"HOLDFAST_REPORT": "0"}).returncode:
+        raise SystemExit(f"demo: {title}: exit code {code}")
+
+
+def recoveries(events: Path) -> list[dict[str, object]]:
+    """Recovery records of a run, and those of planned changes."""
+    lines = (json.loads(line) for line in events.read_text().splitlines())
+    return [event for event in lines if event["event"] in ("recovery", "repartition")]
 
 
 def losses(log: Path, width: int = 8) -> list[tuple[float, float]]:
