@@ -10,6 +10,7 @@ import re
 import sys
 from dataclasses import fields
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -199,6 +200,24 @@ def test_tensorboard_reads_each_step_once_and_each_recovery(run: SyntheticRun, t
     read = EventAccumulator(str(tmp_path / "tb")).Reload()
     assert [one.step for one in read.Scalars("train/loss")] == list(range(1, 21))
     assert [(one.step, one.value) for one in read.Scalars("recovery/total_seconds")] == [(7, 4.25)]
+
+
+def test_follow_writes_each_new_step_once_until_the_job_ends(
+    run: SyntheticRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def clock() -> float:
+        run.train(5)
+        if run.step == 35:
+            run.event("stop", reason="over")
+        return run.now + 90  # the records lag
+
+    monkeypatch.setattr("holdfast.launcher.cli.export.time", SimpleNamespace(time=clock))
+    monkeypatch.setattr("holdfast.launcher.cli.export.FOLLOW_S", 0.0)
+    assert main(["export", str(run.events), "--tensorboard", str(tmp_path / "tb"), "--follow"]) == 0
+    read = EventAccumulator(str(tmp_path / "tb")).Reload()
+    assert [one.step for one in read.Scalars("train/loss")] == list(range(1, 36))
 
 
 def test_trace_and_csv_have_the_chosen_steps_and_mark_those_rolled_back(run: SyntheticRun, tmp_path: Path) -> None:
