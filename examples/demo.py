@@ -104,7 +104,7 @@ def undisturbed(arguments: argparse.Namespace, out: Path, console: Console) -> R
 def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
     """Whether the final states are equal in every type, shape and byte; and that in words."""
     left, right = (
-        {name: tensor for path in out.glob("state/*.safetensors") for name, tensor in deserialize(path.read_bytes())}
+        {name: tensor for path in out.glob("state/*.safetensors") for name, tensor in deserialize(path.read_bytes())}  # type: ignore[no-untyped-call]
         for out in (broken, unbroken)
     )
     different = [name for name in sorted(left.keys() | right.keys()) if left.get(name) != right.get(name)]
