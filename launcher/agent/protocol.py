@@ -88,7 +88,7 @@ class HangUp:
     """End the stream: whoever is there is not to be followed."""
 
 
-Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp
+Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp | Knock
 """What to say, what to do on this host: mostly what was ordered."""
 
 Walk = Generator[Pause | Knock | Dial, tuple[int, bool], None]
@@ -119,6 +119,7 @@ class AgentProtocol:
         self._finished: dict[int, RankExited] = {}
         self._asked = ""
         self._welcomed = False
+        self._missed = self._back = False  # the leader took no connection; it does again
         self._heard_ns = self._called_ns = self._leased_ns = 0
 
     def silence_ns(self, now_ns: int) -> int:
@@ -149,10 +150,11 @@ class AgentProtocol:
             reached = len(choices) == 1
             if not reached:
                 now_ns, reached = yield Knock(asked)
-            self._welcomed = False
+            self._missed = not reached if asked == self.address else self._missed
+            self._welcomed = self._back = False
             if reached:
                 now_ns, _ = yield Dial(asked)
-            if self._welcomed:
+            if self._welcomed or self._back:
                 asked, turn, failing_ns = "", 0, now_ns
                 continue
             if asked == self.address and now_ns - failing_ns <= LEADER_RETRY_NS:
@@ -244,7 +246,20 @@ class AgentProtocol:
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Every BEAT_NS: say that we are there, and leave a coordinator that says nothing any more."""
         said: list[Deed] = [Beat(), Leaving()] if self.leaving else [Beat()]
-        return [*said, HangUp()] if self._several() and self._is_silent(now_ns) else said
+        if self._several() and self._is_silent(now_ns):
+            return [*said, HangUp()]
+        return [*said, Knock(self.address)] if self._misses_leader() else said
+
+    def on_answered(self) -> list[Deed]:
+        """The leader took the connection of a Knock of on_beat(): leave the coordinator that stands by, and go back.
+
+        That one would keep us waiting for an election for longer than our lease, after a cut of a second or two.
+        """
+        self._back = self._misses_leader()
+        return [HangUp()] if self._back else []
+
+    def _misses_leader(self) -> bool:
+        return self._missed and not self._welcomed and self._asked != self.address
 
     def _is_silent(self, now_ns: int) -> bool:
         """Whether the coordinator that we talk to is cut off; one that is not in charge may take a while to be."""

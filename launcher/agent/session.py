@@ -237,6 +237,10 @@ class CoordinatorSession:
                     self._outbox.put(deed)
                 case HangUp():
                     self._hang_up()
+                case Knock(address):
+                    if answers(address, BEAT_NS / 2e9):
+                        with self._changed:
+                            self._do(self._protocol.on_answered())
                 case Led(address):
                     self._hooks.on_leader(address)
                 case AgentWelcome():

@@ -96,6 +96,23 @@ class Agent(AgentProtocol):
         return self.now_ns - began_ns
 
 
+def test_after_a_short_cut_an_agent_goes_back_to_its_leader_without_waiting_for_an_election() -> None:
+    agent = Agent("b")
+    assert agent.next_call() == "b"
+    assert Knock("a") in agent.on_beat(agent.now_ns)
+    agent.there = ("a", "b", "c")
+    assert agent.on_answered() == [HangUp()]
+    assert agent.next_call() == "a"
+    assert agent.on_beat(agent.now_ns) == [Beat()]
+
+
+def test_an_old_leader_that_answers_late_does_not_take_an_agent_from_the_new_one() -> None:
+    agent = Agent("b")
+    assert agent.next_call() == "b"
+    agent.hear(AgentWelcome(0, term=Term(1)))
+    assert agent.on_answered() == []
+
+
 def test_an_agent_whose_leader_falls_silent_asks_the_next_coordinator_and_is_led_by_it() -> None:
     agent = Agent("b", "c")
     assert SILENT_NS < agent.patience_ns() <= SILENT_NS + RETRY_NS

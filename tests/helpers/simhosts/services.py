@@ -115,6 +115,10 @@ class Agent(Client):
                     self.send(deed)
                 case HangUp():
                     self.leave()
+                case Knock(address):
+                    reached = self.world.reach(self.machine, self.world.machine_at(address))
+                    if reached and self.world.coordinator_at(address) is not None:
+                        self.do(self.protocol.on_answered())
                 case Led(address):
                     for process in self.running.values():
                         self.world.soon(lambda p=process, a=address: p.moved(a))
