@@ -228,7 +228,7 @@ class Channel:
                 if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                     self._fds.extend(fd for (fd,) in _FD.iter_unpack(raw[: len(raw) - len(raw) % _FD.size]))
             if flags & socket.MSG_CTRUNC or len(self._fds) > FDS_MAX:
-                raise ProtocolViolation("more descriptors than any message has")
+                raise ProtocolViolation("more descriptors than any message has, or than this process may open")
         else:
             count = self.sock.recv_into(into)
         if not count:

@@ -37,6 +37,20 @@ def become_subreaper() -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")
 
 
+def has_descriptors(count: int = 16) -> bool:
+    """Whether this process can open so many more; the default is enough to start a process and watch it.
+
+    Training needs no new descriptors, so an agent that has none left puts off what does, and the job goes on.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            for _ in range(count):
+                stack.callback(os.close, os.eventfd(0))
+        except OSError:
+            return False
+    return True
+
+
 @dataclass(frozen=True, slots=True)
 class ProcStat:
     """Parts of /proc/PID/stat. `status` is the wait status of a process that is exiting or a zombie.

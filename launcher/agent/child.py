@@ -29,7 +29,7 @@ from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, JobFailed
 
-from ..processes import describe_exit, tell
+from ..processes import describe_exit, has_descriptors, tell
 from .loop import Loop
 
 START_DEADLINE_S: Final = 60.0
@@ -249,6 +249,10 @@ class Child:
         return delay_s
 
     def _restart(self) -> None:
+        assert self._loop is not None
+        if not has_descriptors():
+            self._loop.later(BACKOFF_FIRST_S, self._restart)
+            return
         self.start()
         self._look()
 
@@ -285,7 +289,8 @@ class Child:
         answered_s, watched = time.monotonic(), self.pid
         while not self._ending.wait(ASK_S):
             asked_s, patience_s = time.monotonic(), self._service.patience_s if self._is_up else START_DEADLINE_S
-            if self._service.answers() or self.pid != watched:
+            # Without a descriptor nobody can be asked, and silence says nothing.
+            if not has_descriptors() or self._service.answers() or self.pid != watched:
                 answered_s, watched = time.monotonic(), self.pid
                 continue
             if asked_s - answered_s < patience_s or not watched or self._ending.is_set():

@@ -26,7 +26,7 @@ from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
 
-from ..processes import tell
+from ..processes import has_descriptors, tell
 
 MEMORY: Final = Path("/dev/shm")
 ROOM_LEAST_BYTES: Final = 256 << 20
@@ -137,9 +137,9 @@ class MemoryFolder:
     def tidy(self) -> None:
         """All ranks live. Older entries than the newest whole one go, oldest first, while all take too much memory."""
         self._lived_until_s = time.time()
-        if self._lived_until_s < self._tidied_s + TIDY_S:
+        if time.monotonic() < self._tidied_s + TIDY_S or not has_descriptors():
             return
-        self._tidied_s = self._lived_until_s
+        self._tidied_s = time.monotonic()
         found = entries(self.path)
         newest, taken = self._whole(found)[-self.kept :], sum(entry.nbytes for entry in found)
         for entry in found:

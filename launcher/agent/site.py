@@ -384,7 +384,10 @@ class HostServices:
     def _led_from(self, address: str) -> None:
         """The coordinator in charge listens there."""
         self.supervisor.on_coordinator_moved(address)
-        registry.write(registry.entry(self.job, address, self.token, str(self.run.events or "")))
+        try:
+            registry.write(registry.entry(self.job, address, self.token, str(self.run.events or "")))
+        except OSError as error:  # a full disk: training does not need the entry
+            tell(f"holdfast status on this host will not find the coordinator at {address}: {error.strerror}")
 
     def environment(self, epoch: int) -> dict[str, str]:
         """What every rank of this host finds in its environment besides torchrun's."""

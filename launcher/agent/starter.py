@@ -21,7 +21,7 @@ from holdfast.proto import env
 from holdfast.proto.address import join, split
 from holdfast.proto.messages import Adopt
 
-from ..processes import RankHandler, spawn_rank
+from ..processes import RankHandler, has_descriptors, spawn_rank
 from .standby import StandbyPool
 from .watcher import Slot
 from .zygote import Assignment
@@ -90,7 +90,9 @@ class Starter:
         self._asked: dict[int, float] = {}  # local rank -> until when a fork is waited for
 
     def launch(self, slot: Slot) -> Started | None:
-        """Start the slot's next process; None means that a fork is on its way: call again."""
+        """Start the slot's next process; None means that a fork, or a free descriptor, is awaited: call again."""
+        if not has_descriptors():
+            return None
         program = self.programs[slot.local_rank]
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         environment = {**program.environment, **changed, **self._rendezvous(slot.incarnation + 1)}
@@ -144,7 +146,7 @@ class Starter:
 
     def refill(self) -> None:
         """Bring the standbys up to their number."""
-        if self._pool is not None and self._pool.warm:
+        if self._pool is not None and self._pool.warm and has_descriptors():
             self._pool.refill()
 
 
