@@ -299,7 +299,7 @@ class SaverProcess(Service):
         return [*self._fixed, "--trainer", str(self._running), "--start", str(start)]
 
     def on_start(self, pid: int) -> None:
-        """The record shows it."""
+        """The record shows it. It may be the first line, by which other hosts know the record as their job's."""
         self._began = True
         self._events.write({"event": "saver_started", "job": self.here.job, "pid": pid})
 

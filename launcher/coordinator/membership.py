@@ -283,7 +283,8 @@ class Membership:
         if generation != self.generation:
             return []
         self.ranks[rank].step = step
-        self.step, self.loss = max(self.step, step), loss
+        if step > self.step or (step == self.step and rank == 0):  # in a script each rank has a loss of its own
+            self.step, self.loss = step, loss if rank == 0 else float("nan")
         if not first or self._recovery is None or self.state is not State.RUNNING:
             return []
         return self._recovered(self._recovery, step, committed_ns)
@@ -413,7 +414,7 @@ class Membership:
         if self._recovery is not None:
             fewer = f"{len(ranks)} of {self.world_size} ranks go on" if self.absent() else ""
             self._recovery.formed(now_ns, decision.step, formation, fewer)
-        self.step = decision.step
+        self.step, self.loss = decision.step, self.loss if decision.step == self.step else float("nan")
         record = formed_event(self.generation, self.members, division, formation, solo=bool(finished))
         joins, self._joins = self._joins, {}
         addresses = {rank: joined.address for rank, joined in joins.items() if joined.address}

@@ -183,3 +183,15 @@ def test_a_rank_that_another_coordinator_put_into_this_generation_begins_a_newer
     (again,) = of(Fence, membership.on_rank_hello(15, 0, 0, 1, 0, 2, 5))
     assert isinstance(again, Fence)
     assert (again.generation, again.ranks) == (3, (0,)), "of an older one it joins like everybody"
+
+
+def test_the_loss_in_the_status_is_rank_0s_of_the_step_beside_it_also_after_a_rollback() -> None:
+    membership = formed()
+    for rank, step, loss in ((0, 8, 0.25), (1, 8, 0.5), (1, 6, 0.75)):
+        membership.on_committed(rank, 1, step, 9, loss, False)
+    assert (membership.step, membership.loss) == (8, 0.25)
+    lose(membership, 1)
+    replace(membership, 1)
+    membership.on_join(13, 0, 2, joined(0, live=8))
+    membership.on_join(14, 1, 2, joined(1, 1, live=0))
+    assert (membership.step, str(membership.loss)) == (5, "nan")
