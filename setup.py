@@ -9,5 +9,5 @@ FOLDERS = [*ROOTS, *(f"{root}.{sub}" for root in ROOTS for sub in find_packages(
 setup(
     packages=["holdfast", *(f"holdfast.{folder}" for folder in FOLDERS)],
     package_dir={"holdfast": PUBLIC, **{f"holdfast.{root}": root for root in ROOTS}},
-    package_data={"": ["py.typed", "*.pyi", "*.proto", "maps/*.toml", "page/*"]},
+    package_data={"": ["py.typed", "*.pyi", "*.proto", "*.c", "maps/*.toml", "page/*"]},
 )

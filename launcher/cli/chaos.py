@@ -1,280 +1,254 @@
-"""`holdfast chaos`: runs a job and injects seeded faults into it while it trains; each must prove that it fired.
+"""`holdfast chaos`: runs a job, injects faults while it trains, and checks the invariants after each.
 
-    seed ──▶ plan_faults() ──▶ at each time: order through the coordinator ──▶ agent ──▶ the rank
-    the rank's process must be replaced (the fault fired) and a step committed after it (it was survived)
+    seed or trace ──▶ schedule ──▶ for each fault: wait ──▶ inject ──▶ fired? survived? ──▶ invariants ──▶ verdict
 
-The plan is a pure function of the seed, so a run replays: same times, ranks and kinds. Faults inside a rank
-(hang, loop, raise, segv, exit) fire at its next microbatch boundary; kill and stop are signals from outside.
+Exit code: the job's if it failed; 3 if a fault did not fire or an invariant was violated; 2 for bad arguments.
 For faults at an exact point of a step use `holdfast run --faults`.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import itertools
 import json
+import math
 import os
-import random
-import subprocess
+import signal
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from holdfast.proto.errors import ConfigError, PeerLost
-from holdfast.proto.faults import FaultKind
+from holdfast.proto.errors import ConfigError
 
-from .. import registry
-from ..client import ControlClient
+from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
+from ..chaos.invariants import History, span_percentiles
+from ..chaos.job import END_S, JobUnderTest, with_options
+from ..chaos.namespaces import EmulatedHosts
+from ..chaos.preload import build_library
+from ..chaos.schedule import HOST_LOSSES, KINDS, OF_DISKS, PRELOADED, FaultMix, PlannedFault, plan_faults, read_trace
+from .values import OneLineParser, at_least, parse_seconds, positive, read_text
 
-POLL_S = 0.02
-ANSWER_S = 2.0
-FIRE_DEADLINE_S = 90.0
-EXAMPLES = """examples:
+FAILED: Final = 3
+HOSTS_MOST: Final = 200
+EXAMPLES: Final = """examples:
   holdfast chaos --every 5s -- holdfast run --nproc-per-node 4 train.py
-  holdfast chaos --seed 7 --every 2s --kinds kill,stop,hang --count 20 -- holdfast run --nproc-per-node 4 train.py
-  holdfast chaos --json report.json --every 10s -- holdfast run --nproc-per-node 8 -m my.training
+  holdfast chaos --seed 7 --mtbf 20s --kinds kill,hang,slow,oom --burst 2 -- holdfast run --nproc-per-node 4 train.py
+  holdfast chaos --hosts 4 --kinds all --duration 10m -- holdfast run --lost-host wait --checkpoint-dir ckpt train.py
+  holdfast chaos --count 0 --json unbroken.json -- holdfast run --nproc-per-node 4 train.py
+  holdfast chaos --trace events.jsonl --speedup 60 --reference unbroken.json -- holdfast run --nproc-per-node 4 train.py
 """
 
 
-@dataclass(frozen=True, slots=True)
-class PlannedFault:
-    """One fault: `wait_s` after the one before was survived (or after training began)."""
-
-    wait_s: float
-    rank: int
-    kind: str
-
-
-@dataclass(slots=True)
-class FaultOutcome:
-    """What became of a planned fault."""
-
-    fault: PlannedFault
-    fired: bool = False
-    survived: bool = False
-    step: int = -1
-    lost_s: float = 0.0
-    """From the order to the first step committed after it."""
-
-
-def plan_faults(seed: int, *, every_s: float, kinds: Sequence[str], world_size: int, count: int) -> list[PlannedFault]:
-    """Faults for a seed: uniformly chosen ranks and kinds, intervals between half and one and a half `every_s`."""
-    chance = random.Random(seed)
-    return [
-        PlannedFault(round(every_s * chance.uniform(0.5, 1.5), 3), chance.randrange(world_size), chance.choice(kinds))
-        for _ in range(count)
-    ]
-
-
-def parse_seconds(text: str) -> float:
-    """'5s', '500ms', '2m' or plain seconds. Raises argparse.ArgumentTypeError."""
-    for suffix, factor in (("ms", 1e-3), ("s", 1.0), ("m", 60.0)):
-        if text.endswith(suffix):
-            text, scale = text.removesuffix(suffix), factor
-            break
-    else:
-        scale = 1.0
-    try:
-        value = float(text) * scale
-    except ValueError:
-        value = -1.0
-    if value <= 0:
-        raise argparse.ArgumentTypeError("a time such as 5s, 500ms or 2m")
-    return value
-
-
-def parse_kinds(text: str) -> tuple[str, ...]:
-    """Comma-separated fault kinds. Raises argparse.ArgumentTypeError naming the unknown one."""
-    kinds = tuple(kind.strip() for kind in text.split(",") if kind.strip())
-    known = [member.lower() for member in FaultKind.__members__]
-    for kind in kinds:
-        if kind not in known:
-            raise argparse.ArgumentTypeError(f"no fault kind {kind!r}; one of {', '.join(known)}")
-    return kinds or ("kill",)
-
-
-class JobUnderTest:
-    """The job under test, seen through its coordinator (whichever process that is now)."""
-
-    def __init__(self, name: str, process: subprocess.Popen[bytes]) -> None:
-        self._name = name
-        self._process = process
-        self._client: ControlClient | None = None
-
-    def running(self) -> bool:
-        """Whether the command has not ended."""
-        return self._process.poll() is None
-
-    def pause(self, seconds: float) -> bool:
-        """Wait that long or until the command ends; whether it still runs."""
-        try:
-            self._process.wait(seconds)
-        except subprocess.TimeoutExpired:
-            return True
-        return False
-
-    def _find(self) -> ControlClient:
-        """Raises ConfigError while there is no coordinator."""
-        entry = registry.find(self._name)
-        if self._client is None or self._client.address != entry.coordinator:
-            self._client = ControlClient(entry.coordinator, entry.token)
-        return self._client
-
-    def inject(self, rank: int, kind: str, number: int) -> bool:
-        """Order a fault; whether that was accepted."""
-        try:
-            return self._find().inject(rank, kind, number, ANSWER_S)
-        except (ConfigError, PeerLost):
-            return False
-
-    def status(self) -> dict[str, Any] | None:
-        """The coordinator's state, or None."""
-        try:
-            return self._find().status(ANSWER_S)
-        except (ConfigError, PeerLost):
-            return None
-
-    def await_status(self, accept: Any, deadline_s: float) -> dict[str, Any] | None:
-        """First status that `accept` likes; None at the deadline or when the command ends."""
-        until = time.monotonic() + deadline_s
-        while time.monotonic() < until:
-            status = self.status()
-            if status is not None and accept(status):
-                return status
-            if not self.pause(POLL_S):
-                return None
-        return None
-
-
-def inject(job: JobUnderTest, number: int, fault: PlannedFault) -> FaultOutcome:
-    """Order one fault; wait until its rank was replaced and a step was committed after that."""
-    outcome = FaultOutcome(fault)
-    before = job.await_status(lambda s: s["state"] == "running", FIRE_DEADLINE_S)
-    if before is None:
-        return outcome
-    outcome.step = before["step"]
-    there = [row["rank"] for row in before["ranks"] if row["alive"]]  # an elastic job may do without some for a while
-    fault = outcome.fault = replace(fault, rank=min(there, key=lambda rank: (rank - fault.rank) % len(before["ranks"])))
-    incarnation = before["ranks"][fault.rank]["incarnation"]
-    started = time.monotonic()
-    if not job.inject(fault.rank, fault.kind, number):
-        return outcome
-
-    def replaced(status: dict[str, Any]) -> bool:
-        return bool(status["ranks"][fault.rank]["incarnation"] > incarnation)
-
-    outcome.fired = job.await_status(replaced, FIRE_DEADLINE_S) is not None
-
-    def recovered(status: dict[str, Any]) -> bool:
-        return bool(status["state"] == "running" and status["recoveries"] > before["recoveries"])
-
-    outcome.survived = outcome.fired and job.await_status(recovered, FIRE_DEADLINE_S) is not None
-    outcome.lost_s = round(time.monotonic() - started, 3)
-    return outcome
-
-
-def run(arguments: argparse.Namespace, command: list[str]) -> int:
-    """Start the command, inject, report. Returns the exit code."""
-    name = f"chaos-{arguments.seed}-{os.getpid()}"
-    process = subprocess.Popen(with_job_id(command, name))
-    job = JobUnderTest(name, process)
-    outcomes: list[FaultOutcome] = []
-    try:
-        status = job.await_status(lambda s: s["state"] == "running" and s["step"] >= 1, arguments.start_deadline)
-        if status is not None:
-            plan = plan_faults(
-                arguments.seed,
-                every_s=arguments.every,
-                kinds=arguments.kinds,
-                world_size=status["world_size"],
-                count=arguments.count,
-            )
-            for number, fault in enumerate(plan):
-                if not job.pause(fault.wait_s):
-                    break
-                outcome = inject(job, number, fault)
-                if outcome.fired:
-                    outcomes.append(outcome)
-                    say(number, outcome)
-                elif job.running():
-                    outcomes.append(outcome)
-                    say(number, outcome)
-                    break
-        code = process.wait()
-    except KeyboardInterrupt:
-        process.wait()
-        code = 130
-    fired, survived = sum(o.fired for o in outcomes), sum(o.survived for o in outcomes)
-    print(
-        f"[chaos] seed {arguments.seed}: {fired} faults fired, {survived} survived, exit code of the job: {code}",
-        file=sys.stderr,
-    )
-    if arguments.json:
-        report = {"seed": arguments.seed, "exit_code": code, "faults": [asdict(o) for o in outcomes]}
-        Path(arguments.json).write_text(json.dumps(report, indent=1) + "\n")
-    return code if code or all(o.fired for o in outcomes) else 3
-
-
-def say(number: int, outcome: FaultOutcome) -> None:
-    """One line per fault."""
-    fault = outcome.fault
-    became = (
-        f"survived, next step after {outcome.lost_s * 1e3:.0f} ms"
-        if outcome.survived
-        else "fired; the job ended first"
-        if outcome.fired
-        else "DID NOT FIRE"
-    )
-    print(
-        f"[chaos] fault {number}: {fault.kind} rank {fault.rank} at step {outcome.step}: {became}",
-        file=sys.stderr,
-        flush=True,
-    )
-
-
-def with_job_id(command: list[str], name: str) -> list[str]:
-    """`command` with --job-id after its `run`. Raises ConfigError when it is no `holdfast run`."""
-    for index, word in enumerate(command):
-        if word == "run" and index:
-            return [*command[: index + 1], "--job-id", name, *command[index + 1 :]]
-        if word == "holdfast.launcher.cli.run":
-            return [*command[: index + 1], "--job-id", name, *command[index + 1 :]]
-    raise ConfigError("the command after -- must be `holdfast run ...`")
-
-
-def main(argv: list[str]) -> int:
-    """Entry point of `holdfast chaos`."""
-    parser = argparse.ArgumentParser(
-        prog="holdfast chaos",
-        description="Run a job and inject seeded faults into it while it trains.",
-        epilog=EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("--seed", type=int, default=0, help="decides times, ranks and kinds (0)")
-    parser.add_argument("--every", type=parse_seconds, default=5.0, help="mean time between faults (5s)")
-    parser.add_argument(
-        "--kinds",
-        type=parse_kinds,
-        default=("kill",),
-        help="comma-separated: kill,stop,exit,raise,segv,hang,loop",
-    )
-    parser.add_argument("--count", type=int, default=1000, help="at most so many faults (1000)")
-    parser.add_argument("--start-deadline", type=parse_seconds, default=600.0, help="for the first step (10m)")
-    parser.add_argument("--json", help="write what became of every fault there")
+def _parser() -> argparse.ArgumentParser:
+    parser = OneLineParser("holdfast chaos", "Run a job and inject faults into it while it trains.", EXAMPLES)
+    add = parser.add_argument_group("when (one of)").add_mutually_exclusive_group().add_argument
+    add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (5s)")
+    add("--mtbf", type=parse_seconds, help="mean time between failures of a Poisson process")
+    add("--trace", metavar="FILE", help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]")
+    add = parser.add_argument_group("what").add_argument
+    add("--seed", type=int, default=0, help="decides times, targets and kinds (0)")
+    add("--kinds", default="kill", help=f"comma-separated, or 'all' (default kill): {', '.join(KINDS)}")
+    add("--hold", type=parse_seconds, default=5.0, help="mean duration of faults that are undone (5s)")
+    add("--burst", type=at_least(1), default=1, metavar="N", help="a fault hits 1 to N targets at once (1)")
+    add("--hosts", type=at_least(1), default=1, metavar="N", help="run the command on N emulated hosts; needs root")
+    add("--rack-size", type=at_least(1), default=1, metavar="N", help="hosts are lost in racks of N (1)")
+    add("--speedup", type=positive, default=1.0, metavar="X", help="divide the intervals of --trace by X (1)")
+    add("--count", type=at_least(0), default=1000, help="at most so many faults (1000)")
+    add("--duration", type=parse_seconds, default=math.inf, help="no more faults after this time; the job goes on")
+    add = parser.add_argument_group("checks").add_argument
+    add("--reference", metavar="FILE", help="--json of a run without faults: losses and data must equal its")
+    add("--deadline", type=parse_seconds, default=180.0, help="for a fault to fire, and to be survived (3m)")
+    add("--start-deadline", type=parse_seconds, default=600.0, help="for the first step (10m)")
+    add("--json", type=Path, metavar="FILE", help="write what became of every fault there")
     parser.add_argument("command", nargs=argparse.REMAINDER, metavar="-- holdfast run ...")
-    arguments = parser.parse_args(argv)
-    command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
+    return parser
+
+
+def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
+    """The kinds that `text` names. Raises ConfigError for one that is unknown, or that this job cannot have."""
+    needs = dict.fromkeys(HOST_LOSSES, "--hosts 2 or more") if hosts < 2 else {}
+    if not any(word.startswith("--checkpoint-dir") for word in command):
+        needs |= dict.fromkeys(OF_DISKS, "a job that writes: give holdfast run a --checkpoint-dir")
+    if text == "all":
+        return [kind for kind in KINDS if kind not in (*needs, "gone")]  # a device that is gone never comes back
+    kinds = [kind.strip() for kind in text.split(",")]
+    for kind in kinds:
+        if kind not in KINDS:
+            raise ConfigError(f"no fault kind {kind!r}; one of {', '.join(KINDS)}")
+        if kind in needs:
+            raise ConfigError(f"the fault kind {kind} needs {needs[kind]}")
+    return kinds
+
+
+class Campaign:
+    """One run of `holdfast chaos`. The constructor checks the arguments, raises ConfigError, and starts nothing."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self._arguments = arguments
+        self._command = with_options(arguments.command[arguments.command[:1] == ["--"] :], [])
+        self._trace = _trace(arguments)
+        named = ",".join(fault.kind for fault in self._trace) or arguments.kinds
+        self._mix = FaultMix(
+            kinds=choose_kinds(named, self._command, arguments.hosts),
+            mean_s=arguments.mtbf or arguments.every,
+            poisson=arguments.mtbf is not None,
+            burst=arguments.burst,
+            rack_size=arguments.rack_size,
+            hold_s=arguments.hold,
+        )
+        self._reference = _reference(arguments.reference)
+        self._outcomes: list[FaultOutcome] = []
+        self._window = {"seconds": 0.0, "steps": 0}
+        if not arguments.rack_size <= arguments.hosts <= HOSTS_MOST:
+            raise ConfigError(f"--hosts must be from --rack-size {arguments.rack_size} to {HOSTS_MOST}")
+        if arguments.hosts > 1 and (reason := EmulatedHosts.available()):
+            raise ConfigError(f"--hosts: {reason}")
+        if arguments.json and (arguments.json.is_dir() or not os.access(arguments.json.parent, os.W_OK)):
+            raise ConfigError(f"--json {arguments.json}: name a file in a folder that can be written")
+
+    def run(self) -> dict[str, Any]:
+        """Start the job, inject, wait for its end. Returns the report."""
+        arguments = self._arguments
+        with contextlib.ExitStack() as stack:
+            hosts = library = None
+            if set(PRELOADED) & set(self._mix.kinds):
+                library = build_library(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="chaos-"))))
+            if arguments.hosts > 1:
+                hosts = stack.enter_context(EmulatedHosts(arguments.hosts, prefix="chaos"))
+                stack.enter_context(hosts.attached())
+            name = f"chaos-{arguments.seed}-{os.getpid()}"
+            job = JobUnderTest(name, self._command, hosts, library, arguments.rack_size)
+            stack.callback(job.close)
+            # Emulated hosts are sessions of their own, which the terminal's signals do not reach.
+            for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):
+                if signal.getsignal(number) is not signal.SIG_IGN:
+                    stack.callback(signal.signal, number, signal.signal(number, job.interrupt))
+            try:
+                for host in range(job.host_count):
+                    job.start(host)
+                self._inject_all(job)
+                self._finish(job)
+            except KeyboardInterrupt:
+                job.await_end(END_S)  # it was told too, and a second signal would cut its last save short
+                return self._report(job, 130)
+            return self._report(job, job.exit_code())
+
+    def _inject_all(self, job: JobUnderTest) -> None:
+        arguments = self._arguments
+        first = _await_health(job, arguments.start_deadline, "of its start")
+        if first is None:
+            return
+        plan = self._trace or plan_faults(arguments.seed, self._mix, ranks=first["world_size"], hosts=job.host_count)
+        began, due_s = time.monotonic(), 0.0
+        for number, fault in enumerate(itertools.islice(plan, arguments.count)):
+            now_s = time.monotonic() - began
+            due_s = (due_s if self._trace or self._mix.poisson else now_s) + fault.wait_s
+            if max(due_s, now_s) > arguments.duration or not job.watch(due_s - now_s):
+                return
+            if (before := _await_health(job, arguments.deadline, f"before fault {number}")) is None:
+                return
+            at_s = round(time.monotonic() - began, 3)
+            outcome = FaultOutcome(aimed(fault, before, job.host_count), at_s, before["step"])
+            inject(job, number, outcome, before, arguments.deadline)
+            if outcome.fired or job.running():
+                self._outcomes.append(outcome)
+                say(f"fault {number}: {outcome.fault} at step {outcome.step}: {_became(outcome, job)}")
+            if outcome.fired and not outcome.survived and job.running():
+                job.note([f"no step within {arguments.deadline:g} s of fault {number}"])
+            elif outcome.survived and (after := _await_health(job, arguments.deadline, f"of fault {number}")):
+                self._window = {"seconds": round(time.monotonic() - began, 3), "steps": after["step"] - first["step"]}
+            job.check(self._reference)
+            if job.violations or not outcome.survived:
+                return
+
+    def _finish(self, job: JobUnderTest) -> None:
+        """Let the job run to its end, unless an invariant is violated already."""
+        if job.violations:
+            return
+        if job.running():
+            say("no more faults; the job runs to its end")
+        job.watch(math.inf)
+        job.await_end(self._arguments.deadline)
+        job.check(self._reference)
+        job.check_leaks()
+        if job.exit_code() == 0 and self._outcomes and self._outcomes[-1].fired:
+            self._outcomes[-1].survived = True
+
+    def _report(self, job: JobUnderTest, code: int | None) -> dict[str, Any]:
+        return {
+            "seed": self._arguments.seed,
+            "exit_code": code,
+            "violations": job.violations,
+            "records": sorted(job.records),
+            "spans_ms": span_percentiles(job.events()),
+            "under_faults": self._window,
+            "steps_compared": len(job.history.losses.keys() & self._reference.losses.keys()),
+            "faults": [asdict(outcome) for outcome in self._outcomes],
+            "history": asdict(job.history),
+        }
+
+
+def _await_health(job: JobUnderTest, deadline_s: float, when: str) -> dict[str, Any] | None:
+    status = job.await_status(lambda now: is_healthy(now, job.host_count), deadline_s)
+    if status is None and job.running():
+        job.note([f"the job was not training with all hosts and its parity within {deadline_s:g} s {when}"])
+    return status
+
+
+def _became(outcome: FaultOutcome, job: JobUnderTest) -> str:
+    if outcome.survived:
+        after = f"next step after {outcome.lost_s * 1e3:.0f} ms" if outcome.generations else "no recovery was needed"
+        return f"survived, {after}"
+    return "DID NOT FIRE" if not outcome.fired else "NOT SURVIVED" if job.running() else "fired; the job ended first"
+
+
+def _trace(arguments: argparse.Namespace) -> list[PlannedFault]:
+    if not arguments.trace:
+        return []
+    text = read_text("--trace", arguments.trace)
     try:
-        if not command:
-            raise ConfigError("no command given: holdfast chaos [options] -- holdfast run ...")
-        return run(arguments, command)
+        return read_trace(text, hold_s=arguments.hold, speedup=arguments.speedup)
     except ConfigError as error:
-        print(f"holdfast: error: {error}", file=sys.stderr)
-        return error.exit_code
+        raise ConfigError(f"--trace {arguments.trace}: {error}") from None
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+def _reference(path: str | None) -> History:
+    if path is None:
+        return History()
+    text = read_text("--reference", path)
+    try:
+        found = json.loads(text)["history"]
+        return History(dict(found["losses"]), list(found["ledgers"]))
+    except (ValueError, KeyError, TypeError):
+        raise ConfigError(f"--reference {path} is no report of holdfast chaos --json") from None
+
+
+def say(line: str) -> None:
+    """One line for the operator, in one write: the job prints to the same place."""
+    print(f"[chaos] {line}\n", end="", file=sys.stderr, flush=True)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Entry point of `holdfast chaos`; returns the exit code."""
+    arguments = _parser().parse_args(list(argv))
+    report = Campaign(arguments).run()
+    if arguments.json:
+        arguments.json.write_text(json.dumps(report, indent=1) + "\n")
+    for span, values in report["spans_ms"].items():
+        say(f"{span:<8}" + "".join(f"  {name} {value:6.0f} ms" for name, value in values.items()))
+    for violation in report["violations"]:
+        say(f"INVARIANT VIOLATED: {violation}")
+    if not report["records"]:
+        say("the job had no event record: generations, exactness and checkpoints were not checked")
+    if arguments.reference:
+        say(f"losses of {report['steps_compared']} steps were compared with the reference")
+    fired, survived = (sum(one[what] for one in report["faults"]) for what in ("fired", "survived"))
+    code = report["exit_code"]
+    ended = "the job was stopped" if code is None else f"exit code of the job: {code}"
+    say(f"seed {arguments.seed}: {fired} faults fired, {survived} survived, {ended}")
+    return int(code or (FAILED if report["violations"] or survived < len(report["faults"]) else 0))

@@ -25,6 +25,8 @@ import hosts as harness  # noqa: E402
 import jobs  # noqa: E402
 from hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
 
+from holdfast.launcher.chaos import namespaces  # noqa: E402
+
 HOSTJOB = ROOT / "tests" / "helpers" / "scripts" / "hostjob.py"
 PORT = 4711  # of a host's own: nobody else is there to take it
 WITHIN_S = 10.0
@@ -125,7 +127,7 @@ def answered_again(process: Process) -> None:
 
 def left_of(name: str) -> list[str]:
     """What is still there of the hosts of that name."""
-    folders = [harness.NAMESPACES, harness.SHARED_MEMORY, Path(tempfile.gettempdir())]
+    folders = [namespaces.NAMESPACES, namespaces.SHARED_MEMORY, Path(tempfile.gettempdir())]
     return [str(path) for folder in folders for path in folder.glob(f"{name}*")]
 
 
@@ -165,7 +167,7 @@ def test_abstract_sockets_and_shared_memory_of_one_host_are_not_seen_by_another(
         ("all", ["address 0", "address 1"]),
     ],
 )
-def test_a_host_resolves_the_names_that_it_should_and_no_other(names: harness.Names, expected: list[str]) -> None:
+def test_a_host_resolves_the_names_that_it_should_and_no_other(names: namespaces.Names, expected: list[str]) -> None:
     resolve = (
         "import socket\n"
         "for name in (socket.gethostname(), 'host1'):\n"
@@ -356,7 +358,7 @@ def test_nothing_is_left_after_the_end_nor_after_an_exception() -> None:
         except KeyboardInterrupt:
             assert error
         assert left_of(hosts.name) == []
-        assert [pid for pid in pids if harness._started(pid) is not None] == []
+        assert [pid for pid in pids if namespaces._started(pid) is not None] == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
@@ -382,13 +384,13 @@ def test_a_run_that_is_ended_by_a_signal_leaves_nothing_to_the_next(number: sign
         with Hosts(1):
             pass
     assert left_of(name) == []
-    assert harness._started(int(pid)) is None
+    assert namespaces._started(int(pid)) is None
 
 
 def test_the_hosts_of_a_run_that_goes_on_are_left_alone() -> None:
     with Hosts(2) as hosts:
         process = hosts[0].popen(["sleep", "1000"])
-        harness.sweep()
+        namespaces.sweep()
         assert process.poll() is None
         assert len(left_of(hosts.name)) == 5  # three namespaces, a folder, shared memory
 

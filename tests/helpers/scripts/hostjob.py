@@ -14,6 +14,7 @@ import argparse
 import json
 import os
 import threading
+import time
 from pathlib import Path
 
 import torch
@@ -76,9 +77,11 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--hurry", type=Path, help="steps are not made to last once this file exists")
     parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--microbatches", type=int, default=4)
+    parser.add_argument("--snapshot-every", type=int, default=1)
     parser.add_argument("--stages", type=int)
     parser.add_argument("--replicas", type=int)
     parser.add_argument("--flip", default="", help="damage the first layer of that rank after that step")
+    parser.add_argument("--times", type=Path, help="rank 0 appends there when each step ended")
     parser.add_argument("--out", type=Path)
     return parser.parse_args()
 
@@ -107,6 +110,7 @@ def main() -> None:
         microbatch_size=2,
         microbatches=microbatches,
         clip_norm=1.0,
+        snapshot_every=arguments.snapshot_every,
         **layout,
     )
     told = []
@@ -116,6 +120,9 @@ def main() -> None:
         if arguments.flip == f"{trainer.rank}:{result.step}":
             built[-1].embed.weight.data.view(torch.int32)[0, 0] ^= 1
         print(f"hostjob: rank {trainer.rank} step {result.step}", flush=True)
+        if arguments.times is not None and trainer.rank == 0:
+            with arguments.times.open("a") as times:
+                print(time.monotonic(), file=times)
     if arguments.out is not None:
         write(arguments.out, trainer, json.dumps(told))
 

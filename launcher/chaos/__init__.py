@@ -1,0 +1,1 @@
+"""What `holdfast chaos` is made of: schedules, faults, emulated hosts, and the invariants that it checks."""

@@ -1,0 +1,77 @@
+"""What must never happen, as far as a job's event record and its status show it. Pure.
+
+    event record ──▶ broken_in_record()        losses by step, data ledger ──▶ History, against itself and a reference
+
+Each check returns one line a violation. A record may have gaps (a full disk), so no check asks for an event to be
+there. Not here: what needs processes and files (job.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from holdfast.proto.recovery.ladder import INEXACT
+
+SPANS: Final = ("detect", "reform", "restore", "resume", "total")
+
+
+def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Violations in events that are in the order in which they happened."""
+    newest, incarnations = -1, dict[str, int]()
+    for event in events:
+        if event["event"] == "formed" and not event["solo"]:
+            generation = event["generation"]
+            if generation <= newest:
+                yield f"generation {generation} was formed after generation {newest}"
+            for rank, incarnation in event["members"].items():
+                if incarnation < incarnations.get(rank, 0):
+                    yield f"generation {generation} has a process of rank {rank} that had been replaced"
+            newest, incarnations = max(newest, generation), incarnations | event["members"]
+        elif event["event"] in ("recovery", "repartition"):
+            generation, resumed, first = event["generation"], event["resume_step"], event["first_step"]
+            if first is not None and first <= resumed:
+                yield f"generation {generation} resumed from step {resumed} and applied step {first} again"
+            if event["exact"] and (rungs := set(INEXACT) & event["sources"].keys()):
+                yield f"generation {generation} is called exact and took state from: {', '.join(sorted(rungs))}"
+        elif event["event"] == "replica_mismatch":
+            yield f"replicas differ after step {event.get('step')}"
+
+
+@dataclass(slots=True)
+class History:
+    """What a run has computed, as far as it was seen: its status is sampled, so fast steps are missed."""
+
+    losses: dict[str, float] = field(default_factory=dict)
+    """By "trainer:step", while the run calls itself exact."""
+    ledgers: list[int] = field(default_factory=list)
+    """Of each trainer that has ended: a hash of the data of all its steps, in order."""
+
+    def saw(self, status: Mapping[str, Any]) -> list[str]:
+        """Note a status. A step that is done again must have the loss that it had before."""
+        step, loss = status["step"], status["loss"]
+        if status["state"] != "running" or not math.isfinite(loss) or not status["exactness"]["exact"]:
+            return []
+        before = self.losses.setdefault(f"{status['trainer']}:{step}", loss)
+        return [] if before == loss else [f"step {step} had loss {before!r}, and {loss!r} when it was done again"]
+
+    def against(self, reference: History) -> Iterator[str]:
+        """The first step that differs from the run without faults, and whether the data did."""
+        for key, loss in self.losses.items():
+            if (wanted := reference.losses.get(key, loss)) != loss:
+                yield f"step {key.partition(':')[2]} has loss {loss!r}, the reference {wanted!r}"
+                break
+        if any(ours != theirs for ours, theirs in zip(self.ledgers, reference.ledgers, strict=False)):
+            yield "the data ledger differs from the reference's: a sample was skipped or trained twice"
+
+
+def span_percentiles(events: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, float]]:
+    """Median, 99th percentile (nearest rank) and worst of each span of the recoveries, in milliseconds."""
+    found = {}
+    for span in SPANS:
+        if values := sorted(event[f"{span}_ms"] for event in events if event["event"] == "recovery"):
+            parts = {"p50": 0.5, "p99": 0.99, "worst": 1.0}
+            found[span] = {name: values[math.ceil(part * len(values)) - 1] for name, part in parts.items()}
+    return found

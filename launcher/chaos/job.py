@@ -1,0 +1,208 @@
+"""The job under test: started on this machine or on emulated hosts, watched from outside, and checked.
+
+    command ──▶ one agent a host ──▶ registry ──▶ the coordinator in charge ──▶ status, orders
+                                             └──▶ event record ──▶ check()
+
+This process is a subreaper, so the job's processes are exactly its descendants: no other process is ever signalled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from holdfast.ckpt.universal.latest import committed
+from holdfast.ckpt.universal.tools.verify import verify
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError, PeerLost
+
+from .. import registry
+from ..client import ControlClient
+from ..processes import become_subreaper, read_stat, reap_orphans
+from .invariants import History, broken_in_record
+from .namespaces import SHARED_MEMORY, EmulatedHosts
+from .preload import FaultPage
+from .schedule import events_in
+
+POLL_S: Final = 0.05
+ANSWER_S: Final = 2.0
+END_S: Final = 30.0
+RENDEZVOUS_PORT: Final = 29400  # in a namespace of our own, where every port is free
+Status = dict[str, Any]
+
+
+def with_options(command: Sequence[str], options: Sequence[str]) -> list[str]:
+    """`command` with options after its `run`. Raises ConfigError when it is no `holdfast run`."""
+    for index, word in enumerate(command):
+        if index and word in ("run", "holdfast.launcher.cli.run"):
+            return [*command[: index + 1], *options, *command[index + 1 :]]
+    raise ConfigError("the command after -- must be `holdfast run ...`")
+
+
+class JobUnderTest:
+    """See the module's docstring. Without `hosts` the job has one host, number 0: this machine."""
+
+    def __init__(
+        self, name: str, command: Sequence[str], hosts: EmulatedHosts | None, library: Path | None, rack_size: int
+    ) -> None:
+        self.name, self.hosts, self.host_count = name, hosts, len(hosts) if hosts else 1
+        self.pages = [FaultPage(library, host) for host in range(self.host_count)] if library else []
+        self.agents: dict[int, subprocess.Popen[bytes]] = {}
+        """Of the hosts that chaos has not taken down."""
+        self.history = History()
+        self.violations: list[str] = []
+        self.records: set[str] = set()
+        self._command, self._rack_size = command, rack_size
+        self._token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
+        self._client: ControlClient | None = None
+        self._verified = ""
+        become_subreaper()
+
+    def start(self, host: int, *, join: bool = False) -> None:
+        """Run the command on a host; `join`: for the coordinator that answered last. Raises ConfigError."""
+        options, enter = ["--job-id", self.name], []
+        environment = {**os.environ, env.TOKEN: self._token, **(self.pages[host].environment() if self.pages else {})}
+        if self.hosts is not None:
+            options += ["--nnodes", str(self.host_count), "--rdzv-backend", "c10d", "--rdzv-id", self.name]
+            options += ["--rdzv-endpoint", f"{self.hosts[0].address}:{RENDEZVOUS_PORT}"]
+            options += ["--failure-domain", f"rack-{host // self._rack_size}"] if self._rack_size > 1 else []
+            options += ["--join", self._client.address] if join and self._client is not None else []
+            enter = self.hosts[host].enter()
+            # The user's HOME stays: scripts find their caches and packages there.
+            environment |= {name: path for name, path in self.hosts[host].environment().items() if name != "HOME"}
+        try:
+            command = [*enter, *with_options(self._command, options)]
+            self.agents[host] = subprocess.Popen(command, env=environment, start_new_session=bool(enter))
+        except OSError as error:
+            raise ConfigError(f"cannot run {self._command[0]}: {error.strerror}") from None
+
+    def exit_code(self) -> int | None:
+        """The first that is not 0 among the hosts; 0 once all have ended well; None until then."""
+        codes = [agent.poll() for agent in self.agents.values()]
+        return next((code for code in codes if code), None if None in codes else 0 if codes else 1)
+
+    def running(self) -> bool:
+        """Whether the command has ended on no host."""
+        return bool(self.agents) and all(agent.poll() is None for agent in self.agents.values())
+
+    def processes(self, host: int | None = None) -> list[psutil.Process]:
+        """Living processes of the job, or of one of its hosts."""
+        there = self.hosts[host].pids() if self.hosts is not None and host is not None else None
+        ours = [one for one in psutil.Process().children(recursive=True) if there is None or one.pid in there]
+        return [one for one in ours if (stat := read_stat(one.pid)) is not None and not stat.exiting]
+
+    def interrupt(self, number: int, frame: object) -> None:
+        """A signal handler that acts as Ctrl-C does: the job hears the signal too, and the present fault is undone."""
+        for agent in self.agents.values():
+            agent.send_signal(number)
+        raise KeyboardInterrupt
+
+    def close(self) -> None:
+        """End whatever still runs: in order, then by force."""
+        for agent in self.agents.values():
+            agent.terminate()
+        self.await_end(END_S)
+        for process in self.processes():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    def await_end(self, deadline_s: float) -> None:
+        """Wait until the command has ended on all hosts, or that long."""
+        until = time.monotonic() + deadline_s
+        for agent in self.agents.values():
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                agent.wait(max(0.0, until - time.monotonic()))
+
+    # ---- its coordinator ------------------------------------------------------------------------------
+
+    def _candidates(self) -> Iterator[ControlClient]:
+        """The coordinator that answered last, then whichever each host follows."""
+        if self._client is not None:
+            yield self._client
+        own = registry.path_of(self.name)
+        bases = [Path(host.environment()["XDG_RUNTIME_DIR"]) for host in self.hosts or ()]
+        paths = [base / own.parent.name / own.name for base in bases] or [own]
+        entries = [entry for path in paths if (entry := registry.read(path)) and registry.is_alive(entry)]
+        self.records |= {entry.events for entry in entries if entry.events}
+        for address in {entry.coordinator for entry in entries}:
+            yield ControlClient(address, self._token)
+
+    def status(self) -> Status | None:
+        """The state of the coordinator in charge; None if none answers."""
+        for client in self._candidates():
+            with contextlib.suppress(PeerLost):
+                if not (status := client.status(ANSWER_S)).get("standby"):
+                    self._client = client
+                    self.note(self.history.saw(status))
+                    return status
+            client.close()
+            self._client = None
+        return None
+
+    def order(self, rank: int, kind: str, number: int) -> bool:
+        """Order a fault of a rank; whether that was accepted."""
+        try:
+            return self._client is not None and self._client.inject(rank, kind, number, END_S)
+        except PeerLost:
+            return False
+
+    def await_status(self, accept: Callable[[Status], object], deadline_s: float) -> Status | None:
+        """First status that `accept` likes; None at the deadline or when the command ends."""
+        until = time.monotonic() + deadline_s
+        while self.running() and (left_s := until - time.monotonic()) > 0:
+            if (status := self.status()) is not None and accept(status):
+                return status
+            threading.Event().wait(min(POLL_S, left_s))
+        return None
+
+    def watch(self, seconds: float) -> bool:
+        """Note its steps for that long, or until it ends; whether it still runs."""
+        self.await_status(lambda status: False, seconds)
+        return self.running()
+
+    # ---- invariants -----------------------------------------------------------------------------------
+
+    def note(self, violations: Sequence[str]) -> None:
+        """Keep those that are new."""
+        self.violations = list(dict.fromkeys([*self.violations, *violations]))
+
+    def events(self) -> list[dict[str, Any]]:
+        """The record so far, by the machine's monotonic clock."""
+        found = [event for path in self.records for event in events_in(Path(path).read_text(errors="replace"))]
+        return sorted(found, key=lambda event: int(event["monotonic_ns"]))
+
+    def check(self, reference: History) -> None:
+        """Note what the record, the losses, the processes and the newest checkpoint violate."""
+        reap_orphans(agent.pid for agent in self.agents.values())
+        events = self.events()
+        self.history.ledgers = list(dict.fromkeys(event["ledger"] for event in events if event["event"] == "trained"))
+        self.note([*broken_in_record(events), *self.history.against(reference)])
+        alive = {process.pid for process in self.processes()}
+        started = {event["pid"]: event for event in events if event["event"] == "rank_started"}
+        members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), {})
+        if self.records and self.history.losses and not members:
+            self.note(["the event record has lost the generations that were formed"])
+        for pid in alive & started.keys():
+            if started[pid]["incarnation"] < members.get(str(started[pid]["rank"]), 0):
+                self.note([f"process {pid} of rank {started[pid]['rank']} was replaced and still runs"])
+        newest = next((event["path"] for event in reversed(events) if event["event"] == "checkpoint_written"), "")
+        if newest != self._verified:
+            self._verified = newest
+            if (damage := verify(newest)) and committed(Path(newest)):  # else it was pruned while we read
+                self.note([f"the committed checkpoint {newest} is damaged: {damage[0].message}"])
+
+    def check_leaks(self) -> None:
+        """Note what a job that has ended left behind."""
+        psutil.wait_procs(self.processes(), END_S)
+        self.note([f"process {process.pid} outlived the job" for process in self.processes()])
+        for folder in [host.memory for host in self.hosts] if self.hosts else [SHARED_MEMORY]:
+            self.note([f"{path} outlived the job" for path in folder.glob(f"holdfast-{self.name}-*")])

@@ -1,0 +1,52 @@
+"""Builds preload.c, and switches its faults on and off for the processes of one host.
+
+Only processes started with FaultPage.environment() see a fault: the machine's disk and clock stay as they are.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto.errors import ConfigError
+
+WORDS: Final = ("hits", "disk-full", "slow-disk", "clock-step")
+"""As in preload.c: calls that a fault has changed; 0 or 1; microseconds a write; seconds."""
+
+
+def build_library(folder: Path) -> Path:
+    """Compile the library into `folder`. Raises ConfigError if there is no C compiler, or it fails."""
+    library, source = folder / "preload.so", Path(__file__).with_suffix(".c")
+    command = ["cc", "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    except OSError:
+        raise ConfigError("disk-full, slow-disk and clock-step need a C compiler: there is no cc") from None
+    if done.returncode:
+        reason = next((line for line in done.stderr.splitlines() if "error" in line), done.returncode)
+        raise ConfigError(f"disk-full, slow-disk and clock-step need {source.name} compiled, with glibc: {reason}")
+    return library
+
+
+class FaultPage:
+    """The words that the library reads in every process of one host."""
+
+    def __init__(self, library: Path, host: int) -> None:
+        self._library, self._path = library, library.with_name(f"page-{host}")
+        self._path.write_bytes(bytes(8 * len(WORDS)))
+        with self._path.open("r+b") as file:
+            self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+    def environment(self) -> dict[str, str]:
+        """What the host's processes are started with."""
+        libraries = f"{self._library} {os.environ.get('LD_PRELOAD', '')}".strip()
+        return {"LD_PRELOAD": libraries, "HOLDFAST_CHAOS_PAGE": str(self._path)}
+
+    def __getitem__(self, word: str) -> int:
+        return self._words[WORDS.index(word)]
+
+    def __setitem__(self, word: str, value: int) -> None:
+        self._words[WORDS.index(word)] = value

@@ -1,0 +1,48 @@
+"""`holdfast chaos` on a real job. Faults of whole hosts are in benchmarks/soak.py, which `make test-long` runs."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+HELPERS = Path(__file__).resolve().parents[1] / "helpers"
+sys.path.insert(0, str(HELPERS))
+
+import jobs  # noqa: E402
+
+HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
+
+
+def chaos(folder: Path, options: str, run: str, steps: int) -> tuple[jobs.Ended, dict]:
+    script = [str(HELPERS / "scripts" / "hostjob.py"), "--steps", str(steps), "--step-seconds", "0.2"]
+    command = [*HOLDFAST, "chaos", "--json", "chaos.json", *options.split(), "--", *HOLDFAST, "run", *run.split()]
+    ended = jobs.execute(folder, [*command, *script])
+    return ended, json.loads((folder / "chaos.json").read_text())
+
+
+@pytest.mark.slow("descriptors are full for longer than the agent's patience with its coordinator; it sleeps meanwhile")
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+def test_full_descriptors_a_full_disk_and_a_clock_step_cost_no_recovery_and_a_kill_after_them_is_survived(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "trace.csv").write_text("0,fd-full,0,5\n1,disk-full,0,1\n2,clock-step,0,0.3\n3,kill,0\n")
+    ended, report = chaos(tmp_path, "--trace trace.csv", "--checkpoint-dir ckpt --checkpoint-every 8", steps=100)
+    assert ended.code == 0, ended.err
+    assert [(one["survived"], one["generations"] > 0) for one in report["faults"]] == [(True, False)] * 3 + [
+        (True, True)
+    ]
+    assert "has not answered" not in ended.err
+    assert report["spans_ms"]["total"]["worst"] > 0
+
+
+@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job that starts cold")
+def test_a_run_that_differs_from_its_reference_fails(tmp_path: Path) -> None:
+    losses = {f"1:{step}": 1.0 for step in range(10)}
+    (tmp_path / "other.json").write_text(json.dumps({"history": {"losses": losses, "ledgers": [1]}}))
+    ended, report = chaos(tmp_path, "--count 0 --reference other.json", "", steps=9)
+    assert (ended.code, report["exit_code"], len(report["violations"])) == (3, 0, 2), ended.err
