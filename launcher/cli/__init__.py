@@ -25,6 +25,7 @@ COMMANDS: Final = {
     "drain": ("holdfast.launcher.cli.drain", "have a rank or a host leave a running job, which goes on without it"),
     "plan": ("holdfast.launcher.cli.plan", "who trains which layers when ranks are lost, and how fast that is"),
     "chaos": ("holdfast.launcher.cli.chaos", "hurt a running job on purpose"),
+    "advise": ("holdfast.launcher.cli.advise", "which redundancy and intervals give a cluster the best goodput"),
     "bench": ("holdfast.launcher.cli.bench", "measure recovery and overhead"),
     "ckpt": ("holdfast.ckpt.cli", "look at, verify, convert, merge checkpoints of any framework"),
     "version": ("", "print the version"),

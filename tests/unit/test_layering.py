@@ -28,7 +28,7 @@ import pytest
 ROOT: Final = Path(__file__).parents[2]
 BELOW: Final = {"launcher": ("ckpt", "proto"), "runtime": ("ckpt", "proto"), "ckpt": ("proto",), "proto": ()}
 """What each package may import besides itself."""
-PROCESSES: Final = {"cli": ("agent",), "agent": (), "coordinator": ()}
+PROCESSES: Final = {"cli": ("agent", "chaos"), "agent": (), "chaos": (), "coordinator": ()}
 """What a process of the launcher may import besides itself and what is shared; `holdfast run` becomes the agent."""
 PUBLIC: Final = "runtime/public/"
 LINES_MAX: Final = 600  # a file ends where one can stop reading: at 400, pieces were cut off that belong together
@@ -54,6 +54,7 @@ PURE: Final = (
     "holdfast.runtime.pipeline.swap",
     "holdfast.runtime.pipeline.weave",
     "holdfast.runtime.rank_protocol",
+    "holdfast.launcher.goodput",
     "holdfast.launcher.messages",
     "holdfast.launcher.observe.goodput",
     "holdfast.launcher.observe.model",
@@ -64,6 +65,8 @@ PURE: Final = (
     "holdfast.launcher.scheduler",
     "holdfast.launcher.agent.detector",
     "holdfast.launcher.agent.protocol",
+    "holdfast.launcher.chaos.invariants",
+    "holdfast.launcher.chaos.schedule",
     "holdfast.launcher.coordinator.actions",
     "holdfast.launcher.coordinator.elastic",
     "holdfast.launcher.coordinator.exactness",

@@ -1,0 +1,242 @@
+"""Expected goodput and survival of a job, for each redundancy, snapshot interval and checkpoint interval. Pure.
+
+    Workload, UnitCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Estimate ──▶ best_of()
+                        └─▶ repartition(): speed while hosts are away ─┘
+
+Failures are independent Poisson processes. Work that is saved every W seconds, under failures at rate r that cost R
+seconds each, proceeds at rW / (exp(rW) - 1) * exp(-rR): Daly's model of checkpoint and restart. It is applied twice,
+to snapshots and to checkpoints on disk. Not here: stragglers, silent corruption, outages of a whole site.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from statistics import fmean
+from typing import Any, Final
+
+from holdfast.ckpt.parity.placement.groups import parts
+from holdfast.ckpt.parity.placement.place import place, survivable
+from holdfast.ckpt.parity.placement.redundancy import NONE, HostInfo, Redundancy, SlotInfo
+from holdfast.proto.elastic import Costs, repartition, step_seconds
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.plan import stages_of
+from holdfast.proto.planner import grid_plan
+
+MONTH_S: Final = 30 * 86400.0
+CODES: Final = ((1, 1), (7, 1), (6, 2), (12, 4))
+SNAPSHOT_INTERVALS: Final = (1, 2, 4, 8, 16, 32, 64)
+CHECKPOINT_INTERVALS: Final = (10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
+PLACED_RACKS: Final = 32
+PLACED_HOSTS: Final = 256
+"""Stripes stay inside groups, so a cluster with more racks and hosts than these repeats the placement of a part."""
+PLANNED_RANKS: Final = 512
+EQUAL_GOODPUT: Final = 0.002
+EQUAL_SURVIVAL: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """A job and its cluster. Failures are counted over the whole job, in 30 days."""
+
+    hosts: int
+    state: int
+    """Bytes of weights and optimizer state, replicas counted once."""
+    step_s: float
+    ranks_per_host: int = 8
+    rack_size: int = 1
+    rank_failures: float = 0.0
+    host_failures: float = 0.0
+    rack_failures: float = 0.0
+    repair_s: float = 0.0
+    """Until a lost host is replaced, while the job goes on without it; 0: there is always a spare."""
+    stages: int = 1
+    layers: int = 32
+    days: float = 30.0
+
+    @property
+    def ranks(self) -> int:
+        """Of all hosts."""
+        return self.hosts * self.ranks_per_host
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnitCosts:
+    """Rates in GB/s, times in seconds. The defaults are of two cores: docs/ADVISE.md names the script of each."""
+
+    copy_rate: float = 6.2
+    encode_rate: float = 9.9
+    network_rate: float = 1.36
+    disk_rate: float = 0.35
+    rank_recovery_s: float = 0.11
+    host_recovery_s: float = 0.29
+    """Recoveries without the steps that are redone, and without what grows with state and ranks."""
+    coordinator_s: float = 0.000385
+    """For each rank of the job, in every recovery."""
+    overlap: float = 0.0
+    """Part of the time of copying and encoding that training does not feel."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """What one choice gives."""
+
+    redundancy: str
+    snapshot_every: int
+    checkpoint_every: int
+    goodput: float
+    """Steps that count, times the step time without snapshots, over wall time."""
+    survival: float
+    """Probability of the whole run without a return to a checkpoint on disk."""
+    disk_restores: float
+    """Expected in the whole run."""
+    memory: int
+    """Bytes of snapshots and parity on a host."""
+    lost: Mapping[str, float]
+    """Part of the time that each cause takes; goodput is the product of 1 minus each."""
+
+
+def codes_for(hosts: int) -> list[Redundancy]:
+    """The usual redundancies, fitted to so many hosts."""
+    return list(dict.fromkeys([NONE, *(Redundancy(k, m).fitted(hosts) for k, m in CODES)]))
+
+
+@cache
+def _placed(work: Workload, code: Redundancy) -> tuple[Counter[int], float, float]:
+    """Hosts by the size of their group; the part of the racks whose loss loses state; parity bytes a byte of state."""
+    if code == NONE:
+        return Counter({1: 1}), 1.0, 0.0
+    size, share = work.rack_size, -(-work.state // work.hosts)
+    count = min(work.hosts, size * max(PLACED_RACKS, PLACED_HOSTS // size))
+    slots = [SlotInfo(host, host, share) for host in range(count)]
+    hosts = [HostInfo(host, f"rack-{host // size}") for host in range(count)]
+    placement = place(slots, hosts, code, 0)
+    groups = Counter(len(group.hosts) for part in parts(slots, hosts, code, {}) for group in part for _ in group.hosts)
+    racks = [range(first, first + size) for first in range(0, count, size)] if work.rack_failures else [range(0)]
+    fatal = fmean(min(survivable(placement, rack).values()) < 0 for rack in racks)
+    return groups, fatal, max(map(placement.parity_bytes, range(count))) / share
+
+
+@cache
+def _elastic_speed(work: Workload) -> float:
+    """Mean speed with the hosts that are away for repair, as the planner divides equal layers over the others."""
+    away = (work.host_failures + work.rack_failures * work.rack_size) * work.repair_s / MONTH_S
+    if not away:
+        return 1.0
+    replicas = max(1, min(work.ranks, PLANNED_RANKS) // work.stages)
+    ranks, costs = replicas * work.stages, Costs((1.0,) * work.layers, (1,) * work.layers)
+    full = stages_of(grid_plan(units=work.layers, stages=work.stages, replicas=replicas, microbatches=8 * replicas))
+    room = dict.fromkeys(range(ranks), 2 * max(stage.units for stage in full))
+
+    @cache
+    def speed(lost: int) -> float:
+        stages = repartition(full, range(max(0, ranks - lost)), costs, room=room)
+        # A cut with fewer bubbles than the full job's would have been as good before the loss: it is no gain.
+        return min(1 - lost / ranks, step_seconds(full, costs) / step_seconds(stages, costs)) if stages else 0.0
+
+    def without(hosts: int) -> float:
+        lost, part = divmod(hosts * ranks / work.hosts, 1)
+        return (1 - part) * speed(int(lost)) + part * speed(int(lost) + 1)
+
+    poisson = [math.exp(n * math.log(away) - away - math.lgamma(n + 1)) for n in range(work.hosts)]
+    return sum(p * without(n) for n, p in enumerate(poisson) if p > 1e-6)
+
+
+def _at_least(m: int, n: int, p: float) -> float:
+    """Probability of m or more out of n."""
+    if n > 1000:  # one group of a whole large cluster, whose binomial coefficients no float holds
+        return max(0.0, 1 - sum(math.comb(n, i) * p**i * (1 - p) ** (n - i) for i in range(m)))
+    return min(1.0, sum(math.comb(n, i) * p**i * (1 - p) ** (n - i) for i in range(m, n + 1)))
+
+
+def _kept(failures: float) -> float:
+    """Part of the work that is not redone, when so many failures are expected between two saves."""
+    return failures * math.exp(-failures) / -math.expm1(-failures) if failures else 1.0
+
+
+def _growing_s(work: Workload, costs: UnitCosts, k: int) -> float:
+    """What a recovery takes for the job's size; `k` shards are read for each one that is lost."""
+    share_gb = work.state / work.hosts / 1e9
+    restore_s = share_gb / work.ranks_per_host / costs.copy_rate
+    return work.ranks * costs.coordinator_s + restore_s + k * share_gb / costs.network_rate
+
+
+def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, checkpoint_every: int) -> Estimate:
+    """The outcome of one choice. An interval shorter than its copy, parity or write takes counts as that long."""
+    groups, fatal_racks, parity = _placed(work, code)
+    share_gb = work.state / work.hosts / 1e9
+    copy_s, disk_s = share_gb / work.ranks_per_host / costs.copy_rate, share_gb / costs.disk_rate
+    encode_s = share_gb / costs.encode_rate if code.m else 0.0
+    protect_s = encode_s + share_gb * (1 + (code.m - 1) / code.k) / costs.network_rate if code.m else 0.0
+    steps = every * max(1, math.ceil((copy_s + protect_s) / (every * work.step_s)))
+    disk_steps = max(steps, checkpoint_every * math.ceil(disk_s / (checkpoint_every * work.step_s)))
+    saving_s = (copy_s + encode_s) / steps + share_gb / costs.copy_rate / disk_steps
+    step_s = work.step_s + (1 - costs.overlap) * saving_s
+
+    rank_s = costs.rank_recovery_s + _growing_s(work, costs, 0) + copy_s
+    host_s = costs.host_recovery_s + _growing_s(work, costs, code.k) + copy_s + protect_s
+    from_disk_s = costs.host_recovery_s + _growing_s(work, costs, 0) + 2 * disk_s  # as old as its write; then read
+    ranks, hosts, racks = (count / MONTH_S for count in (work.rank_failures, work.host_failures, work.rack_failures))
+    # State is lost when m more hosts of the group fail before the first is rebuilt and parity is whole again.
+    another = -math.expm1(-hosts / work.hosts * (host_s + step_s))
+    fatal_hosts = sum(count * _at_least(code.m, size - 1, another) for size, count in groups.items()) / groups.total()
+    fatal = hosts * fatal_hosts + racks * fatal_racks
+    rebuilt = hosts + racks - fatal
+    kept = {
+        "saving": work.step_s / step_s,
+        "redone steps": _kept((ranks + rebuilt) * steps * step_s),
+        "recoveries": math.exp(-ranks * rank_s - rebuilt * host_s),
+        "returns to disk": _kept(fatal * disk_steps * step_s) * math.exp(-fatal * from_disk_s),
+        "missing hosts": _elastic_speed(work),
+    }
+    restores, memory = fatal * work.days * 86400, round(2e9 * share_gb * (1 + parity))
+    lost = {cause: 1 - part for cause, part in kept.items()}
+    goodput = math.prod(kept.values())
+    return Estimate(str(code), every, checkpoint_every, goodput, math.exp(-restores), restores, memory, lost)
+
+
+def estimates(
+    work: Workload,
+    costs: UnitCosts,
+    codes: Sequence[Redundancy],
+    snapshots: Sequence[int] = SNAPSHOT_INTERVALS,
+    checkpoints: Sequence[int] = CHECKPOINT_INTERVALS,
+) -> list[Estimate]:
+    """For each redundancy and snapshot interval, with the checkpoint interval that is best for them."""
+    return [
+        max((estimate(work, costs, code, every, disk) for disk in checkpoints), key=lambda one: one.goodput)
+        for code in codes
+        for every in snapshots
+    ]
+
+
+def best_of(found: Sequence[Estimate]) -> Estimate:
+    """The best goodput; of those that about equal it the best survival; of those the least memory."""
+    goodput = max(one.goodput for one in found)
+    fast = [one for one in found if one.goodput >= goodput - EQUAL_GOODPUT]
+    survival = max(one.survival for one in fast)
+    safe = [one for one in fast if one.survival >= survival - EQUAL_SURVIVAL]
+    least = min(one.memory for one in safe)
+    return max((one for one in safe if one.memory <= 1.01 * least), key=lambda one: one.goodput)
+
+
+def calibrated(costs: UnitCosts, work: Workload, events: Sequence[Mapping[str, Any]]) -> UnitCosts:
+    """`costs` with the mean recoveries and checkpoint writes in this job's record. Raises ConfigError without any."""
+    seen: dict[str, list[float]] = {"rank_recovery_s": [], "host_recovery_s": [], "disk_rate": []}
+    k = 0
+    for event in events:
+        if event["event"] == "placement":
+            k = event["k"]
+        elif event["event"] == "checkpoint_written" and event["seconds"] > 0:
+            seen["disk_rate"].append(event["bytes"] / work.hosts / event["seconds"] / 1e9)
+        elif event["event"] == "recovery" and event["first_step"] is not None and "disk" not in event["sources"]:
+            host = any("host" in cause for cause in event["causes"])
+            # Detection is counted from the last sign of progress: up to a step of it is before the failure.
+            seconds = event["total_ms"] / 1e3 - work.step_s + max(0.0, event["detect_ms"] / 1e3 - work.step_s)
+            seen["host_recovery_s" if host else "rank_recovery_s"].append(seconds - _growing_s(work, costs, k * host))
+    if not any(seen.values()):
+        raise ConfigError("it has no recovery and no checkpoint: make one with holdfast chaos")
+    return replace(costs, **{name: max(0.0, fmean(values)) for name, values in seen.items() if values})
