@@ -68,6 +68,9 @@ test-long: interop  ## hours: campaigns of faults, all lost hosts, thousands of 
 	$(BIN)/python benchmarks/checkpoint_faults.py
 	$(BIN)/python benchmarks/resume_matrix.py
 	$(BIN)/python benchmarks/host_losses.py
+	HOLDFAST_LONG=20 $(BIN)/pytest -q tests/multiprocess/test_chaos.py
+	$(BIN)/python benchmarks/soak.py
+	$(BIN)/python benchmarks/goodput.py
 	$(BIN)/python benchmarks/patience.py --minutes 20
 	$(MAKE) test-interop
 	HOLDFAST_LONG=20 $(MAKE) test-cluster

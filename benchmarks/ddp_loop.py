@@ -89,6 +89,16 @@ def checkpointed(arguments: argparse.Namespace, model: Any, optimizer: Any, load
 KEEPERS = {"protect": protected, "dcp": checkpointed, "lm_resiliency": replicated}
 
 
+def build(name: str, rank: int, ranks: int) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader[Any]]:
+    """Model, optimizer and this rank's data: the same for every contestant."""
+    preset = PRESETS[name]
+    torch.manual_seed(0)
+    model = nn.Sequential(*(make() for make in build_layers(preset)))
+    data = TextDataset(load_tokens(), preset.context, "train")
+    loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data, ranks, rank))
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-3), loader
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--dir", type=Path, required=True)
@@ -102,12 +112,9 @@ def main() -> None:
     began = time.monotonic()
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    rank, preset = dist.get_rank(), PRESETS[arguments.preset]
-    torch.manual_seed(0)
-    model = DistributedDataParallel(nn.Sequential(*(make() for make in build_layers(preset))))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    data = TextDataset(load_tokens(), preset.context, "train")
-    loader: DataLoader[Any] = DataLoader(data, batch_size=4, sampler=DistributedSampler(data))
+    rank = dist.get_rank()
+    module, optimizer, loader = build(arguments.preset, rank, dist.get_world_size())
+    model = DistributedDataParallel(module)
     start_s = time.monotonic() - began
     steps = KEEPERS[arguments.keeper](arguments, model, optimizer, loader)
     with (arguments.dir / f"steps-{rank}.jsonl").open("a", buffering=1) as log:

@@ -24,6 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from ranks import Rank, run_ranks
+from table import spread
 
 
 def cpu_s() -> float:
@@ -223,6 +224,7 @@ def main() -> None:
             line = {"benchmark": "engine", "ours": ours, "peer": peer, "goal": goal, "parameters": parameters}
             line |= {"wall": ratio(wall[ours], wall[peer]), "cpu": ratio(cpu[ours], cpu[peer])}
             line |= {"step_ms": round(statistics.median(wall[ours]) * 1e3, 2), "steps": arguments.steps}
+            line |= {"ours_s": spread(wall[ours]), "peer_s": spread(wall[peer])}
             print(json.dumps(line), flush=True)
 
 

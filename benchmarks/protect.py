@@ -46,6 +46,12 @@ CONTESTANTS = {
 }
 
 
+def lm_resiliency(packages: Path) -> tuple[str, list[str], tuple[str, ...]]:
+    """One more contestant, from the folder that it is installed in."""
+    more = ("--keeper", "lm_resiliency", "--every", "10", "--packages", str(packages.resolve()))
+    return "torchrun, lm-resiliency every 10 steps", TORCHRUN, more
+
+
 def job(folder: Path, launcher: list[str], preset: str, *more: str, steps: int = STEPS) -> subprocess.Popen[bytes]:
     """One run of the script."""
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(RANKS), str(HERE / "ddp_loop.py")]
@@ -118,8 +124,7 @@ def main(argv: list[str] | None = None) -> int:
     chance, found = random.Random(arguments.seed), dict[str, list[dict[str, float]]]()
     contestants = dict(CONTESTANTS)
     if arguments.lm_resiliency:
-        more = ("--keeper", "lm_resiliency", "--every", "10", "--packages", str(arguments.lm_resiliency.resolve()))
-        contestants["lm_resiliency"] = ("torchrun, lm-resiliency every 10 steps", TORCHRUN, more)
+        contestants["lm_resiliency"] = lm_resiliency(arguments.lm_resiliency)
     for number in range(arguments.rounds):
         for name, (_, launcher, more) in contestants.items():
             folder = Path(tempfile.mkdtemp(prefix="holdfast-bench-"))

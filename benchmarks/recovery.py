@@ -65,10 +65,10 @@ def holdfast(folder: Path, preset: str, chance: random.Random) -> dict[str, floa
     events = folder / "events.jsonl"
     command = [
         sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(RANKS), "--standbys", "1",
-        "--events", str(events), str(EXAMPLE), "--preset", preset, "--steps", str(STEPS),
+        "--checkpoint-dir", "none", "--events", str(events), str(EXAMPLE), "--preset", preset, "--steps", str(STEPS),
         "--step-log", str(folder / "steps.jsonl"),
     ]  # fmt: skip
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    process = subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         steps = folder / "steps.jsonl"
         await_line(steps, lambda line: line["step"] >= 12, process)
@@ -79,11 +79,10 @@ def holdfast(folder: Path, preset: str, chance: random.Random) -> dict[str, floa
         os.kill(victim["pid"], signal.SIGKILL)
         recovery = await_line(events, lambda line: line["event"] == "recovery", process)
         committed_ns = recovery["causes"][0]["detected_ns"] + recovery["total_ms"] * 1e6
-        process.wait(DEADLINE_S)
     finally:
         process.terminate()
         process.wait()
-    seconds = [line["seconds"] for line in lines(steps) if 3 < line["step"] < STEPS]
+    seconds = [line["seconds"] for line in lines(steps) if 3 < line["step"] <= 12]
     spans = {name: recovery[f"{name}_ms"] for name in ("detect", "reform", "restore", "resume")}
     return {"recovery_s": (committed_ns - kill_ns) / 1e9, "step_s": statistics.median(seconds), **spans}
 
@@ -109,7 +108,6 @@ def torchrun(folder: Path, preset: str, chance: random.Random) -> dict[str, floa
         before, kill_ns = lines(log)[-1]["step"], time.monotonic_ns()
         os.kill(pid, signal.SIGKILL)
         first = await_line(log, lambda line: line["pid"] != old, process)
-        process.wait(DEADLINE_S)
     finally:
         process.terminate()
         process.wait()

@@ -41,6 +41,12 @@ def shown(values: dict[str, float], unit: str = "") -> str:
     return f"{values['median']:g}{unit} ({values['min']:g}-{values['max']:g})"
 
 
+def markdown(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+    """A table."""
+    body = [columns, ["---"] * len(columns), *rows]
+    return "\n".join("| " + " | ".join(str(cell) for cell in row) + " |" for row in body)
+
+
 def machine() -> str:
     """Processor, memory, software."""
     model = next((x.split(":")[1].strip() for x in _lines("/proc/cpuinfo") if x.startswith("model name")), "?")
@@ -73,9 +79,7 @@ class Report:
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[object]], note: str = "") -> None:
         """A table for the file, and a sentence under it."""
-        body = [columns, ["---"] * len(columns), *rows]
-        text = "\n".join("| " + " | ".join(str(cell) for cell in row) + " |" for row in body)
-        self._tables.append(f"{text}\n\n{note}".strip())
+        self._tables.append(f"{markdown(columns, rows)}\n\n{note}".strip())
 
     def close(self) -> None:
         """Append all of it to the file."""

@@ -54,6 +54,7 @@ class Model(nn.Module):
 def main() -> None:
     options = json.loads(sys.argv[1])
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # gloo alone, rather than minutes of compiling
     deepspeed.init_distributed(
         dist_backend="gloo",
         auto_mpi_discovery=False,

@@ -1,6 +1,6 @@
 """The checkpoints that claims start from, made once in a folder and kept there: by DeepSpeed itself, by DCP, or by us.
 
-    deepspeed(stage)   two ranks of DeepSpeed write them; needs its environment        minutes, and once a compiler
+    deepspeed(stage)   two ranks of DeepSpeed write them; needs its environment        minutes
     emitted(scale)     our own writer of DeepSpeed's files: where no peer is measured  seconds
     dcp()              two ranks save with torch.distributed.checkpoint; beside it the same state in our format, tiled
 

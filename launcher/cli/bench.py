@@ -16,6 +16,9 @@ from typing import Final
 from holdfast.proto.errors import ConfigError
 
 BENCHMARKS: Final = {
+    "compare": "the table of README: against torchrun with DCP, torchft, lm-resiliency, pipelining, DeepSpeed",
+    "soak": "ten minutes of mixed chaos over four hosts; the end is bit-identical to the unbroken run",
+    "goodput": "the goodput that holdfast advise predicts, against a chaos run",
     "recovery": "SIGKILL to the next committed step, against torchrun --max-restarts with DCP",
     "overhead": "healthy step time with a snapshot every step, against none",
     "engine": "the pipeline engine, against a hand-written 1F1B and torch.distributed.pipelining",
@@ -29,6 +32,7 @@ BENCHMARKS: Final = {
 
 
 EXAMPLES: Final = """examples:
+  holdfast bench compare --short
   holdfast bench recovery --rounds 5
   holdfast bench engine --help
 """
