@@ -1,6 +1,6 @@
 """Expected goodput and survival of a job, for each redundancy, snapshot interval and checkpoint interval. Pure.
 
-    Workload, UnitCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Estimate ──▶ best_of()
+    Workload, UnitCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Forecast ──▶ best_of()
                         └─▶ repartition(): speed while hosts are away ─┘
 
 Failures are independent Poisson processes. Work that is saved every W seconds, under failures at rate r that cost R
@@ -81,7 +81,7 @@ class UnitCosts:
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class Forecast:
     """What one choice gives."""
 
     redundancy: str
@@ -164,7 +164,7 @@ def _growing_s(work: Workload, costs: UnitCosts, k: int) -> float:
     return work.ranks * costs.coordinator_s + restore_s + k * share_gb / costs.network_rate
 
 
-def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, checkpoint_every: int) -> Estimate:
+def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, checkpoint_every: int) -> Forecast:
     """The outcome of one choice. An interval shorter than its copy, parity or write takes counts as that long."""
     groups, fatal_racks, parity = _placed(work, code)
     share_gb = work.state / work.hosts / 1e9
@@ -195,7 +195,7 @@ def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, che
     restores, memory = fatal * work.days * 86400, round(2e9 * share_gb * (1 + parity))
     lost = {cause: 1 - part for cause, part in kept.items()}
     goodput = math.prod(kept.values())
-    return Estimate(str(code), every, checkpoint_every, goodput, math.exp(-restores), restores, memory, lost)
+    return Forecast(str(code), every, checkpoint_every, goodput, math.exp(-restores), restores, memory, lost)
 
 
 def estimates(
@@ -204,7 +204,7 @@ def estimates(
     codes: Sequence[Redundancy],
     snapshots: Sequence[int] = SNAPSHOT_INTERVALS,
     checkpoints: Sequence[int] = CHECKPOINT_INTERVALS,
-) -> list[Estimate]:
+) -> list[Forecast]:
     """For each redundancy and snapshot interval, with the checkpoint interval that is best for them."""
     return [
         max((estimate(work, costs, code, every, disk) for disk in checkpoints), key=lambda one: one.goodput)
@@ -213,7 +213,7 @@ def estimates(
     ]
 
 
-def best_of(found: Sequence[Estimate]) -> Estimate:
+def best_of(found: Sequence[Forecast]) -> Forecast:
     """The best goodput; of those that about equal it the best survival; of those the least memory."""
     goodput = max(one.goodput for one in found)
     fast = [one for one in found if one.goodput >= goodput - EQUAL_GOODPUT]

@@ -18,7 +18,7 @@ from holdfast.proto.errors import ConfigError
 
 from .. import goodput
 from ..chaos.schedule import events_in
-from ..goodput import Estimate, UnitCosts, Workload
+from ..goodput import Forecast, UnitCosts, Workload
 from .values import OneLineParser, at_least, not_negative, parse_seconds, positive, read_text
 
 EXAMPLES: Final = """examples:
@@ -97,7 +97,7 @@ def _costs(arguments: argparse.Namespace, work: Workload) -> UnitCosts:
         raise ConfigError(f"--measured {arguments.measured} is no event record of holdfast run") from None
 
 
-def _why_not(other: Estimate, best: Estimate, memory: int | None) -> str:
+def _why_not(other: Forecast, best: Forecast, memory: int | None) -> str:
     if memory is not None and other.memory > memory:
         return f"needs {human(other.memory)} a host, more than --memory"
     if other.goodput < best.goodput - goodput.EQUAL_GOODPUT / 2:
@@ -110,7 +110,7 @@ def _why_not(other: Estimate, best: Estimate, memory: int | None) -> str:
     return "is about as good"
 
 
-def describe(found: Sequence[Estimate], best: Estimate, memory: int | None) -> list[str]:
+def describe(found: Sequence[Forecast], best: Forecast, memory: int | None) -> list[str]:
     """A row for each redundancy, a column for each snapshot interval; then the best choice, and why."""
     rows, others = [], []
     for code in dict.fromkeys(one.redundancy for one in found):
