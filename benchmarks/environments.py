@@ -13,7 +13,8 @@ from pathlib import Path
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "holdfast" / "bench"
 INSTALLS = {
-    "torchft": [["torchft==0.2.0"]],
+    # It imports a class that newer releases of OpenTelemetry have dropped.
+    "torchft": [["opentelemetry-sdk==1.39.0", "opentelemetry-exporter-otlp-proto-http==1.39.0", "torchft==0.2.0"]],
     "lm-resiliency": [["--no-deps", "lm-resiliency==0.2.0"]],
     "deepspeed": [["setuptools>=77", "huggingface_hub"], ["--no-build-isolation", "deepspeed==0.19.8"]],
     "matplotlib": [["matplotlib>=3.8"]],

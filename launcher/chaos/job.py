@@ -188,7 +188,7 @@ class JobUnderTest:
         self.note([*broken_in_record(events), *self.history.against(reference)])
         alive = {process.pid for process in self.processes()}
         started = {event["pid"]: event for event in events if event["event"] == "rank_started"}
-        members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), {})
+        members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), dict[str, int]())
         if self.records and self.history.losses and not members:
             self.note(["the event record has lost the generations that were formed"])
         for pid in alive & started.keys():
