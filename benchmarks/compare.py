@@ -79,7 +79,8 @@ def ddp(rounds: int) -> Sides:
     default, without its detection, which needs NCCL. These three go on with both ranks, and redo the steps that they
     lost. torchft goes on with the survivor alone, at half the batch: bringing the replica back is not counted against
     it. Tuned means a heartbeat timeout of 0.5 s (default 5), a quorum tick of 20 ms (100), timeouts of 10 s (60). All
-    run on gloo, while torchft and lm-resiliency are made for NCCL.
+    run on gloo, while torchft and lm-resiliency are made for NCCL. torchft's gradients go through Manager.allreduce:
+    its DDP wrapper fails an assertion on gloo when a peer dies.
     """
     sides = {
         OURS: partial(restarted, "holdfast"),
@@ -217,7 +218,7 @@ def main() -> int:
     if arguments.prepare:
         try:
             prepare()
-        except RuntimeError as error:
+        except FAILURES as error:
             parser.exit(1, f"holdfast: error: {error}\n")
         return 0
     whole, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds

@@ -13,9 +13,11 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import statistics
 import subprocess
 import sys
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -67,6 +69,8 @@ def check(work: Path, arguments: argparse.Namespace) -> dict[str, Any]:
     predicted, window = advice["best"]["goodput"], found["under_faults"]
     measured = window["steps"] * step_s / window["seconds"]
     figures = {"step_s": step_s, "predicted": predicted, "measured": measured, "ratio": predicted / measured}
+    ends = [float(line) for line in (work / "hour" / "times").read_text().split()][: window["steps"] // 2]
+    figures["step_then_s"] = statistics.median(b - a for a, b in pairwise(ends))  # tells whether the load has changed
     return {"faults": len(found["faults"]), **window, **{name: round(value, 3) for name, value in figures.items()}}
 
 

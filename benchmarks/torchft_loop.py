@@ -54,12 +54,17 @@ def main() -> None:
         store_addr="127.0.0.1", store_port=store.port, lighthouse_addr=f"http://127.0.0.1:{int(meeting.get('port'))}",
         **timeout,
     )  # fmt: skip
-    model, managed = torchft.DistributedDataParallel(manager, module), torchft.Optimizer(manager, optimizer)
+    managed = torchft.Optimizer(manager, optimizer)
     with (arguments.dir / f"steps-{arguments.replica}.jsonl").open("a", buffering=1) as log:
         for tokens, targets in loader:
             before = manager.current_step()
             managed.zero_grad()
-            loss(model(tokens), targets).backward()
+            loss(module(tokens), targets).backward()
+            # torchft 0.2.0's DistributedDataParallel fails an assertion in its hook when a peer dies under gloo.
+            gradients = [parameter.grad for parameter in module.parameters()]
+            flat = torch.nn.utils.parameters_to_vector(gradients)
+            manager.allreduce(flat).wait()
+            torch.nn.utils.vector_to_parameters(flat, gradients)
             managed.step()
             if manager.current_step() > before:
                 done = {"step": manager.current_step(), "ns": time.monotonic_ns(), "pid": os.getpid()}
