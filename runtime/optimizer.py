@@ -150,7 +150,9 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
     if isinstance(current, torch.Tensor) and local_of(current).shape == tensor.shape:
         local_of(current).copy_(tensor)
         return current
-    made = tensor.clone().to(device or part.device)
+    # With the parameter's strides (channels_last): fused kernels pair the elements as they lie in memory.
+    model = part if part.shape == tensor.shape else tensor
+    made = torch.empty_like(model, dtype=tensor.dtype, device=device or part.device).copy_(tensor)
     return like(made, parameter) if tensor.dim() else made
 
 

@@ -30,7 +30,8 @@ _EVERY_MODULE_HAS: Final = frozenset(vars(nn.Module()))
 class Outside:
     """Of one rank's modules."""
 
-    def __init__(self, modules: Mapping[int, nn.Module]) -> None:
+    def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
+        """`modules`: by the numbers of layers, or by name."""
         self.names: list[str] = []
         """What is known to change, as "layer 3: calls of its gate (Gate)"."""
         self._modules = dict(modules)
@@ -56,15 +57,18 @@ class Outside:
                 "; ".join(found),
             )
 
-    def _named(self, unit: int, path: str, name: str) -> str:
+    def _named(self, unit: int | str, path: str, name: str) -> str:
         kind = type(self._modules[unit].get_submodule(path)).__name__
-        return f"layer {unit}: {name} of {path} ({kind})" if path else f"layer {unit}: {name} ({kind})"
+        where = f"layer {unit}" if isinstance(unit, int) else unit
+        return f"{where}: {name} of {path} ({kind})" if path else f"{where}: {name} ({kind})"
 
 
 def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, str], Any]]:
     for path, part in module.named_modules():
         if type(part).get_extra_state is not nn.Module.get_extra_state:
             continue  # it says itself what it keeps
+        if any(kind.__module__.startswith("torchmetrics.") for kind in type(part).__mro__):
+            continue  # it counts for a log
         for name, value in vars(part).items():
             if name not in _EVERY_MODULE_HAS and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
                 yield (unit, path, name), _version(value)

@@ -13,6 +13,7 @@ What prepare() and register_for_checkpointing() were given is kept, and the grad
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,11 @@ class ProtectedAccelerator(Protected):
         self._accelerator = accelerator
         super().__init__(objects, **options)
 
+    @property
+    def batch(self) -> int:
+        """See Protected. Here a batch is counted once it is used."""
+        return super().batch + 1
+
     def batches(self, loader: Any, until: int | None = None) -> Iterator[tuple[int, Any]]:
         """(number of the step, batch), up to `until` steps in all; `loader` is one that prepare() gave.
 
@@ -67,7 +73,7 @@ class ProtectedAccelerator(Protected):
                 yield self.step, batch
                 epochs.used += 1
                 if self._accelerator.sync_gradients:
-                    self.commit()
+                    self._commit(math.nan, keep=self._updated)  # the script may add up gradients by hand
                     if self.step == until:
                         break
             epochs.begin(epochs.epoch + 1)

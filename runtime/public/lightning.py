@@ -5,7 +5,7 @@
 
     on_train_batch_start   the step before is committed: it has been logged, validated and saved
     on_train_start         after a failure: weights, moments, the loops' counters and the callbacks' state come back
-    on_run_start           the epoch goes on at the very next batch
+    on_run_start           what on_train_epoch_start did to that state is undone; the epoch goes on at the next batch
 
 Start the script with `holdfast run` instead of torchrun. Not kept: a mean that Lightning makes over a whole epoch of
 training (`self.log(on_epoch=True)`), which is of the steps since the failure; metrics that are not `persistent`; what a
@@ -17,9 +17,9 @@ from __future__ import annotations
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.loops.fit_loop import RestartStage
 from lightning.pytorch.loops.loop import _Loop
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
+from torch.optim.swa_utils import AveragedModel
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.script.epochs import Epochs
@@ -53,8 +53,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         self._epochs = run.reads(lambda: _follow(loop._combined_loader, run))
         self._committed = trainer.global_step
         self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
-        if self._counts is not None:
-            loop._restart_stage = RestartStage.RESTARTED_MID_EPOCH  # it has begun: nobody hears of that again
+        if run.step and trainer.reload_dataloaders_every_n_epochs:
+            run.inexact("the position in a loader that reload_dataloaders_every_n_epochs makes is not kept")
         if pl_module.automatic_optimization:  # forward and backward run inside of optimizer.step()
             for hook in run.fences:
                 hook.remove()
@@ -89,12 +89,11 @@ class _Keeper(Callback):  # type: ignore[misc]
         """Instead of the epoch loop's own method, which follows on its reset() for a new epoch."""
         if self._waits:
             self._waits = False
-            iter(fetcher)  # over our loader
             if self._counts is not None:
                 self._count()
+                self._run.rewind()
+            iter(fetcher)  # over our loader
         self._begin(fetcher)
-
-    # ---- kept with the state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """What the Trainer knows beside module, optimizers and schedulers."""
@@ -103,8 +102,14 @@ class _Keeper(Callback):  # type: ignore[misc]
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if one is not self},
+            "averages": [module.state_dict() for module in self._averages()],
+            "metrics": dict(trainer._logger_connector._callback_metrics),  # what schedulers monitor
             "stops": trainer.should_stop,
         }
+
+    def _averages(self) -> list[AveragedModel]:
+        """Callbacks leave them out of their state_dict()."""
+        return [m for one in self._trainer.callbacks for m in vars(one).values() if isinstance(m, AveragedModel)]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Undo state_dict()."""
@@ -113,6 +118,9 @@ class _Keeper(Callback):  # type: ignore[misc]
         for callback in trainer.callbacks:
             if kept := state["callbacks"].get(callback.state_key) if callback is not self else None:
                 callback.load_state_dict(kept)
+        for module, kept in zip(self._averages(), state.get("averages", ()), strict=False):
+            module.load_state_dict(kept)
+        trainer._logger_connector._callback_metrics.update(state.get("metrics", {}))
         trainer.should_stop = state["stops"]
 
     def _count(self) -> None:

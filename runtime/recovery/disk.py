@@ -169,7 +169,7 @@ class Checkpoints:
                 batch, size = [], 0
         self._take(reader, batch)
         if old.step_dtype:
-            for name in trained(own):
+            for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
                 if count := _own(checkpoint, old, own["origin"], name, "step"):
                     tensors[name, "step"] = self._read(reader, count.name, count.state)

@@ -135,15 +135,21 @@ class Old:
         }
 
 
-def trained(own: Mapping[str, Any]) -> list[str]:
-    """Names of the parameters that an owner with this metadata trains."""
-    return [name for group in own.get("groups", ()) for name in group["names"]]
+def trained(own: Mapping[str, Any], old: Old) -> list[str]:
+    """Names of the parameters that an owner with this metadata trains once it has the old state."""
+    return [name for group in _groups(own, old) for name in group["names"]]
+
+
+def _groups(own: Mapping[str, Any], old: Old) -> list[Mapping[str, Any]]:
+    """Its own groups; the old ones if a script's loop had added to them (script/state.py)."""
+    nearest = old.slots[old.nearest(own["origin"])]
+    return list((nearest if nearest.get("grown") else own).get("groups", ()))
 
 
 def wanted(entries: Sequence[Entry], own: Mapping[str, Any], old: Old) -> list[tuple[str, str]]:
     """Every tensor, by name and state, of an owner that has these entries and this metadata now."""
     found = [(entry.name, entry.state) for entry in entries if entry.state in MODEL_STATES]
-    for name in trained(own):
+    for name in trained(own, old):
         found += [(name, state) for state in old.states_by_name.get(old.aliases.get(name, name), ())]
     return found
 
@@ -154,7 +160,7 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     nearest = old.slots[old.nearest(own["origin"])]
     meta = dict(nearest)
     meta["scalars"] = {
-        name: values for name in trained(own) if (values := _scalars(old, old.aliases.get(name, name))) is not None
+        name: values for name in trained(own, old) if (values := _scalars(old, old.aliases.get(name, name))) is not None
     }
     meta.pop("groups", None)
     meta.pop("scheduler", None)
@@ -164,7 +170,7 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:
-        pairs = _pairs(own["groups"], old, read)
+        pairs = _pairs(_groups(own, old), old, read)
         meta["groups"] = [old.slots[slot]["groups"][index] for slot, index in pairs]
         schedulers = {slot: old.slots[slot].get("scheduler") for slot, _ in pairs}
         if "scheduler" in own:

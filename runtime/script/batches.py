@@ -23,8 +23,9 @@ import copy
 import random
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, fields
+from functools import cache
 from itertools import chain, count
 from typing import Any, Final, NamedTuple
 
@@ -75,6 +76,11 @@ class Batches:
         """Of the batch that was given last, from 0."""
         return self._at.epoch
 
+    @property
+    def taken(self) -> int:
+        """Batches of this epoch so far."""
+        return self._at.taken
+
     def __next__(self) -> Any:
         """The next batch, if need be of the next epoch. After an error the next call tries the same batch again."""
         while (batch := self.within()) is END:
@@ -115,6 +121,22 @@ class Batches:
     def close(self) -> None:
         """End worker processes. Nothing can be read any more."""
         del self._given, self._source
+
+
+@cache
+def seed_persistent_workers_apart() -> None:
+    """Keep every DataLoader with persistent workers from advancing the process' generator for their seed.
+
+    Torch draws that once in a process, so a validation after a restart would draw where the unbroken run did not.
+    """
+    base: Any = torch.utils.data.dataloader._BaseDataLoaderIter
+    stock = base.__init__
+
+    def begin(iterator: Any, loader: DataLoader[Any]) -> None:
+        with rng.preserved(CPU) if loader.persistent_workers else nullcontext():
+            stock(iterator, loader)
+
+    base.__init__ = begin
 
 
 def _check(loader: Any) -> None:

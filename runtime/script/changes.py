@@ -2,15 +2,18 @@
 
 Scripts do that: a critic is clamped, a momentum encoder is updated in the forward, SAM climbs before it steps. Torch
 counts such changes in a tensor's version, which is cheap to read. Changes through `.data` are not counted, so
-in some steps the weights' checksums are compared too. Not here: what follows from a change (snapshots.py).
+in some steps the weights' checksums are compared too. The same finds what a script that starts again changes on the way
+to its loop. Not here: what follows from a change (snapshots.py, run.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 import torch
+
+from holdfast.ckpt.memory import metadata as blob
 
 from ..sharded import local_of
 
@@ -38,4 +41,23 @@ class Watch:
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     word = _WORDS.get(tensor.element_size(), torch.int32)
-    return tensor.reshape(-1).view(word).sum(dtype=word)
+    return tensor.contiguous().view(-1).view(word).sum(dtype=word)
+
+
+def fingerprint(value: Any) -> Any:
+    """Equal for two values of metadata if they hold the same; it stays as it is when the value changes."""
+    encoded, tensors = blob.encode(value, is_tensor=lambda each: isinstance(each, torch.Tensor))
+    return repr(encoded), [int(_checksum(tensor.detach())) for _, tensor in tensors]
+
+
+def refill(there: Any, kept: Any) -> Any:
+    """`kept`, in the lists, dictionaries and tensors of `there` where it fits: the script may have names for them."""
+    if isinstance(there, dict) and isinstance(kept, dict):
+        there.update({key: refill(there.get(key), value) for key, value in kept.items()})
+    elif isinstance(there, list) and isinstance(kept, list):
+        there[:] = [*map(refill, there, kept), *kept[len(there) :]]
+    elif isinstance(there, torch.Tensor) and isinstance(kept, torch.Tensor) and there.shape == kept.shape:
+        there.data = kept.to(there.device)
+    else:
+        return kept
+    return there

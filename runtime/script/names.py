@@ -43,6 +43,8 @@ class Named:
     parameters: dict[str, Registered] = field(default_factory=dict)
     buffers: dict[str, Registered] = field(default_factory=dict)
     """Those that belong to the state; some may be None."""
+    modules: list[nn.Module] = field(default_factory=list)
+    """All but wrappers."""
     speaking: dict[str, nn.Module] = field(default_factory=dict)
     """Modules that keep more than tensors, and say what (get_extra_state)."""
     ties: list[tuple[str, str]] = field(default_factory=list)
@@ -57,6 +59,7 @@ def named(modules: Mapping[str, nn.Module]) -> Named:
     found = Named()
     first: dict[int, str] = {}
     for label, module in modules.items():
+        found.modules += dict(_parts(module, "")).values()  # what is wrapped has its wrapper's path, and comes later
         for path, part in _parts(module, label if len(modules) > 1 else ""):
             _check(part, label)
             config: Any = vars(part).get("config")

@@ -1,6 +1,6 @@
 """What has a state and was not given to protect(): after a failure it would begin anew, and nobody would notice.
 
-Looks at what is alive when protect() is called. Not here: what is made later, and a model's average, which is a module
+Looks at what is alive at a job's first commit. Not here: what is made later, and a model's average, which is a module
 like any other.
 """
 

@@ -34,8 +34,9 @@ from ..device import choose_device, numerics_identity
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
-from .batches import END, Batches
+from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import keep_buckets
+from .changes import refill
 from .foreign import Foreign, connect
 from .overlooked import overlooked
 from .saving import CheckpointRequest
@@ -65,6 +66,8 @@ class Protected:
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
+        self._formed: Form | None = None  # what the state was restored by, until the loop goes on
+        self._given: list[Any] = []  # to protect(), until we have looked for what was not
         self._uncommitted = 0
         self._ranks_before = 0  # world size of the state that was loaded
         self._inexact_since = 0  # first step after the job changed its size; 0: it never did
@@ -92,18 +95,12 @@ class Protected:
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
             self._compute = numerics_identity(None, device.device)
-            for wrapper in state.replicated:
-                keep_buckets(wrapper)
-            self._modules = [value for value in objects.values() if isinstance(value, torch.nn.Module)]
-            register_module_module_registration_hook(self._wrapped)
             tell = session.holds if others is None else others.holds
             self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
             self._snapshots.reserve()
             self._memory = Memory(state, self._snapshots, session)
             self._checkpoints = Checkpoints(state, session)
-            optimizers = [value for value in objects.values() if isinstance(value, torch.optim.Optimizer)]
-            self.fences = [one.register_step_pre_hook(self.fence) for one in optimizers]
-            self._updated = not self.fences
+            self._hook(list(objects.values()))
             session.on_keep(self._snapshots.kept)
             if others is not None:
                 others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
@@ -111,6 +108,17 @@ class Protected:
             self._join()
         except ConfigError as error:
             session.refuse(error)
+
+    def _hook(self, objects: list[Any]) -> None:
+        """Hear of updates and wrappers, and keep torch from doing in a process' first steps what it does not later."""
+        for wrapper in self._state.replicated:
+            keep_buckets(wrapper)
+        seed_persistent_workers_apart()
+        self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
+        register_module_module_registration_hook(self._wrapped)
+        optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
+        self.fences = [one.register_step_pre_hook(self.fence) for one in optimizers]
+        self._updated = not self.fences
 
     def _meet(self, disk: CheckpointRequest) -> Foreign | None:
         """Find who keeps the state in memory and on disk. Raises ConfigError."""
@@ -172,6 +180,8 @@ class Protected:
         while (batch := self._session.guarded(batches.within)) is not END:
             for step in self._one():
                 yield step, batch
+        if self._first:
+            self.say(f"epoch {self._within} has no batch left: of its loop's variables only run.memory is there")
         if self._within + 1 < self._last:
             self._snapshots.fence()  # what follows may change the state
         else:
@@ -191,11 +201,34 @@ class Protected:
         if self._position is not None:
             self._session.guarded(lambda: batches.load_state_dict(self._position))
             if batches.exact:
-                self._session.inexact(self.step, f"other data may come after step {self.step}: {batches.exact}")
+                self.inexact(f"other data may come after step {self.step}: {batches.exact}")
         return batches
+
+    def inexact(self, why: str) -> None:
+        """Have the log and the event record say that what follows the restored step may differ from an unbroken run."""
+        self._session.inexact(self.step, why)
+
+    def rewind(self) -> None:
+        """A script that goes on has run the lines before its loop, whose effect the state has already: undo that."""
+        formed, self._formed = self._formed, None
+        if formed is None:
+            return
+        if changed := self._state.changed():
+            names = ", ".join("run.memory" if name == "run" else name for name in changed[:3])
+            self.say(f"changed before the loop went on, and set back to step {self.step}: {names}")
+            self._memory.restore(formed)
+            self._checkpoints.restore(formed)
+            self._session.lease.renew(Phase.SCRIPT)
+        self._unkept(self._state.set_attributes())
+        self._state.unmark()
+
+    def _unkept(self, names: list[str]) -> None:
+        if names:
+            self.inexact(f"kept by no snapshot: {'; '.join(names)}")
 
     def draw_on(self) -> None:
         """A script that goes on has drawn what one that never stopped has not: undo that."""
+        self.rewind()
         if self._generators is not None:
             rng.restore(self._generators, self._device.device)
 
@@ -218,6 +251,11 @@ class Protected:
             return self._batches.epoch
         return int(self._position["epoch"]) if self._position is not None else 0
 
+    @property
+    def batch(self) -> int:
+        """Its number in that epoch, from 0: enumerate() would begin at 0 again after a failure."""
+        return self._batches.taken - 1 if self._batches is not None else -1
+
     def steps(self, until: int) -> Iterator[int]:
         """The number of each step that is still to be done; committed when the next one is asked for."""
         self._begins()
@@ -229,9 +267,8 @@ class Protected:
     def _begins(self) -> None:
         """The loop goes on; later ones of the script go on from it."""
         self._session.done(over=False)
-        self._told = True
         self.draw_on()
-        self._generators = None
+        self._told, self._generators = True, None
 
     def _one(self) -> Iterator[int]:
         number = self.step
@@ -252,6 +289,9 @@ class Protected:
         """`keep`: gradients that wait for more of them are no part of the state, so their steps are done again."""
         session, state, snapshots = self._session, self._state, self._snapshots
         session.injector.at("commit", state.step + 1)
+        if self._first:
+            self._first_commit()
+        state.outside.look()
         if keep:
             snapshots.fence()  # it is copied, unless nothing has changed since
             session.lease.owe(True)  # before the step is told: who sees it waits for the copy
@@ -266,9 +306,18 @@ class Protected:
             self._updated = not self.fences
             if snapshots.settled:
                 session.lease.owe(False)
+        state.gradients.next_step()
         session.stopping.border()  # not before: another rank's loop may have gone on from this step
         session.lease.renew(Phase.SCRIPT)
         session.injector.at("user", state.step + 1)
+
+    def _first_commit(self) -> None:
+        """The script has made all that it trains with."""
+        self._formed, given, self._given = None, self._given, []
+        self._state.unmark()
+        if given and (others := overlooked(given)):
+            self.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
+            self._state.outside.names += others
 
     def _wrapped(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
         """A wrapper that comes later would put rank 0's buffers over those that were kept, and cut buckets anew."""
@@ -292,8 +341,7 @@ class Protected:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Undo state_dict()."""
-        self.memory.clear()
-        self.memory.update(state["memory"])
+        refill(self.memory, state["memory"])
         self._told, self._turn = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
@@ -317,6 +365,10 @@ class Protected:
             self._generators = rng.capture(self._device.device)
             if self._told:  # what the script draws before its loop, a split of the data say, is as the first time
                 rng.restore(found, self._device.device)
+            self._unkept(
+                [*self._state.outside.names, *([] if self._told or self._position else self._state.set_attributes())]
+            )
+            self._state.mark()
         self._session.lease.renew(Phase.SCRIPT)
         self._began = time.monotonic()
 
@@ -362,6 +414,7 @@ class Protected:
             sources = []
         else:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
+            self._formed = formed
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._snapshots.goes_on_from(formed.resume_step, formed.kept.number)
         rungs = {source.rung for source in sources}
@@ -403,8 +456,7 @@ def protect(
     """
     kept = {**labelled(objects), **named}
     run = Protected(kept, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
-    if run.source == "fresh" and (others := overlooked(kept.values())):
-        run.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
+    run._given = [] if run.step else list(kept.values())
     return run
 
 

@@ -38,9 +38,11 @@ from .. import rng
 from ..arenas import DTYPES
 from ..device import numerics_identity
 from ..optimizer import OptimizerState, is_torchs
+from ..outside import Outside
 from ..owner import Entry, Tensors, needed
 from ..sharded import is_sharded, local_of, replicas_of, start_of
-from .changes import Watch
+from .changes import Watch, fingerprint
+from .flags import Attributes, Flags, WaitingGradients
 from .names import Registered, is_a, named
 
 log = logging.getLogger(__name__)
@@ -54,6 +56,15 @@ class _Range:
     whole: tuple[int, ...]
     start: int
     shape: torch.Size
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """The state as load() left it, until the script's loop goes on."""
+
+    tensors: Watch
+    fingerprints: dict[str, Any]
+    flags: list[str]
 
 
 class ScriptState:
@@ -92,6 +103,13 @@ class ScriptState:
         self._early: set[str] = set()
         self._register()
         self._list()
+        self.outside = Outside(self._modules)
+        self.gradients = WaitingGradients(list(self._trainers.values()))
+        self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
+        self._attributes = Attributes(self._named.modules)
+        self._kept_attributes: dict[str, float] = {}
+        self._first_groups = self._group_counts()
+        self._loaded: _Loaded | None = None
         for name, value in self._others.items():
             _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
             for path, tensor in tensors:
@@ -148,6 +166,9 @@ class ScriptState:
                 trained[name] = parameter
             kept.append(OptimizerState(optimizer, trained, self._entry))
         return kept
+
+    def _group_counts(self) -> list[int]:
+        return [len(optimizer.param_groups) for optimizer in self._trainers.values()]
 
     def _group_sizes(self) -> list[int]:
         return [len(group["params"]) for optimizer in self._trainers.values() for group in optimizer.param_groups]
@@ -313,7 +334,11 @@ class ScriptState:
             "report": None,
             "scaler": {},
             "rng": rng.capture(self._device),
-            "outside": [],
+            "outside": self.outside.names,
+            "flags": [flags.capture() for flags in self._flags],
+            "attributes": self._attributes.capture(),
+            "gradients": self.gradients.capture(self._kept),
+            "grown": counts if (counts := self._group_counts()) != self._first_groups else [],
             "config": self._named.config,
             "early": sorted(self._early),
         }
@@ -331,6 +356,7 @@ class ScriptState:
     def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
         """Become the state after `step`: parameters and settings in place, then schedulers and all others."""
         self.forget()
+        self._grow(metadata.get("grown", []), metadata["groups"])
         with torch.no_grad():
             for name, parameter in self._parameters.items():
                 part = local_of(parameter)
@@ -342,17 +368,24 @@ class ScriptState:
                 count = len(kept.optimizer.param_groups)
                 kept.load(tensors, metadata["scalars"], groups[:count])
                 groups = groups[count:]
+            self.gradients.restore(metadata.get("gradients", {}), self._parameters)
+        self._set_flags(metadata.get("flags", []))
+        self._kept_attributes = metadata.get("attributes", {})
+        self.set_attributes()
+        self.outside.names = list(metadata.get("outside", ()))
         for name in self._named.speaking.keys() & metadata["extra"].keys():
             self._named.speaking[name].set_extra_state(metadata["extra"][name])
         for name, value in self._others.items():
             if name not in metadata["user"]:
                 raise ConfigError(f"the snapshot has no state of {name}: the script did not protect it then")
-            value.load_state_dict(metadata["user"][name])
+            # Loaded twice, an object would lose the parts that the script has taken from it in between.
+            if self._loaded is None or self._loaded.fingerprints[name] != fingerprint(value.state_dict()):
+                value.load_state_dict(metadata["user"][name])
         origin = metadata["origin"]
         rng.restore(metadata["rng"], self._device)
         if origin["replica"] != self._rank:  # a rank that was not there: two must not draw the same numbers
             rng.seed(self._device, rng.key(int(torch.randint(1 << 62, ())), self._rank))
-        if origin["world_size"] != self._world_size and not self._rank:
+        if origin["world_size"] != self._world_size and not self._rank and self._loaded is None:
             log.warning(
                 "%d ranks go on where %d were: sums of gradients may differ in their last bits",
                 self._world_size,
@@ -362,6 +395,53 @@ class ScriptState:
         if early := metadata.get("early"):
             self.copy_early(early)
         self.step, self.born = step, origin["generation"]
+
+    def set_attributes(self) -> list[str]:
+        """Give modules the numbers that they had in the state that was loaded; the names of those that cannot be."""
+        return self._attributes.restore(self._kept_attributes)
+
+    def _set_flags(self, kept: list[str]) -> None:
+        for flags, text in zip(self._flags, kept, strict=False):  # older checkpoints have none
+            flags.restore(text)
+
+    def _grow(self, counts: list[int], groups: list[dict[str, Any]]) -> None:
+        """Add the parameter groups that the script had added after protect(). `counts`: groups of each optimizer."""
+        for optimizer, count in zip(self._trainers.values(), counts, strict=False):
+            for group in groups[len(optimizer.param_groups) : count]:
+                settings = {key: value for key, value in group.items() if key != "names"}
+                if "param_names" in optimizer.param_groups[0]:
+                    settings["param_names"] = list(group["names"])
+                optimizer.param_groups.append({**settings, "params": [self._parameters[n] for n in group["names"]]})
+                vars(optimizer)["add_param_group"] = lambda group: None  # the script may add it again before its loop
+            groups = groups[count:]
+        if counts:
+            self._register()
+            self._list()
+
+    def mark(self) -> None:
+        """Remember what was loaded, for changed()."""
+        own = [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in self.entries()]
+        self._loaded = _Loaded(Watch(0, own), self._fingerprints(), [flags.capture() for flags in self._flags])
+
+    def changed(self) -> list[str]:
+        """Names of the tensors and objects that differ since mark(). Flags are set back at once."""
+        if (loaded := self._loaded) is None:
+            return []
+        self._set_flags(loaded.flags)
+        others = [name for name, now in self._fingerprints().items() if now != loaded.fingerprints[name]]
+        return [*others, *sorted(loaded.tensors.changed())]
+
+    def unmark(self) -> None:
+        """The loop goes on."""
+        self._loaded = None
+        for optimizer in self._trainers.values():
+            vars(optimizer).pop("add_param_group", None)
+
+    def _fingerprints(self) -> dict[str, Any]:
+        self.entries()
+        metadata = self.metadata()
+        parts = {**metadata["user"], "optimizer settings": metadata["groups"], "extra state": metadata["extra"]}
+        return {name: fingerprint(value) for name, value in parts.items()}
 
     def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:
         """A buffer may be None, or grow: then another one is put in its place."""

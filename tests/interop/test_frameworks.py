@@ -73,3 +73,16 @@ def test_a_rank_killed_twice_leaves_every_loss_and_the_last_state_as_they_were(
     assert broken == unbroken
     assert len(recoveries) == 2
     assert all(event["exact"] and event["step_before"] - event["resume_step"] <= 2 for event in recoveries)
+
+
+@pytest.mark.slow("two jobs that import Lightning")
+def test_lightnings_callbacks_that_thaw_accumulate_and_average_go_on_as_they_would_have(tmp_path: Path) -> None:
+    if importlib.util.find_spec("lightning") is None:
+        pytest.skip("lightning is not installed: make test-interop")
+    script = str(FIXTURE.with_name("lightning_callbacks.py"))
+    unbroken, _ = run(tmp_path / "unbroken", script)
+    faults = ";".join(f"rank=1,step={step},at=commit,kind=kill" for step in (4, 7, 12))
+    broken, recoveries = run(tmp_path / "broken", script, "--faults", faults)
+    assert broken == unbroken
+    assert [event["exact"] for event in recoveries] == [True] * 3
+    assert (tmp_path / "broken" / "average").read_text() == (tmp_path / "unbroken" / "average").read_text()

@@ -176,3 +176,22 @@ def test_a_wrapper_that_comes_after_protect_is_refused_in_one_line(tmp_path: Pat
     ) as told:
         run(tmp_path, script="epochs.py", ranks=2, arguments=("--late",))
     assert "Traceback" not in str(told.value)
+
+
+def test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact(tmp_path: Path) -> None:
+    def idioms(name: str, *options: str, arguments: tuple[str, ...] = ()) -> Ended:
+        (tmp_path / name).mkdir()
+        return run(tmp_path / name, *options, script="idioms.py", ranks=1, arguments=arguments)
+
+    unbroken = idioms("unbroken")
+    # In the epoch in which things change, and in a later one.
+    faults = ("--faults", "rank=0,step=20,at=commit,kind=kill;rank=0,step=40,at=commit,kind=kill")
+    broken = idioms("broken", *faults)
+    assert different(unbroken.states, broken.states) == [], broken.output
+    assert [event["exact"] for event in broken.of("recovery")] == [True, True]
+    disk = ("--checkpoint-dir", str(tmp_path / "disk"), "--resume", "latest")
+    idioms("half", *disk, arguments=("--steps", "30"))
+    assert different(unbroken.states, idioms("resumed", *disk).states) == []
+    unkept = idioms("unkept", *faults, arguments=("--unkept",))
+    assert [event["exact"] for event in unkept.of("recovery")] == [False, False]
+    assert "kept by no snapshot: StepLR; plain: calls (Sequential)" in unkept.output

@@ -1,0 +1,110 @@
+"""What no state_dict() holds and the next step depends on: settings of modules, frozen parameters, waiting gradients.
+
+Scripts change these as they go: a backbone thaws in epoch 3, batch norm is fixed for the last one, one of two
+optimizers steps with every fourth batch. Not here: the rest of the state (state.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+import torch
+
+from ..optimizer import OptimizerState
+from ..sharded import like, local_of
+
+_NUMBERS: Final = (bool, int, float)
+
+
+class Flags:
+    """A boolean attribute of many objects. Only what differs from protect() is kept: the script sets up the rest."""
+
+    def __init__(self, owners: Iterable[Any], attribute: str) -> None:
+        self._owners, self._attribute = list(owners), attribute
+        self._first = self._now()
+
+    def _now(self) -> list[bool]:
+        return list(map(attrgetter(self._attribute), self._owners))
+
+    def capture(self) -> str:
+        """A character for each object, "." where it is as it was; empty if all are."""
+        if (now := self._now()) == self._first:
+            return ""
+        return "".join("." if one == first else "01"[one] for one, first in zip(now, self._first, strict=True))
+
+    def restore(self, kept: str) -> None:
+        """Undo capture(). What was kept of another number of objects is of another script, and is ignored."""
+        kept = kept if len(kept) == len(self._owners) else "." * len(self._owners)
+        for owner, first, value in zip(self._owners, self._first, kept, strict=True):
+            setattr(owner, self._attribute, first if value == "." else value == "1")
+
+
+class Attributes:
+    """Public numbers of modules that the script has set since protect(): a rate of dropout, a temperature.
+
+    Floats come back, and all that torch's own modules have. Another integer or flag may describe a cache that is gone,
+    so it is only compared.
+    """
+
+    def __init__(self, modules: Iterable[torch.nn.Module]) -> None:
+        self._first = {
+            f"{key} of module {number} ({type(module).__name__})": (module, key, value)
+            for number, module in enumerate(modules)
+            for key, value in vars(module).items()
+            if type(value) in _NUMBERS and key != "training" and not key.startswith("_")
+        }
+
+    def capture(self) -> dict[str, Any]:
+        """Those that are not what they were."""
+        return {
+            name: now
+            for name, (module, key, first) in self._first.items()
+            if (now := module.__dict__.get(key)) is not first and type(now) in _NUMBERS and now != first
+        }
+
+    def restore(self, kept: Mapping[str, float]) -> list[str]:
+        """Undo capture(); returns the names of those that stay different."""
+        for name in kept.keys() & self._first.keys():
+            module, key, _ = self._first[name]
+            if isinstance(kept[name], float) or type(module).__module__.startswith("torch.nn."):
+                setattr(module, key, kept[name])
+        now = self.capture()
+        return [name for name, value in kept.items() if name in self._first and repr(now.get(name)) != repr(value)]
+
+
+class WaitingGradients:
+    """Gradients that no optimizer has used yet. A loop with one optimizer that steps before each commit has none."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self._several = len(optimizers) > 1
+        self._used: dict[int, list[tuple[int, int]]] = {}
+        for optimizer in optimizers:
+            optimizer.register_step_post_hook(self._stepped)
+
+    def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self._used[id(optimizer)] = self._versions(optimizer)
+
+    def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, int]]:
+        """The backward of another optimizer's loss may add to these after their step."""
+        groups = optimizer.param_groups if self._several else []
+        return [(id(p.grad), p.grad._version) for group in groups for p in group["params"] if p.grad is not None]
+
+    def next_step(self) -> None:
+        """A step is committed."""
+        self._used.clear()
+
+    def capture(self, optimizers: Iterable[OptimizerState]) -> dict[str, torch.Tensor]:
+        """This rank's elements of them, by the names of their parameters."""
+        waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
+        found = {name: local_of(p.grad) for one in waiting for name, p in one.trained.items() if p.grad is not None}
+        return {name: gradient for name, gradient in found.items() if not gradient.is_sparse and gradient.any()}
+
+    @staticmethod
+    def restore(kept: Mapping[str, torch.Tensor], parameters: Mapping[str, torch.Tensor]) -> None:
+        """Undo capture(). A part that was cut for another number of ranks is left out."""
+        for name, parameter in parameters.items():
+            part = local_of(parameter)
+            if name in kept and kept[name].shape == part.shape:
+                parameter.grad = like(torch.empty_like(part).copy_(kept[name]), parameter)
