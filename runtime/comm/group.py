@@ -28,7 +28,7 @@ from holdfast.proto.errors import Fenced, PeerLost
 
 from .connection import Pairing
 from .reaper import Reaper
-from .sockets import listening_ports, shut_down
+from .sockets import await_closed, listening_ports, shut_down
 from .store import GenerationStore
 from .tags import GATHER, REDUCE
 from .waiter import Waiter
@@ -100,7 +100,10 @@ class Group:
         self._waiter = Waiter(generation)
         self._process_group: Any = None
         self._port = 0
+        self._shut: set[int] = set()
         self._connections: dict[int, Pairing] = {}
+        # gloo's thread spins for ever on a message whose operation was dropped, as an error's way out does.
+        self._unfinished: dict[int, Work] = {}
         self._talked: tuple[int, ...] = ()
         self._fenced: Fenced | None = None
         self._lock = threading.Lock()
@@ -139,7 +142,7 @@ class Group:
 
     def wait(self, work: Work) -> None:
         """Wait for an operation. Raises Fenced (ordered to leave) or PeerLost (connection broke)."""
-        self._call(work.wait)
+        self._wait_for(work.work if isinstance(work, _Landing) else work)
         if isinstance(work, _Landing):  # in this thread: its stream is the one that uses the tensor
             work.target.copy_(work.room, non_blocking=True)
 
@@ -185,6 +188,8 @@ class Group:
 
     def _wait_for(self, *works: Work) -> None:
         self._call(lambda: [work.wait() for work in works])
+        for work in works:
+            self._unfinished.pop(id(work), None)
 
     def allgather_bytes(self, data: bytes) -> dict[int, bytes]:
         """`data` of every rank, by rank, ascending; lengths may differ."""
@@ -210,16 +215,19 @@ class Group:
         """Drop the group and `pending` (works, tensors of a broken step). Peers see our end at once."""
         held = list(pending)
         del pending
-        self._shut_down()
+        sockets = self._shut_down()
         with self._lock:
-            held += [self._process_group, self._connections]
+            held += [self._process_group, self._connections, self._unfinished]
+            self._unfinished = {}
             self._talked, self._process_group, self._connections = self.talked, None, {}
         self._waiter.close()
-        self._reaper.drop_later(held)
+        self._reaper.drop_later(held, lambda: await_closed(sockets))
 
-    def _shut_down(self) -> None:
+    def _shut_down(self) -> set[int]:
+        """Returns the inodes of all sockets that were shut down so far."""
         if self._port:
-            shut_down(self._port, self._store.ports())
+            self._shut |= shut_down(self._port, self._store.ports())
+        return set(self._shut)
 
     def _gloo(self) -> Any:
         """The process group. Never bind it to a name: a traceback would keep it beyond close(), and the main thread
@@ -238,6 +246,7 @@ class Group:
             work: Work = one.start(start)
         except RuntimeError as error:
             raise self._lost(error) from None
+        self._unfinished[id(work)] = work
         return work
 
     def _call(self, fn: Callable[[], Any]) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 
 
 class Reaper:
@@ -16,13 +17,18 @@ class Reaper:
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
 
-    def drop_later(self, held: list[object]) -> None:
-        """Empty `held` soon (any thread). The list must have the last references to what is in it.
+    def drop_later(self, held: list[object], first: Callable[[], None] = lambda: None) -> None:
+        """Call `first`, then empty `held` (any thread). The list must have the last references to what is in it.
 
         Whoever still names one of the objects when the thread runs, be it a local variable or an argument on its
         way out, destroys it in the end, and blocks instead of the thread.
         """
-        thread = threading.Thread(target=held.clear, name="holdfast-reaper", daemon=True)
+
+        def drop() -> None:
+            first()
+            held.clear()
+
+        thread = threading.Thread(target=drop, name="holdfast-reaper", daemon=True)
         thread.start()
         self._threads = [*(t for t in self._threads if t.is_alive()), thread]
 

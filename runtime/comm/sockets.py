@@ -11,7 +11,13 @@ from __future__ import annotations
 import os
 import socket
 import stat
+import threading
+import time
 from collections.abc import Collection, Iterator
+from typing import Final
+
+CLOSE_S: Final = 1.5
+POLL_S: Final = 0.02
 
 
 def socket_inodes() -> dict[int, int]:
@@ -45,14 +51,29 @@ def listening_ports() -> set[int]:
     return {sock.getsockname()[1] for sock in _tcp_sockets() if sock.getsockopt(*listens)}
 
 
-def shut_down(own: int, others: Collection[int]) -> None:
-    """Shut both directions of each connection to our port `own`, and to one of `others`.
+def shut_down(own: int, others: Collection[int]) -> set[int]:
+    """Shut both directions of each connection to our port `own`, and to one of `others`; returns their inodes.
 
     Blocked reads and writes on them end within milliseconds.
     """
+    inodes = set()
     for sock in _tcp_sockets():
         try:
             if sock.getpeername()[1] in others or sock.getsockname()[1] == own:
+                inodes.add(os.fstat(sock.fileno()).st_ino)
                 sock.shutdown(socket.SHUT_RDWR)
         except OSError:
             continue  # it listens, or the peer was faster
+    return inodes
+
+
+def await_closed(inodes: Collection[int]) -> None:
+    """Wait until gloo has closed these sockets, at most CLOSE_S: it never reads one that no operation has claimed.
+
+    A group that is being destroyed closes sockets without unregistering them. If a duplicate is open then, here or in
+    a fork, gloo hears of that socket again and aborts the process. Linux has no event for a descriptor's end.
+    """
+    pause, deadline = threading.Event(), time.monotonic() + CLOSE_S
+    while inodes and time.monotonic() < deadline:
+        pause.wait(POLL_S)
+        inodes = socket_inodes().keys() & inodes

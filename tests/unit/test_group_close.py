@@ -11,7 +11,7 @@ import torch
 
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.runtime.comm.connection import Pairing
-from holdfast.runtime.comm.group import Group
+from holdfast.runtime.comm.group import GlooBackend, Group
 
 TIMES = 300
 
@@ -61,3 +61,23 @@ def test_the_error_of_an_operation_does_not_keep_the_process_group_from_the_reap
     group.close()
     assert group._reaper.wait(30)
     assert alive() is None, kept
+
+
+def test_a_receive_that_an_error_left_behind_does_not_make_gloo_spin_for_ever() -> None:
+    one, other = groups = [
+        Group(generation=1, rank=rank, world_size=2, backend=GlooBackend("127.0.0.1"), ask=print) for rank in (0, 1)
+    ]
+    addresses = {group.rank: group.open() for group in groups}
+    for group in groups:
+        group.form((0, 1), addresses)
+    for _ in range(3):  # until the connection stands
+        works = one.irecv(torch.zeros(1), 1, 0), other.isend(torch.zeros(1), 0, 0)
+        one.wait(works[0])
+        other.wait(works[1])
+    del works
+    assert not one._unfinished
+    one.irecv(torch.zeros(1), 1, 0)
+    other.wait(other.isend(torch.ones(1), 0, 0))
+    for group in groups:
+        group.close()
+    assert all(group._reaper.wait(20) for group in groups)
