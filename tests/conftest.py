@@ -8,6 +8,7 @@ Examples of a property test have no time limit of their own, which a busy machin
 time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones each time; `make test-long` does.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -40,6 +41,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if given is not None:
             more = settings(given, max_examples=factor * given.max_examples, derandomize=False)
             test._hypothesis_internal_use_settings = more
+
+
+@pytest.fixture(autouse=True, scope="module")
+def small_heap() -> None:
+    """Hide what earlier files left from the collector, as a zygote does: each engine scans the heap for modules."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

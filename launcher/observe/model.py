@@ -256,6 +256,11 @@ class RunModel:
                 self._recovered(time, trainer, event)
             case "inexact":
                 self.inexact.setdefault(trainer, int(event["since"]))
+            case "straggler":
+                slow = f"rank {event['rank']} on {event['host']} takes {event['slowdown']} times as long as expected"
+                self.log.append(LogLine(time, "straggler", slow))
+            case "stop_notice":
+                self.log.append(LogLine(time, "stop notice", f"{event['name']}: {event['state']}"))
             case "trainer":
                 self.log.append(LogLine(time, "trainer", f"trainer {trainer} of the script begins"))
             case "stop":

@@ -14,6 +14,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ..ties import living
 from .state import bare
 
 
@@ -21,9 +22,7 @@ def overlooked(given: Collection[Any]) -> list[str]:
     """Classes of the optimizers, schedulers and scalers that neither are `given` nor belong to something that is."""
     gc.collect()  # a scheduler and its optimizer know each other: those that the script has dropped may still be there
     kept = {id(part) for thing in given for part in (thing, *_parts(thing))}
-    alive = gc.get_objects()
-    kinds = {kind for kind in set(map(type, alive)) if issubclass(kind, (Optimizer, LRScheduler, GradScaler))}
-    found = [thing for thing in alive if type(thing) in kinds and id(thing) not in kept]
+    found = [thing for kind in (Optimizer, LRScheduler, GradScaler) for thing in living(kind) if id(thing) not in kept]
     return sorted(type(thing).__name__ for thing in found if not isinstance(thing, GradScaler) or thing.is_enabled())
 
 

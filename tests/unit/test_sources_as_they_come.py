@@ -216,7 +216,7 @@ def test_tied_weights_load_under_each_of_their_names(tmp_path: Path) -> None:
 
 def test_a_file_of_before_1_6_is_called_that(capsys: Capture, tmp_path: Path) -> None:
     torch.save({"w": torch.ones(2)}, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
-    assert run("inspect", tmp_path / "old.pt") == 1
+    assert run("inspect", tmp_path / "old.pt") == 2
     said = capsys.readouterr().err
     assert "before 1.6" in said
     assert "torch.save it again" in said
