@@ -51,8 +51,8 @@ demo-neighbours: venv  ## killed stages rebuilt from their neighbours, no snapsh
 # Files side by side, each in one process: jobs that wait for clocks leave the cores to what computes, and tests of one
 # file share their unbroken runs. The files with jobs first, so that none of them is left over for the end.
 test: venv  ## what a change can break, in minutes
-	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --durations 10 \
-		tests/multiprocess tests/sim tests/property tests/unit $(ARGS)
+	$(BIN)/pytest -q -n 4 --dist loadfile --no-loadscope-reorder --durations 10 \
+		tests/multiprocess tests/sim tests/unit tests/property $(ARGS)
 
 # The sources as they are come before what is installed: nothing is built after an edit.
 try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test_keep.py -k half'

@@ -123,7 +123,7 @@ def run_job(
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(WORLD_SIZE),
             "--standbys", "2", "--lease-min", "1.0", "--events", str(folder / "events.jsonl"),
             *OPTIONS.get(layout, []), "--faults", ";".join(faults or []), str(SCRIPT),
-            "--preset", "tiny", "--steps", str(STEPS), "--microbatches", str(MICROBATCHES), "--microbatch-size", "2",
+            "--preset", "nano", "--steps", str(STEPS), "--microbatches", str(MICROBATCHES), "--microbatch-size", "2",
             "--context", "32", "--validate-every", "16", "--out", str(folder / "state"), *LAYOUTS[layout],
         ]  # fmt: skip
         started = time.monotonic()

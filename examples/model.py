@@ -84,6 +84,7 @@ class DecoderConfig:
 
 
 PRESETS: Final[Mapping[str, DecoderConfig]] = {
+    "nano": DecoderConfig(dim=32, layers=2, heads=2, context=64),  # four units, one for each rank of a test
     "tiny": DecoderConfig(dim=32, layers=6, heads=2, context=64),  # 0.10 M parameters: tests
     "demo": DecoderConfig(dim=128, layers=8, heads=4, context=128),  # 1.67 M: learns in a minute on two cores
     "small": DecoderConfig(dim=192, layers=12, heads=6, context=256),  # 5.41 M: convergence runs

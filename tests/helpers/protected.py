@@ -22,6 +22,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import warm
+
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
 from holdfast.ckpt.memory.client import MappedHalf, SmpClient
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
@@ -111,11 +113,11 @@ class Host:
         """The protector alone."""
         reading, writing = os.pipe()
         command = [sys.executable, "-m", "holdfast.ckpt.parity", "--smp", self.smp, "--control", self.control]
-        command += ["--job", JOB, "--bind", "127.0.0.1:0", "--token-env", "TEST_TOKEN", "--news-fd", str(writing)]
+        command += ["--job", JOB, "--bind", "127.0.0.1:0", "--token-env", "TEST_TOKEN", "--news-fd", "1"]
         command += ["--nice", "0"]
         quiet = None if os.environ.get("PROTECT_LOG") else subprocess.DEVNULL
-        self.protector = subprocess.Popen(
-            command, env={**os.environ, **ENVIRONMENT}, stdin=subprocess.DEVNULL, stderr=quiet, pass_fds=[writing]
+        self.protector = warm.Popen(
+            command, env={**os.environ, **ENVIRONMENT}, stdin=subprocess.DEVNULL, stderr=quiet, stdout=writing
         )
         os.close(writing)
         with os.fdopen(reading, "rb") as ready:

@@ -17,14 +17,17 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import inspect
 import json
 import os
+import runpy
 import select
 import signal
 import socket
 import subprocess
 import sys
+import traceback
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -33,13 +36,19 @@ from typing import Any, Final, NoReturn
 AGENT: Final = (
     "holdfast.launcher.agent.torch_agent",
     "holdfast.launcher.agent.spare",
+    "holdfast.launcher.cli.arguments",
+    "holdfast.launcher.cli.run",
     "torch.distributed.elastic.rendezvous.c10d_rendezvous_backend",
     "torch.distributed.elastic.rendezvous.dynamic_rendezvous",
     "torch.distributed.pipelining",
     "torch.distributed.run",
 )
+SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity")
+"""Their imports take a third of a second, and each host of each job has them."""
 # Read when Python, torch or gRPC start: a program that has others gets an image of its own.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_")
+PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
+EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
 _IMAGES: Final[dict[frozenset[tuple[str, str]], socket.socket]] = {}
 
@@ -69,8 +78,7 @@ class Popen(subprocess.Popen):
         self._status = ours
         self.pid = int(ours.recv(64))
         self._child_created = True
-        pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
-        self._close_pipe_fds(*(call[name] for name in pipes))
+        self._close_pipe_fds(*(call[name] for name in PIPES))
 
     def _internal_poll(self, _deadstate: int | None = None, **_: Any) -> int | None:
         if self._status is None:
@@ -106,7 +114,7 @@ def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]]
         return None
     is_module = words[0] == "-m"
     words = words[is_module:]
-    if words[0].startswith("-") or (is_module and not words[0].startswith("holdfast.")):
+    if words[0].startswith("-") or (is_module and not words[0].startswith(("holdfast.", "torch.distributed.run"))):
         return None
     return words, is_module, enter
 
@@ -176,6 +184,9 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     if enter:
         _enter(enter)
     standby.Zygote.start = staticmethod(_fork_zygote)
+    subprocess.Popen._execute_child = _fork_service
+    is_package = hasattr(sys.modules.get(argv[0]), "__path__")
+    sys.modules.pop(f"{argv[0]}.__main__" if is_package else argv[0], None)  # runpy would warn
     program = zygote.become(zygote.Assignment(environment, argv, is_module, cwd))
     zygote.show(" ".join(argv))  # no rank
     zygote.run_to_exit(program)
@@ -210,6 +221,37 @@ def _enter(command: list[str]) -> None:
         call("mount", hosts, b"/etc/hosts", None, bind, None)
 
 
+def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
+    """An agent's first coordinator and protector as its forks. Once it uses gRPC, which cannot fork, they are fresh."""
+    call = inspect.signature(EXECUTE).bind(popen, *given).arguments
+    words = call["args"]
+    if not isinstance(words, list) or "".join(map(str, words[2:3])) not in SERVICES or "grpc._channel" in sys.modules:
+        EXECUTE(popen, *given)
+        return
+    if pid := os.fork():
+        popen.pid, popen._child_created = pid, True
+        popen._close_pipe_fds(*(call[name] for name in PIPES))
+        return
+    code = 1
+    try:
+        gc.freeze()  # the agent's garbage has descriptors whose numbers will be ours
+        os.setsid()
+        for number, name in enumerate(("p2cread", "c2pwrite", "errwrite")):
+            os.dup2(call[name], number)
+        _close_all_but(*call["pass_fds"])
+        os.environ.update(call["env"])
+        sys.argv = words[2:]
+        zygote.show(" ".join(sys.argv))
+        del sys.modules[f"{words[2]}.__main__"]
+        runpy.run_module(words[2], run_name="__main__")
+    except SystemExit as error:
+        code = error.code
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(code or 0)
+
+
 def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[str, str]) -> Any:
     """The agent's zygote as a fork of the agent, which has imported everything and has no thread yet."""
     from holdfast.launcher.agent import zygote
@@ -226,6 +268,7 @@ def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[s
     if not pid:
         os.setsid()
         _close_all_but(*descriptors)  # among them the agent's end of `control`: with it nobody would see the agent go
+        subprocess.Popen._execute_child = EXECUTE
         os.environ.clear()
         os.environ.update(environment)
         sys.argv = command[command.index("-m") + 1 :]
@@ -240,6 +283,6 @@ if __name__ == "__main__":
         sys.path.pop(0)  # ours; a program gets its own folder
     zygote.show("image for tests")  # before any fork changes its environment: that ends the room for titles
     START: Final = standby.Zygote.start
-    zygote.preload(AGENT)
+    zygote.preload([*AGENT, *(f"{name}.__main__" for name in SERVICES), "holdfast.ckpt.parity.erasure.codec"])
     zygote.settle()
     serve(socket.socket(fileno=int(sys.argv[1])))

@@ -439,7 +439,7 @@ def test_the_script_for_hosts_ends_with_the_same_bits_in_any_layout(tmp_path: Pa
     reference = jobs.reference(tmp_path / "reference", HOSTJOB, *arguments)
     with Hosts(1, folder=tmp_path) as hosts:
         layout = ("--stages", "2", "--replicas", "2", "--step-seconds", "0.2")
-        ended = start_job(hosts, HOSTJOB, (*arguments, *layout), nproc=4, options=("--standbys", "0")).wait(60.0)
+        ended = start_job(hosts, HOSTJOB, (*arguments, *layout), nproc=4).wait(60.0)
     assert ended.codes == {0: 0}, ended.err
     found, expected = ended.state(), reference.state()
     assert found.keys() == expected.keys()

@@ -178,6 +178,7 @@ def test_a_wrapper_that_comes_after_protect_is_refused_in_one_line(tmp_path: Pat
     assert "Traceback" not in str(told.value)
 
 
+@pytest.mark.slow("five jobs")
 def test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact(tmp_path: Path) -> None:
     def idioms(name: str, *options: str, arguments: tuple[str, ...] = ()) -> Ended:
         (tmp_path / name).mkdir()

@@ -81,7 +81,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Any], list[
 def test_ranks_that_die_under_torchrun_leave_no_trace(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, seed: int
 ) -> None:
-    faults = seeded(seed, RANKS, ("kill", "raise", "oom"))[:: 1 if LONG else 3]
+    faults = seeded(seed, RANKS, ("kill", "raise", "oom"))[:: 1 if LONG else 5]
     command = [*TORCHRUN, "--max-restarts", str(2 * len(faults)), *script(tmp_path)]
     with started(tmp_path, command, HOLDFAST_FAULTS=";".join(faults)) as process:
         code = process.wait(DEADLINE_S + 60 * len(faults))
@@ -132,7 +132,8 @@ def saved(folder: Path) -> list[int]:
     return sorted(int(path.parent.name.removeprefix("step-")) for path in folder.glob("step-*/COMMIT"))
 
 
-@pytest.mark.parametrize("launcher", ["torchrun", "holdfast run", "two hosts' torchrun"])
+@pytest.mark.slow("torchrun's ranks import torch, twice")
+@pytest.mark.parametrize("launcher", ["holdfast run", "two hosts' torchrun", *["torchrun"] * LONG])
 def test_a_script_that_names_a_folder_leaves_its_last_step_there_on_sigterm_and_goes_on_from_it(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str
 ) -> None:

@@ -35,15 +35,16 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
 
 def status_of(host: Host) -> dict[str, Any]:
     """What the protector of a host says of itself; asked there, for its socket is not to be seen from elsewhere."""
+    commands = {}
     for pid in host.pids():
         with contextlib.suppress(OSError):
-            words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-            if "holdfast.ckpt.parity" in words:
-                values = dict(pair.partition("=")[::2] for pair in Path(f"/proc/{pid}/environ").read_text().split("\0"))
-                name, job = words[words.index("--control") + 1], words[words.index("--job") + 1]
-                status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, values[env.TOKEN])))
-                return status
-    raise AssertionError(f"no protector on host {host.index}")
+            commands[pid] = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
+    words = next(words for words in commands.values() if "holdfast.ckpt.parity" in words)
+    manager = next(pid for pid, words in commands.items() if "holdfast.ckpt.memory.manager" in words)  # it is no fork
+    values = dict(pair.partition("=")[::2] for pair in Path(f"/proc/{manager}/environ").read_text().split("\0"))
+    name, job = words[words.index("--control") + 1], words[words.index("--job") + 1]
+    status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, values[env.TOKEN])))
+    return status
 
 
 @pytest.fixture

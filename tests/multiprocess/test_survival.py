@@ -97,7 +97,7 @@ class Live:
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "4", "--standbys", "1",
             "--job-id", self.name, "--events", str(self.events_path), *options,
-            str(SCRIPT), "--preset", "tiny", "--steps", "250",
+            str(SCRIPT), "--preset", "nano", "--steps", "600",
             "--microbatches", "8", "--microbatch-size", "2", "--context", "32", "--stages", "4",
             "--step-log", str(folder / "steps.jsonl"), "--out", str(folder / "state"),
         ]  # fmt: skip

@@ -43,7 +43,13 @@ FUZZ = settings(
 )
 EXECUTED: list[str] = []
 WATCHED = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen", "pickle.find_class", "os.fork"})
-sys.addaudithook(lambda event, args: EXECUTED.append(event) if event in WATCHED else None)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def audited() -> None:
+    """Not at the import: a hook stays for ever, and slows every id() of all later tests."""
+    sys.addaudithook(lambda event, args: EXECUTED.append(event) if event in WATCHED else None)
+
 
 MAPPING = """
 [layout]

@@ -169,7 +169,7 @@ helpers.save(Path(sys.argv[2]), disk=helpers.FaultyDisk(int(sys.argv[3]), die=Tr
 """
 
 
-@pytest.mark.parametrize(("mode", "points"), [("plain", 50), ("archive", 12)])
+@pytest.mark.parametrize(("mode", "points"), [("plain", 50 if "HOLDFAST_LONG" in os.environ else 20), ("archive", 12)])
 def test_sigkill_at_any_write_leaves_the_whole_or_nothing_and_is_taken_up(
     tmp_path: Path, mode: str, points: int
 ) -> None:
