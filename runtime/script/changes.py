@@ -15,6 +15,7 @@ import torch
 
 from holdfast.ckpt.memory import metadata as blob
 
+from ..digest import digest
 from ..sharded import local_of
 
 FIRST_STEPS: Final = 16
@@ -47,16 +48,18 @@ def _checksum(tensor: torch.Tensor) -> torch.Tensor:
 def fingerprint(value: Any) -> Any:
     """Equal for two values of metadata if they hold the same; it stays as it is when the value changes."""
     encoded, tensors = blob.encode(value, is_tensor=lambda each: isinstance(each, torch.Tensor))
-    return repr(encoded), [int(_checksum(tensor.detach())) for _, tensor in tensors]
+    return repr(encoded), digest([(path, "", tensor) for path, tensor in tensors])
 
 
-def refill(there: Any, kept: Any) -> Any:
-    """`kept`, in the lists, dictionaries and tensors of `there` where it fits: the script may have names for them."""
+def refill(there: Any, kept: Any, *, inner: bool = False) -> Any:
+    """`kept`, in the list, dictionary or tensor `there` where it fits: the script may have a name for that."""
     if isinstance(there, dict) and isinstance(kept, dict):
-        there.update({key: refill(there.get(key), value) for key, value in kept.items()})
+        filled = {key: refill(there.get(key), value, inner=True) for key, value in kept.items()}
+        there.clear()
+        there.update(filled)
     elif isinstance(there, list) and isinstance(kept, list):
-        there[:] = [*map(refill, there, kept), *kept[len(there) :]]
-    elif isinstance(there, torch.Tensor) and isinstance(kept, torch.Tensor) and there.shape == kept.shape:
+        there[:] = kept
+    elif isinstance(there, torch.Tensor) and isinstance(kept, torch.Tensor) and not inner:
         there.data = kept.to(there.device)
     else:
         return kept

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from ..optimizer import OptimizerState
 from ..sharded import like, local_of
 
-_NUMBERS: Final = (bool, int, float)
+_NUMBERS: Final = (bool, int, float, np.float64)
 
 
 class Flags:
@@ -59,19 +60,19 @@ class Attributes:
     def capture(self) -> dict[str, Any]:
         """Those that are not what they were."""
         return {
-            name: now
+            name: float(now) if isinstance(now, float) else now
             for name, (module, key, first) in self._first.items()
             if (now := module.__dict__.get(key)) is not first and type(now) in _NUMBERS and now != first
         }
 
     def restore(self, kept: Mapping[str, float]) -> list[str]:
         """Undo capture(); returns the names of those that stay different."""
-        for name in kept.keys() & self._first.keys():
-            module, key, _ = self._first[name]
-            if isinstance(kept[name], float) or type(module).__module__.startswith("torch.nn."):
-                setattr(module, key, kept[name])
+        for name in (kept.keys() | self.capture().keys()) & self._first.keys():
+            module, key, first = self._first[name]
+            if isinstance(kept.get(name, first), float) or type(module).__module__.startswith("torch.nn."):
+                setattr(module, key, kept.get(name, first))
         now = self.capture()
-        return [name for name, value in kept.items() if name in self._first and repr(now.get(name)) != repr(value)]
+        return [name for name in self._first if repr(now.get(name)) != repr(kept.get(name))]
 
 
 class WaitingGradients:

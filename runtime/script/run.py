@@ -68,6 +68,7 @@ class Protected:
         self._loader: Any = None
         self._formed: Form | None = None  # what the state was restored by, until the loop goes on
         self._given: list[Any] = []  # to protect(), until we have looked for what was not
+        self._at_first: dict[str, Any] = {}  # `memory` as the loop began
         self._uncommitted = 0
         self._ranks_before = 0  # world size of the state that was loaded
         self._inexact_since = 0  # first step after the job changed its size; 0: it never did
@@ -258,6 +259,9 @@ class Protected:
 
     def steps(self, until: int) -> Iterator[int]:
         """The number of each step that is still to be done; committed when the next one is asked for."""
+        if self.step > until:  # the job is in a later loop of the script, if there is one
+            self._session.done()
+            return
         self._begins()
         self._session.lease.describe(until)
         while self.step < until:
@@ -267,6 +271,7 @@ class Protected:
     def _begins(self) -> None:
         """The loop goes on; later ones of the script go on from it."""
         self._session.done(over=False)
+        self._at_first = dict(self.memory)
         self.draw_on()
         self._told, self._generators = True, None
 
@@ -337,11 +342,13 @@ class Protected:
         """What the loop remembers, and where it is in the data."""
         data = self._batches.state_dict() if self._batches is not None else self._position
         loop = {"told": self._told, "turn": self._turn, "inexact_since": self._inexact_since}
+        loop["replaced"] = [name for name, first in self._at_first.items() if self.memory.get(name) is not first]
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Undo state_dict()."""
-        refill(self.memory, state["memory"])
+        for name, kept in state["memory"].items():
+            self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
         self._told, self._turn = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)

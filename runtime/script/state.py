@@ -19,6 +19,7 @@ import hashlib
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from operator import is_
 from typing import Any, Final
@@ -101,7 +102,9 @@ class ScriptState:
                 raise ConfigError(f"{name} is a ZeroRedundancyOptimizer, whose state is not kept: use fully_shard()")
         self._moving: set[str] = set()
         self._early: set[str] = set()
+        self._thawed = False
         self._register()
+        self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         self._list()
         self.outside = Outside(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
@@ -218,7 +221,7 @@ class ScriptState:
             if not wrapper.parameters_to_ignore and not getattr(wrapper, "_comm_hooks", ()):
                 ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
                 replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
-        if self._named.buffers or self._moving or not all(map(is_torchs, self._trainers.values())):
+        if self._named.buffers or self._moving or self._thawed or not all(map(is_torchs, self._trainers.values())):
             return alone
         found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self._parameters.values()}
         return found.pop() if len(found) == 1 else alone
@@ -291,6 +294,9 @@ class ScriptState:
 
     def _look(self) -> None:
         """Find parameters that change outside of the optimizers' steps."""
+        if not self._thawed and any(parameter.requires_grad for parameter in self._frozen):
+            self._thawed = True  # DDP does not add up its gradients, so replicas differ from now on
+            self._settle()
         versions = {name: parameter._version for name, parameter in self._still.items()}
         if versions == self._versions:
             return
@@ -412,7 +418,7 @@ class ScriptState:
                 if "param_names" in optimizer.param_groups[0]:
                     settings["param_names"] = list(group["names"])
                 optimizer.param_groups.append({**settings, "params": [self._parameters[n] for n in group["names"]]})
-                vars(optimizer)["add_param_group"] = lambda group: None  # the script may add it again before its loop
+                vars(optimizer)["add_param_group"] = partial(_add_if_new, optimizer)
             groups = groups[count:]
         if counts:
             self._register()
@@ -438,9 +444,10 @@ class ScriptState:
             vars(optimizer).pop("add_param_group", None)
 
     def _fingerprints(self) -> dict[str, Any]:
-        self.entries()
+        buffers = [entry.tensor for entry in self.entries() if entry.state == "buffer"]
         metadata = self.metadata()
         parts = {**metadata["user"], "optimizer settings": metadata["groups"], "extra state": metadata["extra"]}
+        parts |= {"buffers of modules": buffers, "waiting gradients": metadata["gradients"]}
         return {name: fingerprint(value) for name, value in parts.items()}
 
     def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:
@@ -454,6 +461,14 @@ class ScriptState:
             local_of(there).copy_(kept.reshape(local_of(there).shape))
         else:
             place.held[place.key] = kept.to(self._device if there is None else there.device, copy=True)
+
+
+def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
+    """add_param_group() of a script that starts again, and may add once more what was restored."""
+    given = [group["params"]] if isinstance(group["params"], torch.Tensor) else list(group["params"])
+    there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
+    if not all(id(one[1] if isinstance(one, tuple) else one) in there for one in given):
+        type(optimizer).add_param_group(optimizer, {**group, "params": given})
 
 
 def bare(optimizer: Any) -> torch.optim.Optimizer:

@@ -384,3 +384,32 @@ def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> 
     state = protect(2, 4, model=model, optimizer=torch.optim.SGD(model.parameters()))
     assert state.peers() == (2,)
     assert all(entry.early for entry in state.entries())
+
+
+def test_replicas_of_what_thaws_under_ddp_are_each_kept(four: None) -> None:
+    model = Tied()
+    del model.counts
+    state = protect(2, 4, model=DistributedDataParallel(model, init_sync=False))
+    assert state.peers() == (0, 1, 2, 3)
+    model.requires_grad_(True)
+    state.entries()
+    assert state.peers() == (2,)
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda script: script.sgd.zero_grad(), "waiting gradients"),
+        (lambda script: setattr(script.model.counts, "mean", torch.ones(3)), "buffers of modules"),
+        (lambda script: script.seen.losses[0].copy_(torch.tensor([1, 0])), "seen"),
+        (lambda script: script.critic.bias.data.add_(1), "critic.bias"),
+    ],
+)
+def test_what_a_script_changes_before_its_loop_goes_on_is_found(change: Callable[[Script], Any], name: str) -> None:
+    script = Script(0)
+    script.critic.bias.sum().backward()
+    script.seen.losses.append(torch.tensor([0, 1]))
+    script.state.mark()
+    assert script.state.changed() == []
+    change(script)
+    assert script.state.changed() == [name]

@@ -34,10 +34,10 @@ def main() -> None:
     run = holdfast.protect(*optimizers.values(), scheduler, **nets)
     nets["shrunk"][0].bias.data.mul_(0.5)
     late = StepLR(optimizers["plain"], 5) if arguments.unkept else None
-    sums = run.memory.setdefault("sums", [])
+    sums, zeros = run.memory.setdefault("sums", []), torch.zeros(1)
     for epoch in run.epochs(arguments.steps // len(loader)):
         scheduler.step()
-        run.memory["sum"] = 0.0
+        run.memory["sum"], run.memory["hidden"] = 0.0, zeros
         nets["shrunk"][0].weight.data.mul_(0.9)
         if epoch == 1:
             nets["thawed"].requires_grad_(True)
@@ -53,6 +53,7 @@ def main() -> None:
                     optimizers[name].step()
                 net.zero_grad()
             nets["polluted"](x).sum().backward()
+            run.memory["hidden"] = run.memory["hidden"] + loss.detach()
             run.memory["sum"] += loss.item()
             if late is not None:
                 late.step()
