@@ -99,7 +99,7 @@ class MemoryFolder:
         self.root = Path(tempfile.mkdtemp(prefix=f"holdfast-{job}-", dir=memory))
         self.path.mkdir()
         self.number = number
-        self.kept = 1
+        self.kept = self.hosts = 1
         self._borrowed = ""  # an entry that only other hosts wrote
         self._most_bytes = int(free * OLDER_PART)
         self._lived_until_s = 0.0

@@ -64,6 +64,8 @@ SERVE_PART: Final = 0.4
 STUCK_S: Final = 60.0
 """The agent's loop comes round every second; after this it counts as stuck."""
 STATUS_S: Final = 2.0
+OWN_HOSTS: Final = f"{OWN}.hosts"
+"""File with the number of hosts that the job had when it saved HOLDFAST_MEMORY."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +116,7 @@ class HostServices:
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
         self._door: socket.socket | None = None
         self.memory: MemoryFolder | None = None
-        self._closed = self._handed_over = False
+        self._closed = self._handed_over = self._idle = False
         self._deadline: float | None = None  # of a run that is stopped
         try:
             why = refusal(self.saving.folder, self.job, self.token, bootstrap)
@@ -190,11 +192,14 @@ class HostServices:
         """Stop a grace before the scheduler does: what it allows after its own SIGTERM is not known here."""
         assert self._loop is not None
         left_s = self.run.end_time - time.time()
-        if left_s > self.saving.grace_s or not self.supervisor.view().managed:
+        if left_s > self.saving.grace_s or not (self.supervisor.view().managed or self._has_own()):
             self._loop.later(1.0, self._watch_time_limit)
         elif not self.ending:
             tell(f"the allocation ends in {left_s:.0f} s: stopping")
             os.kill(os.getpid(), signal.SIGTERM)
+
+    def _has_own(self) -> bool:
+        return self.memory is not None and any(self.memory.held().values())
 
     def _start(self) -> None:
         options, site = self.run.options, self.site
@@ -240,11 +245,12 @@ class HostServices:
         self._run()
 
     def _make_memory(self) -> MemoryFolder | None:
+        founds = self.site.index >= 0
         try:
-            memory = self.run.memory or MemoryFolder(self.job, number=max(0, self.site.index))
-            memory.kept = KEPT if self.site.several else 1
-            if self.run.memory is None and self.saving.folder is not None and self.saving.asked == LATEST:
-                memory.fill(_own_checkpoints(self.saving.folder, memory.number))
+            self.memory = memory = self.run.memory or MemoryFolder(self.job, number=max(0, self.site.index))
+            memory.kept, memory.hosts = KEPT if self.site.several else 1, self.site.hosts
+            if self.run.memory is None and self.saving.folder is not None and self.saving.asked == LATEST and founds:
+                _resume_own(memory, self.saving.folder)
         except OSError as error:
             log.info("%s is not set: %s", env.MEMORY, error)  # few scripts ask for it
             return None
@@ -255,8 +261,9 @@ class HostServices:
         self.run.memory, self.memory = self.memory, None
         if self.run.memory is not None:
             self.run.memory.move()
+        self.run.host = None  # a signal that comes now stops the job
         self.close()
-        self.run.zygote = self.run.host = None
+        self.run.zygote, self.run.saved = None, False
 
     def _make_saver(self, saving: Saving, smp: str, name: str, events: Path) -> SaverProcess:
         site = self.site
@@ -460,6 +467,8 @@ class HostServices:
                 self._saver.child.end(0.0)
         elif self._saver is not None:
             run.saved = self._saver.finish(patience_s)
+        elif self._idle:
+            run.saved = True  # a spare that was not needed has lost nothing
         elif finished or self.site.several or smp is None:
             return  # who ended well has had the time to save what it wants to keep
         elif self.saving.rescue and run.folder is not None and run.events is not None and (halves := smp.halves()):
@@ -471,31 +480,16 @@ class HostServices:
                 run.saved = saver.finish(patience_s)
 
     def _save_own(self) -> None:
-        """What the script has written to memory itself: to --checkpoint-dir, or if the job did not end well."""
-        if self.memory is None:
-            return
-        rescue = self.saving.rescue and not self.memory.ended_well
-        folder = self.saving.folder or (self.run.folder if rescue else None)
-        if folder is None:
-            return
-        try:
-            path = self.memory.copy_to(_own_checkpoints(folder, self.memory.number))
-            for writer in () if self.memory.ended_well else self.memory.held().keys() - {self.memory.number}:
-                mirrored = self.memory.copy_to(_own_checkpoints(folder, writer), writer)  # that host may be lost
-                path = path or mirrored
-        except OSError as error:
-            tell(f"the checkpoint in {env.MEMORY} is lost: {error}")
-            return
-        if path is not None:
-            self.run.saved = True
-            again = f"; go on with --checkpoint-dir {os.path.relpath(folder)} --resume latest"
-            tell(f"{path.name} saved: {path}{'' if self.memory.ended_well else again}")
+        if self.memory is not None and (saved := save_own(self.memory, self.saving, self.run.folder)) is not None:
+            protected = self._supervisor is not None and self._supervisor.view().managed
+            self.run.saved = saved and (self.run.saved or not protected)
 
     def close(self) -> None:
         """End everything; harmless to repeat. After the ranks have ended: the socket is their lifeline."""
         if self._closed:
             return
         self._closed = True
+        self._idle = self.site.index < 0 and self._supervisor is not None and not self._supervisor.has_ranks
         finished = self._supervisor is None or self._supervisor.finished
         with contextlib.ExitStack() as stack:
             # Run in reverse order, each whatever the others do.
@@ -532,6 +526,42 @@ class HostServices:
     def _kill_unknown(self) -> None:
         if self._supervisor is not None and not self._supervisor.attached:
             kill_leaders(())  # a signal came while torch was starting ranks: it lost count of them
+
+
+def save_own(memory: MemoryFolder, saving: Saving, run: Path | None) -> bool | None:
+    """Copy what the script has written to memory to --checkpoint-dir; without one to `run`, unless the job ended well.
+
+    Returns whether it is on disk; None if there was nothing to copy.
+    """
+    folder = saving.folder or (run if saving.rescue and not memory.ended_well else None)
+    if folder is None or not memory.path.is_dir():
+        return None
+    try:
+        path = memory.copy_to(_own_checkpoints(folder, memory.number))
+        for writer in () if memory.ended_well else memory.held().keys() - {memory.number}:
+            mirrored = memory.copy_to(_own_checkpoints(folder, writer), writer)  # that host may be lost
+            path = path or mirrored
+        if path is None:
+            return None
+        if memory.hosts > 1 or (folder / OWN_HOSTS).exists():
+            (folder / OWN_HOSTS).write_text(str(memory.hosts))
+    except OSError as error:
+        tell(f"the checkpoint in {env.MEMORY} is lost: {error}")
+        return False
+    again = f"; go on with --checkpoint-dir {os.path.relpath(folder)} --resume latest"
+    tell(f"{path.name} saved: {path}{'' if memory.ended_well else again}")
+    return True
+
+
+def _resume_own(memory: MemoryFolder, folder: Path) -> None:
+    """Undo save_own(). Raises ConfigError if no host would read some part; parts of an earlier, larger job are left."""
+    hosts = memory.hosts
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        hosts = int((folder / OWN_HOSTS).read_text())
+    if any(_own_checkpoints(folder, host).is_dir() for host in range(memory.hosts, hosts)):
+        raise ConfigError(f"{folder} has checkpoint parts of {hosts} hosts: resume on as many, not {memory.hosts}")
+    if memory.number < hosts:
+        memory.fill(_own_checkpoints(folder, memory.number))
 
 
 def _own_checkpoints(folder: Path, host: int) -> Path:

@@ -205,6 +205,11 @@ class Supervisor:
         states = {slot.state for slot in self._watcher.slots.values()}
         return self._done if self._several else states == {SlotState.FINISHED}
 
+    @property
+    def has_ranks(self) -> bool:
+        """Whether this host was given any."""
+        return bool(self._watcher.slots)
+
     def locked(self) -> threading.RLock:
         """The lock under which torch's tables do not change."""
         return self._lock

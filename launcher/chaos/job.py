@@ -65,6 +65,7 @@ class JobUnderTest:
         self._token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
         self._client: ControlClient | None = None
         self._verified = ""
+        self._inherited = psutil.Process().children()  # of a shell that became us: a `tee`, a sidecar
         become_subreaper()
 
     def start(self, host: int, *, join: bool = False) -> None:
@@ -98,6 +99,9 @@ class JobUnderTest:
         """Living processes of the job, or of one of its hosts."""
         there = self.hosts[host].pids() if self.hosts is not None and host is not None else None
         ours = [one for one in psutil.Process().children(recursive=True) if there is None or one.pid in there]
+        for other in self._inherited:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                ours = list(set(ours) - {other, *other.children(recursive=True)})
         return [one for one in ours if (stat := read_stat(one.pid)) is not None and not stat.exiting]
 
     def interrupt(self, number: int, frame: object) -> None:

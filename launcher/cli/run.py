@@ -259,8 +259,15 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.errors import record
 
+    from ..agent.site import save_own
+
     _check_history(run.saving)
-    record(torchrun.run)(arguments)
+    try:
+        record(torchrun.run)(arguments)
+    finally:
+        if run.memory is not None:  # it was on its way from one set of hosts to the next
+            run.saved = save_own(run.memory, run.saving, run.folder) or run.saved
+            run.memory.close()
 
 
 def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:

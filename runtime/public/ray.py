@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +28,7 @@ from holdfast.proto.errors import ConfigError
 POLL_S: Final = 0.2
 ANSWER_S: Final = 10.0
 """At the end of the job an actor that does not answer for so long has no node, and is not waited for."""
+PAUSE_MOST_S: Final = 120.0
 KILLS_MAX: Final = 10
 """An agent that is killed so often on one node, for its memory perhaps, fails the job."""
 
@@ -42,8 +44,9 @@ class _Agent:
     def run(self, arguments: list[str]) -> int:
         address = ray.util.get_node_ip_address()
         command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--local-addr", address, *arguments]
-        kills = 0
+        kills, pause_s = 0, 0.0
         while kills < KILLS_MAX:
+            began = time.monotonic()
             with self._lock:
                 if self._stopped.is_set():
                     return exits.AGAIN
@@ -57,6 +60,9 @@ class _Agent:
             if self._stopped.is_set() and code not in (exits.AGAIN, -signal.SIGTERM):
                 break
             kills += code < 0
+            # While a stop notice stands, each agent leaves as soon as it has joined.
+            pause_s = min(2 * pause_s + 1, PAUSE_MOST_S) if time.monotonic() - began < PAUSE_MOST_S else 0.0
+            self._stopped.wait(pause_s)
         return exits.FAILED
 
     def ping(self) -> None:

@@ -17,10 +17,11 @@ import pytest
 import torch
 
 from holdfast.ckpt.rpc import Key, connect
-from holdfast.launcher.agent import memory_folder
+from holdfast.launcher.agent import memory_folder, site
 from holdfast.launcher.agent.memory_folder import SETTLED_S, MemoryFolder
 from holdfast.launcher.agent.memory_mirror import BLOCK_BYTES, MemoryMirror, choose
-from holdfast.proto.errors import JobFailed
+from holdfast.launcher.agent.saving import Saving
+from holdfast.proto.errors import ConfigError, JobFailed
 
 
 @pytest.fixture
@@ -199,3 +200,16 @@ def test_each_host_gets_the_parts_of_all_and_its_own_file_of_a_name_that_all_use
         assert restart() == ["step-2"] * 3, "a host that writes nothing holds nobody back"
         with closing(connect(mirrors[0].address, Key("j", "t"), patience_s=60)) as channel, pytest.raises(EOFError):
             channel.ask({"op": "read", "writer": 0, "file": "../../../../etc/passwd", "at": 0})
+
+
+def test_a_save_that_fails_says_so_and_parts_of_more_hosts_are_not_resumed_in_silence(
+    memory: MemoryFolder, tmp_path: Path
+) -> None:
+    torch.save({}, memory.path / "step-1.pt")
+    (tmp_path / "file").touch()
+    assert site.save_own(memory, Saving(folder=tmp_path / "file"), None) is False
+    memory.number, memory.hosts = 2, 3
+    assert site.save_own(memory, Saving(folder=tmp_path), None)
+    memory.number, memory.hosts = 0, 2
+    with pytest.raises(ConfigError, match="parts of 3 hosts: resume on as many, not 2"):
+        site._resume_own(memory, tmp_path)
