@@ -75,7 +75,10 @@ def open(path: Path) -> Checkpoint:
             _check_numbered(root, names)
         headers = _every(builder, root, names)
     unread = [name for name in names if name not in headers]
-    notes = {"notes": [f"not read, since the model is whole without: {some(unread)}"]} if unread else {}
+    said = [f"not read, since the model is whole without: {some(unread)}"] if unread else []
+    if beside := sorted(one.name for name in ("generation_config.json", "tokenizer*") for one in path.glob(name)):
+        said.append(f"no part of a checkpoint, copy them where they are needed: {some(beside)}")
+    notes = {"notes": said} if said else {}
     config = root / "config.json"
     metadata: dict[str, Any] = {"source": {"framework": "safetensors", "version": "", "mesh": {}, **notes}}
     client = _texts(builder, headers)

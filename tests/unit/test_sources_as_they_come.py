@@ -293,3 +293,11 @@ def test_what_only_other_ranks_of_deepspeed_saved_is_a_loss_with_a_name(capsys: 
     assert "other ranks' values that differ: seed" in capsys.readouterr().err
     assert run("convert", tmp_path / "ds0", tmp_path / "ours", "--allow-lossy") == 0
     assert run("convert", tmp_path / "ours", tmp_path / "again") == 0, "it was agreed to once"
+
+
+def test_a_models_tokenizer_is_not_left_behind_in_silence(capsys: Capture, tmp_path: Path) -> None:
+    (tmp_path / "model").mkdir()
+    save_file({"w": torch.ones(2)}, tmp_path / "model" / "model.safetensors")
+    (tmp_path / "model" / "tokenizer.json").touch()
+    assert run("convert", tmp_path / "model", tmp_path / "ours") == 0
+    assert "tokenizer.json" in "".join(capsys.readouterr())
