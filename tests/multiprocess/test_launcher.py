@@ -109,8 +109,9 @@ class Job:
         found = {}
         for path in Path("/proc").glob("[0-9]*"):
             try:
-                # A fork of a warm process shows the environment of that; but all of a job begin in its folder.
-                if (path / "cwd").resolve() == self.folder or self.mark.encode() in (path / "environ").read_bytes():
+                # A fork of a warm process shows the environment of that; but all of a job work or log in its folder.
+                here = any((path / link).readlink().is_relative_to(self.folder) for link in ("cwd", "fd/2"))
+                if here or self.mark.encode() in (path / "environ").read_bytes():
                     found[int(path.name)] = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode()
             except OSError:
                 continue
