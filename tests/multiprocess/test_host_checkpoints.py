@@ -78,6 +78,7 @@ def test_what_two_hosts_save_together_goes_on_on_one_in_another_layout(run: Any,
     assert compare(resumed, unbroken) == []
 
 
+@pytest.mark.slow("waits for the savers of lost hosts")
 def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_leaves_a_last_one(
     run: Any, unbroken: Any, tmp_path: Path
 ) -> None:

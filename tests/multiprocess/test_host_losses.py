@@ -131,6 +131,7 @@ def test_a_host_that_is_cut_off_stops_within_its_lease_and_serves_as_a_spare_whe
     assert "silent" in lost[0]["reason"]
 
 
+@pytest.mark.slow("waits for a host's lease")
 def test_a_majority_that_loses_the_coordinator_in_a_partition_goes_on_without_it(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     job.hosts.partition({0}, {1, 2})
@@ -143,6 +144,7 @@ def test_a_majority_that_loses_the_coordinator_in_a_partition_goes_on_without_it
     assert [event["on"] for event in formed] == [0, 1], "the minority must not have formed a generation"
 
 
+@pytest.mark.slow("waits for a host's lease")
 def test_a_host_that_loses_power_says_nothing_and_is_given_up_after_its_lease(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     job.hosts[1].power_off()

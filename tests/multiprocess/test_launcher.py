@@ -213,6 +213,7 @@ def is_asleep(pid: int) -> bool:
     return stat is not None and stat.state == "S"
 
 
+@pytest.mark.slow("each rank imports torch")
 def test_without_standbys_a_fresh_process_takes_the_slot(job: Job) -> None:
     assert job.run("--nproc-per-node", "2", "--standbys", "0", MANAGED, "30", "0.1", "kill=1:0:3") == 0, job.err
     started = [event for event in job.events() if event["event"] == "rank_started" and event["incarnation"] == 1]

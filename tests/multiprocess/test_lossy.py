@@ -141,6 +141,7 @@ def test_a_lost_stage_alone_goes_back_to_its_older_copy_also_that_of_the_embeddi
 
 
 @pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
+@pytest.mark.slow("four hosts, and the run that they are compared with")
 def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_hosts_that_are_left(tmp_path: Path) -> None:
     arguments = ["--steps", "24"]
     with Hosts(4) as hosts:

@@ -75,6 +75,7 @@ def rebuild_all(made: Cluster, lost: Sequence[int], host: Host, step: int) -> li
 
 
 @pytest.mark.parametrize(("k", "m"), CODES)
+@pytest.mark.slow("36 combinations of eight hosts")
 def test_every_loss_of_up_to_m_hosts_is_rebuilt_bit_for_bit(k: int, m: int) -> None:
     with cluster(sizes(k + m, seed=k), k + m) as made:
         placement = made.place((k, m))

@@ -62,6 +62,7 @@ SEEDS = (
 )
 
 
+@pytest.mark.slow("hundreds of histories")
 def test_a_job_goes_on_with_the_ranks_that_there_are_and_ends_at_its_last_step() -> None:
     ends: Counter[str] = Counter()
     for seed in SEEDS:

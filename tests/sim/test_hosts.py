@@ -120,6 +120,7 @@ def test_seeds_end_at_the_last_step_or_in_one_line_that_had_to_be() -> None:
             assert ends[what] > len(SEEDS) // 20, f"too little happened: {ends}"
 
 
+@pytest.mark.slow("hundreds of histories")
 def test_losses_within_what_status_promises_are_always_survived() -> None:
     rebuilt = 0
     for seed in SEEDS if len(SEEDS) == 1 else range(250):
