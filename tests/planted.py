@@ -62,14 +62,14 @@ fence: a generation that ended while it was formed is begun
     runtime/rank_protocol.py ─▶ unit/test_rank_protocol.py
     if self.target > generation: ─▶ if self.target > generation and self._form is None:
 halves: the step with parity is overwritten
-    runtime/halves.py ─▶ unit/test_keep.py
-    needed = {protected} if protected != NO_STEP else {sealed} ─▶ needed = {sealed}
+    proto/recovery/durability.py ─▶ unit/test_keep.py
+    found = {protected} if protected != NO_STEP else {sealed} ─▶ found = {sealed}
 parity: where all other data are zeros, a factor is forgotten
     ckpt/parity/erasure/matrix.py ─▶ unit/test_erasure.py property/test_erasure_oracle.py
     elif len(needed) == 1 and needed[0][1] == 1: ─▶ elif len(needed) == 1:
-placement: lost parity does not count as lost
+placement: a stripe is thought to survive one loss more than it does
     ckpt/parity/placement/place.py ─▶ property/test_placement.py
-    len(touched) + sum(host in gone for host in stripe.parity) > placement.m ─▶ len(touched) > placement.m
+    spare = m - sum( ─▶ spare = m + 1 - sum(
 rebuild: the newer of two whole snapshots is overwritten
     ckpt/parity/rebuild.py ─▶ unit/test_protect.py
     return min(halves, key= ─▶ return max(halves, key=
@@ -127,6 +127,15 @@ end of programs: after an exception exit handlers are not run
 stopping: ranks are ended although some still copy their last step
     launcher/agent/detector.py ─▶ unit/test_ending.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
+gloo: an operation that an error has left behind is dropped at once
+    runtime/comm/group.py ─▶ unit/test_group_close.py
+    self._unfinished[id(work)] = work ─▶ pass
+optimizer: moments come back with other strides than their parameters
+    runtime/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
+scripts: what runs before the loop takes effect twice
+    runtime/script/run.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    if changed := self._state.changed(): ─▶ if changed := []:
 """  # noqa: E501
 
 
@@ -148,6 +157,8 @@ def bugs() -> list[Bug]:
 
 def copied(source: Path, target: Path) -> Path:
     """The four packages as they are imported; with the times of their files, so that what is compiled stays so."""
+    # Without its __init__.py the copy is a namespace package, and an installed holdfast is imported instead.
+    shutil.copytree(source / "runtime" / "public", target / "holdfast")
     for package in PACKAGES:
         shutil.copytree(source / package, target / "holdfast" / package)
     return target

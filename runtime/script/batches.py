@@ -287,7 +287,7 @@ class _Read:
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
-        self._draws = type(loader) not in (list, tuple)
+        self._draws = type(loader) not in (list, tuple, range)
         self._shuffler = Shuffler(loader)
         self._keeper = _keeper(loader)
         self.exact = _unsure(loader, self._keeper) if self._draws else ""

@@ -344,7 +344,7 @@ def test_one_that_knows_its_position_reads_only_the_last_batch_again() -> None:
 
 
 def test_it_says_what_may_be_other_data_after_a_restart() -> None:
-    assert Batches([1]).exact == Batches(DataLoader(Images(), shuffle=True)).exact == ""
+    assert Batches([1]).exact == Batches(range(2)).exact == Batches(DataLoader(Images(), shuffle=True)).exact == ""
     assert "Stream" in Batches(Stream()).exact
     assert "DataLoader" in Batches(DataLoader(Told(), num_workers=1)).exact
     data = Images()
