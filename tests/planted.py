@@ -67,9 +67,9 @@ halves: the step with parity is overwritten
 parity: where all other data are zeros, a factor is forgotten
     ckpt/parity/erasure/matrix.py ─▶ unit/test_erasure.py property/test_erasure_oracle.py
     elif len(needed) == 1 and needed[0][1] == 1: ─▶ elif len(needed) == 1:
-placement: a stripe is thought to survive one loss more than it does
+placement: lost parity does not count as lost
     ckpt/parity/placement/place.py ─▶ property/test_placement.py
-    spare = m - sum( ─▶ spare = m + 1 - sum(
+    stripe.data] + list(stripe.parity)) ─▶ stripe.data])
 rebuild: the newer of two whole snapshots is overwritten
     ckpt/parity/rebuild.py ─▶ unit/test_protect.py
     return min(halves, key= ─▶ return max(halves, key=
@@ -86,7 +86,7 @@ takeover: of each coordinator only the first word is learnt
     launcher/agent/protocol.py ─▶ unit/test_agent_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
 rank: a coordinator that is new does not hear of the join that the last one heard
-    runtime/rank_protocol.py ─▶ sim/test_hosts.py::test_losses_within_what_status_promises_are_always_survived
+    runtime/rank_protocol.py ─▶ sim/test_hosts.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 agent: what it promises is forgotten at once
     launcher/agent/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
