@@ -57,6 +57,7 @@ def saving(folder: Path, every: int, keep: int = 9) -> tuple[str, ...]:
     return ("--checkpoint-dir", str(folder), "--checkpoint-every", str(every), "--checkpoint-keep", str(keep))
 
 
+@pytest.mark.slow("a job of two hosts, its resumption, and the unbroken run")
 def test_what_two_hosts_save_together_goes_on_on_one_in_another_layout(run: Any, unbroken: Any, tmp_path: Path) -> None:
     """Replicas over hosts: half of each stage's state is snapshotted on either."""
     folder = tmp_path / "runs"

@@ -486,8 +486,9 @@ def left(tmp_path: Path) -> list[str]:
 def test_without_a_lease_the_manager_ends_and_removes_what_it_was_told_to(
     tmp_path: Path, short: Callable[[float], Smp]
 ) -> None:
-    smp = short(0.3)
-    with rank(smp, 0, "4") as process:
+    smp = short(2.0)
+    # A lease of our own while the rank starts, which may take any time.
+    with smp.client("standby"), rank(smp, 0, "4") as process:
         admin = smp.client("admin")
         assert smp.process.poll() is None
         process.kill()
@@ -498,9 +499,9 @@ def test_without_a_lease_the_manager_ends_and_removes_what_it_was_told_to(
 
 
 def test_a_lease_keeps_the_manager_beyond_its_ttl(short: Callable[[float], Smp]) -> None:
-    smp = short(0.1)
+    smp = short(2.0)  # it runs from the manager's start, before we can connect
     with smp.client("standby"), pytest.raises(subprocess.TimeoutExpired):
-        smp.process.wait(0.5)
+        smp.process.wait(3.0)
     assert smp.process.wait(DEADLINE_S) == 0
 
 

@@ -52,6 +52,7 @@ def owner(checkpoint: Checkpoint, file: str, offset: int) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("archive", [False, True])
+@pytest.mark.slow("verifies a checkpoint for each bit")
 def test_a_thousand_flipped_bits_are_each_found_at_their_place(tmp_path: Path, archive: bool) -> None:
     home = tmp_path / "c"
     checkpoint = helpers.save(home, options=WriteOptions(fsync=False, archive=archive))
