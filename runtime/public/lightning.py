@@ -14,6 +14,7 @@ module adds in on_save_checkpoint().
 
 from __future__ import annotations
 
+from math import nan
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -41,7 +42,7 @@ class _Keeper(Callback):  # type: ignore[misc]
     def __init__(self, trainer: Trainer, every: int) -> None:
         self._trainer, self._every = trainer, every
         self._counts: dict[str, Any] | None = None
-        self._waits = True
+        self._waits, self._loss = True, 0.0
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Everything is wrapped and on its device, and no step is done."""
@@ -71,8 +72,9 @@ class _Keeper(Callback):  # type: ignore[misc]
         """The step before has been logged, validated and saved."""
         self._commit()
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
         """A batch is used."""
+        self._loss += (outputs or {}).get("loss", nan) if pl_module.automatic_optimization else nan
         self._epochs.used += 1
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -82,8 +84,8 @@ class _Keeper(Callback):  # type: ignore[misc]
 
     def _commit(self) -> None:
         if self._trainer.global_step != self._committed:
-            self._committed = self._trainer.global_step
-            self._run.commit()
+            self._committed, loss, self._loss = self._trainer.global_step, self._loss, 0.0
+            self._run.commit(float(loss))
 
     def _on_run_start(self, fetcher: Any) -> None:
         """Instead of the epoch loop's own method, which follows on its reset() for a new epoch."""

@@ -13,6 +13,7 @@ Start the script with `holdfast run` instead of torchrun. Not here: DeepSpeed, w
 from __future__ import annotations
 
 import json
+import math
 import os
 from typing import Any, Final
 
@@ -82,7 +83,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     def _commit(self) -> None:
         if self._trainer.state.global_step != self._committed:
             self._committed = self._trainer.state.global_step
-            self._run.commit()
+            logged = [one for one in self._trainer.state.log_history[-3:] if one.get("step") == self._committed]
+            self._run.commit(next((float(one["loss"]) for one in logged if "loss" in one), math.nan))
 
     # ---- instead of the Trainer's own methods ---------------------------------------------------------
 

@@ -81,6 +81,10 @@ class Batches:
         """Batches of this epoch so far."""
         return self._at.taken
 
+    def may_read(self, dataset: Any) -> bool:
+        """Whether a DataLoader over `dataset` may be what gives these batches."""
+        return isinstance(dataset, _Samples) or isinstance(self._source, _Read)
+
     def __next__(self) -> Any:
         """The next batch, if need be of the next epoch. After an error the next call tries the same batch again."""
         while (batch := self.within()) is END:

@@ -38,7 +38,7 @@ from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import keep_buckets
 from .changes import refill
 from .foreign import Foreign, connect
-from .overlooked import overlooked
+from .overlooked import COMMITS, overlooked
 from .saving import CheckpointRequest
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
@@ -68,6 +68,8 @@ class Protected:
         self._loader: Any = None
         self._formed: Form | None = None  # what the state was restored by, until the loop goes on
         self._given: list[Any] = []  # to protect(), until we have looked for what was not
+        self._loop: Iterator[tuple[int, Any]] | None = None
+        self._overlooked: Iterator[list[str]] = iter(())
         self._at_first: dict[str, Any] = {}  # `memory` as the loop began
         self._uncommitted = 0
         self._ranks_before = 0  # world size of the state that was loaded
@@ -145,9 +147,10 @@ class Protected:
         batch after a failure. A step is committed when the next one is asked for. Without `until`, in a loop over
         epochs(), it gives what is left of the epoch.
         """
-        if until is None:
-            yield from self._left_of_epoch(loader)
-            return
+        self._loop = self._left_of_epoch(loader) if until is None else self._until(loader, until)
+        return self._loop
+
+    def _until(self, loader: Iterable[Any], until: int) -> Iterator[tuple[int, Any]]:
         batches = self.reads(lambda: Batches(loader))
         for step in self.steps(until):
             yield step, self._session.guarded(lambda: next(batches))
@@ -296,6 +299,9 @@ class Protected:
         session.injector.at("commit", state.step + 1)
         if self._first:
             self._first_commit()
+        if others := [name for name in next(self._overlooked, ()) if name not in state.outside.names]:
+            self.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
+            state.outside.names += others
         state.outside.look()
         if keep:
             snapshots.fence()  # it is copied, unless nothing has changed since
@@ -320,9 +326,8 @@ class Protected:
         """The script has made all that it trains with."""
         self._formed, given, self._given = None, self._given, []
         self._state.unmark()
-        if given and (others := overlooked(given)):
-            self.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
-            self._state.outside.names += others
+        if given:
+            self._overlooked = overlooked(given, self.memory, self._loop, self._batches)
 
     def _wrapped(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
         """A wrapper that comes later would put rank 0's buffers over those that were kept, and cut buckets anew."""
@@ -463,7 +468,7 @@ def protect(
     """
     kept = {**labelled(objects), **named}
     run = Protected(kept, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
-    run._given = [] if run.step else list(kept.values())
+    run._given = [] if run.step >= COMMITS else list(kept.values())
     return run
 
 
