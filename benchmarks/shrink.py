@@ -38,6 +38,7 @@ from table import Report, add_markdown, shown, spread
 MICROBATCHES, LOST_AT, BACK_AT, STEPS = 16, 20, 40, 65
 SLOWDOWN, SLOW_AT = 3, 12
 DEADLINE_S = 300.0
+BALLAST = "SHRINK_LAYER_MB"
 
 
 # ---- the job -----------------------------------------------------------------------------------------------
@@ -72,6 +73,8 @@ def train(arguments: argparse.Namespace) -> None:
         def __init__(self) -> None:
             super().__init__()
             self.linear = nn.Linear(8, 8)
+            if size := int(float(os.environ.get(BALLAST, "0")) * 1e6 / 4):
+                self.ballast = nn.Parameter(torch.randn(size), requires_grad=False)
 
         def forward(self, h: torch.Tensor) -> torch.Tensor:
             slow: torch.Tensor = Busy.apply(self.linear(h))  # type: ignore[no-untyped-call]
@@ -213,6 +216,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--grids", default="2x2,4x2", help="stages x replicas")
     parser.add_argument("--layer-ms", type=float, default=1.5, help="forward of one layer")
+    parser.add_argument("--layer-mb", type=float, default=0.0, help="frozen state of a layer, which has to move too")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--case", choices=CASES, default="loss")
     parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
@@ -224,6 +228,7 @@ def main() -> int:
     if arguments.job:
         train(arguments)
         return 0
+    os.environ[BALLAST] = str(arguments.layer_mb)
     case, title = CASES[arguments.case]
     report = Report(arguments.markdown, title)
     grids = [tuple(map(int, grid.split("x"))) for grid in arguments.grids.split(",")]

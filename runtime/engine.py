@@ -106,19 +106,19 @@ class Engine:
         self._trained_ties: tuple[Tie, ...] = ()
         # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
-        self._host()
+        self._host({})
         self._lay_out()
 
     # ---- building -----------------------------------------------------------------------------------
 
-    def _host(self) -> None:
-        """Make the layers that the plan gives this rank, and their optimizer."""
+    def _host(self, built: Mapping[int, torch.nn.Module]) -> None:
+        """Make the layers that the plan gives this rank, but for those that are `built`, and their optimizer."""
         config, identity, layers, device = self.config, self._identity, self.layers, self.device.device
         hosted = self.plan.hosted(self.rank)
         makes = any(not isinstance(layers[unit], torch.nn.Module) for unit in hosted)  # proven, if it replaces another
         first = not identity.incarnation and self.division is AT_FIRST
         before = {id(p) for p in living(torch.nn.Parameter)} if makes and first else None
-        modules = {unit: build_unit(layers[unit], unit, config.seed, device) for unit in hosted}
+        modules = {unit: build_unit(built.get(unit, layers[unit]), unit, config.seed, device) for unit in hosted}
         if before is not None:
             refuse_parts(layers, modules, before, config.seed)
         self.ties = find_ties(layers, modules)
@@ -152,8 +152,8 @@ class Engine:
     def follow(self, division: Partition) -> bool:
         """Be a rank of that partition from now on. Whether it is another one.
 
-        Layers that stay are as they were. Where others come all are made anew, and have no state until load(): but for
-        that of step 0, which is the same wherever it is made.
+        Only layers that come are built. If any come or go there is no state until load(): but for that of step 0, which
+        is the same wherever it is made.
         """
         if division.number == self.division.number:
             return False
@@ -166,22 +166,26 @@ class Engine:
             if self.step:
                 self.forget()
             adjustments = self.adjustments
-            self._let_go()
-            self._host()
+            self._host(self._let_go(mine))
             self._proven.update(self.plan.hosted(self.rank))
             self.adjustments.take_over(adjustments)
         self._lay_out()
         return True
 
-    def _let_go(self) -> None:
-        """Free the memory of the layers that are here, before that of others is taken."""
+    def _let_go(self, staying: Collection[int]) -> dict[int, torch.nn.Module]:
+        """Free memory before that of other layers is taken. Returns what factories made and is still needed."""
+        tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
+        built = {}
         if self.state.optimizer is not None:
             self.state.optimizer.state.clear()
         for unit, module in self.state.modules.items():
             if isinstance(self.layers[unit], torch.nn.Module):
                 module.to("cpu")  # the script's own
+            elif unit in staying and unit not in tied:
+                built[unit] = module
             else:
                 module.to("meta")
+        return built
 
     def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
         return Executor(

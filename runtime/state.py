@@ -62,13 +62,17 @@ def check_layers(layers: Sequence[Any]) -> list[LayerSpec]:
 def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> list[nn.Module]:
     """Parts that the script has put in evaluation mode, to stay there: a frozen batch norm, or a whole frozen layer.
 
-    A model that was loaded is all in evaluation mode, and nobody meant anything by it.
+    A model that was loaded is all in evaluation mode, and nobody meant anything by it. All its layers are put in
+    training mode, also those of other ranks: the answer must be the same when one of them moves here.
     """
-    meant = any(not isinstance(layer, nn.Module) or layer.training for layer in layers)
+    loaded = [layer for layer in layers if isinstance(layer, nn.Module) and not layer.training]
+    if len(loaded) == len(layers):
+        for layer in (*loaded, *modules.values()):
+            layer.train()
     found: list[nn.Module] = []
     for module in modules.values():
         parameters = list(module.parameters())
-        frozen = meant and bool(parameters) and not any(parameter.requires_grad for parameter in parameters)
+        frozen = bool(parameters) and not any(parameter.requires_grad for parameter in parameters)
         if module.training or frozen:
             found += [part for part in module.modules() if not part.training]
     return found
@@ -296,5 +300,6 @@ def _sparse(module: nn.Module) -> bool:
 
 def _persistent(module: nn.Module) -> Iterable[tuple[str, torch.Tensor]]:
     """Buffers that belong to the state: those that state_dict would save."""
-    kept = module.state_dict(keep_vars=True)
-    return [(name, buffer) for name, buffer in module.named_buffers() if name in kept]
+    buffers = list(module.named_buffers())
+    kept = module.state_dict(keep_vars=True) if buffers else {}
+    return [(name, buffer) for name, buffer in buffers if name in kept]

@@ -18,6 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 from crew import Crew, assert_equal
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.plan import Partition, Stage
 from holdfast.runtime import Trainer
 from holdfast.runtime.config import TrainerConfig
 from holdfast.runtime.state import resting
@@ -146,6 +147,17 @@ def test_what_was_put_in_evaluation_mode_stays_there_and_a_loaded_model_is_train
     assert [modules[0].training, modules[0][1].training, modules[1].training] == [True, False, False]
     loaded = [copy.deepcopy(module).eval() for module in (norm, cold, head())]
     assert resting(loaded, dict(enumerate(loaded))) == []
+
+
+def test_a_layer_that_moves_is_in_the_mode_that_it_had_and_one_that_stays_is_not_built_again() -> None:
+    loaded = [module.eval() for module in (body(), nn.Sequential(body(), nn.Dropout()).requires_grad_(False), head())]
+    resting(loaded, {0: loaded[0]})
+    loaded[0].train()  # as its first step does
+    assert resting(loaded, {0: loaded[0], 1: loaded[1]}) == []
+    engine = crew([body, body, body, head]).engines[0]
+    before = engine.state.modules
+    engine.follow(Partition(2, (Stage(3, (0,), (4,)), Stage(1, (1,), (4,)))))
+    assert [module is before.get(unit) for unit, module in engine.state.modules.items()] == [True, True, False]
 
 
 class Langevin(torch.optim.SGD):
