@@ -142,7 +142,8 @@ class Oracle:
             silent += machine.agent is not None and not machine.agent.running  # nobody tells of its parity
         placement = next((one for one in job._placements if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
-        late = kept.placement and self.newest_step - kept.sealed > PATIENCE  # then parity is preferred
+        # A late snapshot, and the job's last, take the half that has no parity yet (durability.needed).
+        late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
         assert form.resume_step >= step, f"{self}: step {step} is lost, of {kept}: {form}"
 

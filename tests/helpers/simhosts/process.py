@@ -260,9 +260,8 @@ class Process(Client):
         self.restored(form)
 
     def restored(self, form: Form) -> None:
-        if form.solo or not self.world.elastic:
-            self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
         if form.solo:
+            self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
             self.goodbye()
             return
         self.world.barrier(self, "gate", self.resumed)
@@ -278,8 +277,7 @@ class Process(Client):
         self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
         if before == now and self.live not in self.steps():
             self.snapshot(kept, must=True)
-        if self.world.elastic:  # a planned change takes it for the begin of that snapshot
-            self.say(Restored(self.form.generation, self.live, restored_ns=self.world.now_ns))
+        self.say(Restored(self.form.generation, self.live, restored_ns=self.world.now_ns))
         self.step()
 
     # ---- steps
@@ -291,7 +289,7 @@ class Process(Client):
 
     def keeps(self) -> Holdings:
         one, other = self.steps()
-        same = self.world.elastic and self.form is not None and self.kept.placement == self.form.placement
+        same = self.form is not None and self.kept.placement == self.form.placement
         return Holdings(one, other, *self.machine.page(), protected=self.kept.protected if same else NO_STEP)
 
     def step(self) -> None:
