@@ -81,6 +81,12 @@ def parse_stat(data: bytes) -> ProcStat:
     )
 
 
+def is_running(stat: bytes) -> bool:
+    """Whether /proc/PID/stat is of a process that neither is stopped nor ends. Cheaper than parse_stat()."""
+    fields = stat.rpartition(b")")[2].split(maxsplit=7)
+    return bool(fields) and fields[0] != b"T" and not int(fields[6]) & _PF_EXITING
+
+
 def read_stat(pid: int) -> ProcStat | None:
     """State of a process, or None if there is none."""
     try:

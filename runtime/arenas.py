@@ -9,7 +9,7 @@ import torch
 
 from holdfast.ckpt.dtypes import TORCH_NAMES
 from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, arena_bytes, layout
-from holdfast.ckpt.memory.table import aligned
+from holdfast.ckpt.memory.table import aligned, entry_of
 
 from .owner import Entry
 
@@ -24,7 +24,7 @@ def arena_entry(entry: Entry) -> ArenaEntry:
     tensor = entry.tensor
     shape = tuple(tensor.shape) if entry.whole is None else entry.whole
     start = entry.start if entry.whole is not None else 0
-    return ArenaEntry(entry.name, entry.state, DTYPES[tensor.dtype], shape, start, start + tensor.numel())
+    return entry_of(entry.name, entry.state, DTYPES[tensor.dtype], shape, start, start + tensor.numel())
 
 
 def tensor_of(view: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:

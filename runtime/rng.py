@@ -103,7 +103,7 @@ def capture(device: torch.device) -> dict[str, Any]:
     return {
         "python": {
             "version": version,
-            "internal": torch.tensor(internal, dtype=torch.int64),
+            "internal": torch.from_numpy(np.array(internal, dtype=np.int64)),
             "gauss": gauss,
         },
         "numpy": {

@@ -102,6 +102,7 @@ class Snapshots:
         """What the last barrier told."""
         self._client: SmpClient | None = None
         self._halves: dict[int, MappedHalf] = {}
+        self._views: dict[int, tuple[object, list[torch.Tensor]]] = {}
         self._steps: dict[int, int] = {0: NO_STEP, 1: NO_STEP}  # what each half holds whole
         self._under: dict[int, int] = {0: 0, 1: 0}  # number of the partition under which that was made
         self._former: int | None = None
@@ -224,12 +225,8 @@ class Snapshots:
         placed = half.begin(job.step, job.plan, incarnation, arena_entries, job.metadata)
         if job.replicas:
             clear_gaps(half, placed)
-        targets = [
-            tensor_of(half.view(entry), entry.dtype, tuple(e.tensor.shape))
-            for entry, e in zip(placed, job.entries, strict=True)
-            if e.tensor.numel()
-        ]
         sources = [e.tensor for e in job.entries if e.tensor.numel()]
+        targets = self._targets(job.half, placed, [source.shape for source in sources])
         middle = len(sources) // 2
         self._device.copy_to_host(targets[:middle], sources[:middle], job.mark)
         self._session.injector.at("snapshot", job.step)
@@ -239,6 +236,14 @@ class Snapshots:
         half.finish()
         self.connect().copied(self._slot, job.half, job.step)
         return work
+
+    def _targets(self, index: int, placed: Sequence[ArenaEntry], shapes: list[torch.Size]) -> list[torch.Tensor]:
+        """Tensors over the entries of a half that are not empty. Making them takes the GIL from training: kept."""
+        if index not in self._views or self._views[index][0] != (placed, shapes):
+            half, filled = self._halves[index].half, [entry for entry in placed if entry.nbytes]
+            made = [tensor_of(half.view(one), one.dtype, shape) for one, shape in zip(filled, shapes, strict=True)]
+            self._views[index] = (placed, shapes), made
+        return self._views[index][1]
 
     def _arena(self, index: int, entries: list[ArenaEntry], metadata: Any) -> MappedHalf:
         """The mapping of one half, big enough; the manager makes (and fills with pages) what is missing."""
@@ -255,6 +260,7 @@ class Snapshots:
         return mapped
 
     def _unmap(self, index: int) -> None:
+        self._views.pop(index, None)
         if (mapped := self._halves.pop(index, None)) is not None:
             self._device.unlock(mapped.half.memory)
             mapped.close()

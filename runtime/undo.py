@@ -31,7 +31,7 @@ class Undo:
         registered: list[Any] = [kept for part in parts for kept in (part._parameters, part._buffers) if kept]
         self._places = [(kept, dict(kept)) for kept in registered]
         self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
-        self._buffers = [(entry.tensor, entry.tensor.clone()) for entry in state.entries() if entry.early]
+        self._buffers = [(buffer, buffer.clone()) for unit in state.modules for buffer in state.buffers(unit)]
         # A state_dict may hold what the object goes on changing.
         self._user = {name: copy.deepcopy(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())

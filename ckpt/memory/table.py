@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
@@ -30,6 +31,10 @@ class ArenaEntry(Piece):
     """A piece with its place in an arena. Writers leave `offset` alone: begin() gives it."""
 
     offset: int = -1
+
+
+entry_of = lru_cache(1 << 14, typed=True)(ArenaEntry)
+"""A job has the same entries at every step: each is made and checked once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +65,7 @@ class Table:
         """From JSON; raises one of the errors of bad JSON, or SnapshotCorrupt for an entry beyond data."""
         value = json.loads(raw)
         entries = tuple(
-            ArenaEntry(name, state, dtype, tuple(shape), start, stop, offset)
+            entry_of(name, state, dtype, tuple(shape), start, stop, offset)
             for name, state, dtype, shape, start, stop, offset in value["entries"]
         )
         for entry in entries:

@@ -1,6 +1,6 @@
 """The watcher: what is known of each local rank, and the samples that the detector judges.
 
-    pidfd, /proc/PID/stat, lease page ──▶ Slot.sample() ──▶ detector.judge() ──▶ (slot, verdict), every 10 ms
+    pidfd, /proc/PID/stat, lease page ──▶ Slot.sample() ──▶ detector.judge() ──▶ (slot, verdict)
     signs of life, once it is silent  ──┘
 
 A Slot is a rank's place on this host; processes come and go in it, each with a lease page of its own, so a
@@ -28,11 +28,14 @@ from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import RankExited
 
 from ..options import Limits
-from ..processes import AdoptedProcess, kill_group, parse_stat
+from ..processes import AdoptedProcess, is_running, kill_group, parse_stat
 from .detector import Death, Health, Sample, Verdict, judge
 from .signs import LOOK_NS, Signs, halted
 
 TICK_S: Final = 0.01
+JUDGE_NS: Final = 100_000_000
+"""Between whole samples of a process that runs; the ticks between only ask the kernel whether it still does."""
+
 LONGEST_GAP_NS: Final = 100_000_000
 """Time that one tick counts at most: longer gaps mean that we were not running ourselves."""
 
@@ -254,6 +257,13 @@ class Slot:
                 break
         return users_part(text)
 
+    def runs(self) -> bool:
+        """Whether it is neither ending nor stopped, nor was at the last sample."""
+        try:
+            return self.marks.stopped_at_ns < 0 and is_running(os.pread(self.stat_fd, 1024, 0))
+        except OSError:
+            return False
+
     def _kernel_view(self) -> tuple[int | None, bool]:
         """(wait status if the process has ended or is sure to end with it, whether it is stopped)."""
         try:
@@ -295,7 +305,7 @@ class Watcher:
         self.slots: dict[int, Slot] = {}
         self.limits = limits
         self.clock_ns = 0
-        self._last_ns = 0
+        self._last_ns = self._due_ns = 0
 
     def advance(self, now_ns: int) -> None:
         """Let the watcher's clock go on, but by no more than it can have watched."""
@@ -305,8 +315,10 @@ class Watcher:
 
     def verdicts(self) -> Iterator[tuple[Slot, Verdict]]:
         """Judge every running slot; yields what is not alive."""
+        if due := self.clock_ns >= self._due_ns:
+            self._due_ns = self.clock_ns + JUDGE_NS
         for slot in self.slots.values():
-            if slot.state is SlotState.RUNNING:
+            if slot.state is SlotState.RUNNING and (due or not slot.runs()):
                 verdict = judge(slot.sample(self.clock_ns), self.limits)
                 if verdict.health is not Health.ALIVE:
                     yield slot, verdict
