@@ -28,20 +28,23 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
-BLOCK, SETTLE = 8, 2
+
+def kept_before(steps: int) -> list[bool]:
+    """For each step of --pairs whether a snapshot is taken before it: one of each two, by seeded chance."""
+    chance = random.Random(0)
+    return [each for _ in range(steps // 2 + 1) for each in chance.sample((True, False), 2)]
 
 
 def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
-    """The steps that are left, with snapshots of all; or in blocks with and without, to compare them."""
+    """The steps that are left, with snapshots of all; or in pairs with and without, to compare them."""
     import holdfast
 
     run = holdfast.protect(model, optimizer)
-    chance = random.Random(0)
-    on = [each for _ in range(arguments.steps) for each in chance.sample((True, False), 2)]
+    on = kept_before(arguments.steps)
     for step, batch in run.batches(loader, until=arguments.steps):
         yield step, batch
-        if arguments.blocks:  # a snapshot after this step overlaps the next one
-            run._snapshots.every = 1 if on[(step + 1) // BLOCK] else 1 << 60
+        if arguments.pairs:  # a snapshot after this step overlaps the next one
+            run._snapshots.every = 1 if on[step + 1] else 1 << 60
 
 
 def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
@@ -107,7 +110,7 @@ def main() -> None:
     parser.add_argument("--keeper", choices=KEEPERS, default="protect")
     parser.add_argument("--every", type=int, default=5, help="steps between checkpoints of the others (5)")
     parser.add_argument("--packages", help="folder with lm-resiliency")
-    parser.add_argument("--blocks", action="store_true")
+    parser.add_argument("--pairs", action="store_true")
     arguments = parser.parse_args()
     began = time.monotonic()
     torch.set_num_threads(1)
@@ -124,7 +127,7 @@ def main() -> None:
             optimizer.zero_grad()
             done = {"step": step, "ns": time.monotonic_ns(), "pid": os.getpid(), "start_s": start_s}
             log.write(json.dumps(done) + "\n")
-    if rank == 0 and arguments.blocks:
+    if rank == 0 and arguments.pairs:
         print(json.dumps({"state_bytes": 3 * sum(p.numel() * p.element_size() for p in model.parameters())}))
     dist.destroy_process_group()
 

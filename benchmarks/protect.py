@@ -7,7 +7,7 @@ checkpoints of torch's own (DCP) every 5 steps, and under torchrun with lm-resil
 default, if `pip install --no-deps --target FOLDER lm-resiliency==0.2.0` has put it there (beside torch, torch would
 import it for the others too). Each time one seeded rank is killed at a seeded moment; taken are the time until a step
 is done that had not been done before, and the steps that were done twice. torchrun is given what makes its restarts
-work. Then the cost: one job keeps every step in blocks of 8, and none in others. Prints one JSON line.
+work. Then the cost: one job takes a snapshot before one step of each pair. Prints one JSON line.
 
 Goals: <= 1.0 s beyond the script's own start and the step that is redone (`beyond_s`); <= 1/5 of torchrun's; healthy
 steps take <= 1 + 1.5 x (time to copy the state / step time) + 0.01 of others.
@@ -33,11 +33,11 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
 
-from ddp_loop import BLOCK, SETTLE
+from ddp_loop import kept_before
 from recovery import DEADLINE_S, await_line, lines, spread
 from table import Report, add_markdown, shown
 
-RANKS, STEPS, KILL_AFTER = 2, 60, 17
+RANKS, STEPS, KILL_AFTER, WARM = 2, 60, 17, 20
 OURS = ["holdfast.launcher.cli", "run"]
 TORCHRUN = ["torch.distributed.run", "--standalone", "--max-restarts", "3"]
 CONTESTANTS = {
@@ -83,32 +83,33 @@ def kill_one(folder: Path, process: subprocess.Popen[bytes], chance: random.Rand
     }
 
 
-def overhead(folder: Path, preset: str) -> dict[str, Any]:
-    """Median step with a snapshot of each over median step without, of neighbouring blocks; and what a copy costs."""
+def overhead(folder: Path, preset: str, pairs: int) -> dict[str, Any]:
+    """A step beside a snapshot over its neighbour without: the median and its 95 % interval; and what a copy costs."""
     import torch
 
-    process = job(folder, OURS, preset, "--blocks", steps=30 * BLOCK)
+    steps = WARM + 2 * pairs
+    process = job(folder, OURS, preset, "--pairs", steps=steps)
     try:
         output, _ = process.communicate(timeout=4 * DEADLINE_S)
     finally:
         process.terminate()
         process.wait()
     state = json.loads(output.splitlines()[-1])["state_bytes"]
-    times = [(b["ns"] - a["ns"]) / 1e9 for a, b in pairwise(lines(folder / "steps-0.jsonl"))]
-    blocks = [times[at + SETTLE - 1 : at + BLOCK - 1] for at in range(BLOCK, len(times) - BLOCK, BLOCK)]
-    chance = random.Random(0)
-    on = [each for _ in range(len(blocks)) for each in chance.sample((True, False), 2)][1:]
-    medians = [(kept, statistics.median(block)) for kept, block in zip(on, blocks, strict=False)]
-    ratios = [a[1] / b[1] if a[0] else b[1] / a[1] for a, b in pairwise(medians) if a[0] != b[0]]
+    times = {b["step"]: (b["ns"] - a["ns"]) / 1e9 for a, b in pairwise(lines(folder / "steps-0.jsonl"))}
+    on = kept_before(steps)
+    both = [(times[at + 1 - on[at]], times[at + on[at]]) for at in range(WARM, steps, 2)]
+    ratios = sorted(kept / bare for kept, bare in both)
+    edge = max(0, int(pairs / 2 - 0.98 * pairs**0.5))  # order statistics that bound a median with 95 % confidence
     source, copies = torch.ones(state // 4), []
     target = torch.empty_like(source)
     for _ in range(12):
         began = time.perf_counter()
         target.copy_(source)
         copies.append(time.perf_counter() - began)
-    step_s, copy_s = statistics.median(one for kept, one in medians if not kept), statistics.median(copies[2:])
+    step_s, copy_s = statistics.median(bare for _, bare in both), statistics.median(copies[2:])
     goal = 1 + 1.5 * copy_s / step_s + 0.01
-    return {"step_s": round(step_s, 4), "copy_s": round(copy_s, 4), "ratio": spread(ratios), "goal": round(goal, 3)}
+    ratio = spread(ratios[edge : pairs - edge])
+    return {"step_s": round(step_s, 4), "copy_s": round(copy_s, 4), "ratio": ratio, "goal": round(goal, 3)}
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -116,6 +117,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--preset", default="small")
+    parser.add_argument("--pairs", type=int, default=200, help="of healthy steps")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lm-resiliency", type=Path, metavar="FOLDER", help="where pip has put it (default: left out)")
     add_markdown(parser)
@@ -136,7 +138,7 @@ def main(argv: list[str] | None = None) -> int:
             print(f"round {number + 1} {name}: {result}", file=sys.stderr, flush=True)
     folder = Path(tempfile.mkdtemp(prefix="holdfast-bench-"))
     try:
-        cost = overhead(folder, arguments.preset)
+        cost = overhead(folder, arguments.preset, arguments.pairs)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     seconds = {name: [one["recovery_s"] for one in each] for name, each in found.items()}
@@ -156,6 +158,7 @@ def main(argv: list[str] | None = None) -> int:
         for name, (title, _, _) in contestants.items()
     ]
     healthy = f"A healthy step with a snapshot of each: {shown(cost['ratio'])} of one without (goal {cost['goal']})."
+    healthy += " Its range is the 95 % confidence interval of the median."
     report.table(["", "SIGKILL to the next new step", "steps done twice, at most"], rows, healthy)
     report.close()
     return 0
