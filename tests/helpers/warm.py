@@ -43,8 +43,8 @@ AGENT: Final = (
     "torch.distributed.pipelining",
     "torch.distributed.run",
 )
-SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity")
-"""Their imports take a third of a second, and each host of each job has them."""
+SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "holdfast.ckpt.memory.manager")
+"""Their imports take up to a third of a second, and each host of each job has them."""
 # Read when Python, torch or gRPC start: a program that has others gets an image of its own.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_")
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
@@ -185,11 +185,15 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
         _enter(enter)
     standby.Zygote.start = staticmethod(_fork_zygote)
     subprocess.Popen._execute_child = _fork_service
-    is_package = hasattr(sys.modules.get(argv[0]), "__path__")
-    sys.modules.pop(f"{argv[0]}.__main__" if is_package else argv[0], None)  # runpy would warn
+    sys.modules.pop(_main_of(argv[0]), None)  # runpy would warn
     program = zygote.become(zygote.Assignment(environment, argv, is_module, cwd))
     zygote.show(" ".join(argv))  # no rank
     zygote.run_to_exit(program)
+
+
+def _main_of(name: str) -> str:
+    """The module that `python -m name` runs, once `name` is imported."""
+    return f"{name}.__main__" if hasattr(sys.modules.get(name), "__path__") else name
 
 
 def _close_all_but(*kept: int) -> None:
@@ -222,7 +226,7 @@ def _enter(command: list[str]) -> None:
 
 
 def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
-    """An agent's first coordinator and protector as its forks. Once it uses gRPC, which cannot fork, they are fresh."""
+    """An agent's first services as its forks. Once it uses gRPC, which cannot fork, they are fresh."""
     call = inspect.signature(EXECUTE).bind(popen, *given).arguments
     words = call["args"]
     if not isinstance(words, list) or "".join(map(str, words[2:3])) not in SERVICES or "grpc._channel" in sys.modules:
@@ -242,7 +246,7 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
         os.environ.update(call["env"])
         sys.argv = words[2:]
         zygote.show(" ".join(sys.argv))
-        del sys.modules[f"{words[2]}.__main__"]
+        del sys.modules[_main_of(words[2])]
         runpy.run_module(words[2], run_name="__main__")
     except SystemExit as error:
         code = error.code
@@ -283,6 +287,10 @@ if __name__ == "__main__":
         sys.path.pop(0)  # ours; a program gets its own folder
     zygote.show("image for tests")  # before any fork changes its environment: that ends the room for titles
     START: Final = standby.Zygote.start
-    zygote.preload([*AGENT, *(f"{name}.__main__" for name in SERVICES), "holdfast.ckpt.parity.erasure.codec"])
+    zygote.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
+    zygote.preload([*map(_main_of, SERVICES)])
+    # torch finds this name for its log by inspect.stack(), which is half of an agent's processor time.
+    rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
+    rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     zygote.settle()
     serve(socket.socket(fileno=int(sys.argv[1])))

@@ -75,7 +75,7 @@ def rebuild_all(made: Cluster, lost: Sequence[int], host: Host, step: int) -> li
 
 
 @pytest.mark.parametrize(("k", "m"), CODES)
-@pytest.mark.slow("36 combinations of eight hosts")
+@pytest.mark.slow("eight hosts; with HOLDFAST_LONG all their 28 pairs, else every fourth")
 def test_every_loss_of_up_to_m_hosts_is_rebuilt_bit_for_bit(k: int, m: int) -> None:
     with cluster(sizes(k + m, seed=k), k + m) as made:
         placement = made.place((k, m))
@@ -83,7 +83,8 @@ def test_every_loss_of_up_to_m_hosts_is_rebuilt_bit_for_bit(k: int, m: int) -> N
         made.write(7)
         made.wait_protected(7)
         for count in range(1, m + 1):
-            for lost in itertools.combinations(range(k + m), count):
+            every = list(itertools.combinations(range(k + m), count))
+            for lost in every[:: 4 if len(every) > 15 and "HOLDFAST_LONG" not in os.environ else 1]:
                 host = made.hosts[next(i for i in range(k + m) if i not in lost)]
                 pretend_lost(made, lost, host)
                 assert set(rebuild_all(made, lost, host, 7)) == {"parity"}

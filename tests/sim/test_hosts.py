@@ -96,7 +96,7 @@ def promised(seed: int) -> Scenario:
 SEEDS = (
     [int(os.environ["SIM_SEED"])]
     if "SIM_SEED" in os.environ
-    else range(500 * int(os.environ.get("HOLDFAST_LONG", "1")))
+    else range(500 * int(os.environ.get("HOLDFAST_LONG", "0")) or 250)
 )
 
 
@@ -123,7 +123,7 @@ def test_seeds_end_at_the_last_step_or_in_one_line_that_had_to_be() -> None:
 @pytest.mark.slow("hundreds of histories")
 def test_losses_within_what_status_promises_are_always_survived() -> None:
     rebuilt = 0
-    for seed in SEEDS if len(SEEDS) == 1 else range(250):
+    for seed in SEEDS if len(SEEDS) == 1 else range(len(SEEDS) // 2):
         world = simulate(seed, promised)
         assert world.stopped is None, f"{world}: {world.stopped}"
         assert world.done, f"{world}: no end"

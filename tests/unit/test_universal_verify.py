@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import itertools
+import os
 import random
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -53,13 +54,13 @@ def owner(checkpoint: Checkpoint, file: str, offset: int) -> tuple[str, str]:
 
 @pytest.mark.parametrize("archive", [False, True])
 @pytest.mark.slow("verifies a checkpoint for each bit")
-def test_a_thousand_flipped_bits_are_each_found_at_their_place(tmp_path: Path, archive: bool) -> None:
+def test_flipped_bits_are_each_found_at_their_place(tmp_path: Path, archive: bool) -> None:
     home = tmp_path / "c"
     checkpoint = helpers.save(home, options=WriteOptions(fsync=False, archive=archive))
     files = sorted(path for path in home.rglob("*") if path.is_file())
     assert {"MANIFEST.json", "COMMIT"} <= {path.name for path in files}
     chance = random.Random(5)
-    for at in range(1000 if not archive else 200):
+    for at in range(1000 if "HOLDFAST_LONG" in os.environ else 200):
         path = files[at % len(files)]
         name = path.relative_to(home).as_posix()
         bit = chance.randrange(path.stat().st_size * 8)
