@@ -134,7 +134,6 @@ class Supervisor:
         self._finished_at = 0.0
         self._early: list[Any] = []  # orders that came before the ranks were there
         self._fence_s = 0.0
-        self._fenced_at = 0.0
         self.template: Program | None = None  # how a rank of another host is started here
         self.on_topology: Callable[[Topology], None] = lambda told: None
         self.on_started: Callable[[int], None] = lambda pid: None  # see Starter
@@ -328,7 +327,6 @@ class Supervisor:
     def on_coordinator_moved(self, address: str) -> None:
         """The coordinator listens somewhere else now."""
         self._starter.coordinator = address
-        self._session.moved(address)
         self._show_way()
 
     def relay_by(self, address: str) -> None:
@@ -585,7 +583,7 @@ class Supervisor:
                     self._corpses.append(slot.proc)
             self.template = self.template or next(iter(self._starter.programs.values()), None)
             self._watcher.close()
-            self._fenced_at = time.monotonic()
+            self._refill = None  # it looks at a page that is closed now
         self._session.fenced()
 
     def _inject(self, rank: int, kind: str) -> None:

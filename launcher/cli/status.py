@@ -43,6 +43,8 @@ def as_json(events: str, state: dict[str, Any]) -> str:
 
 def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
     """A status reply for people: what the job does, then one line per rank."""
+    if state.get("standby"):
+        return [f"{job}: its coordinator is not in charge any more, and no other one is known here yet"]
     step = "no step yet" if state["step"] < 0 else f"step {state['step']}"
     step = f"trainer {state['trainer']}, {step}" if state.get("trainer", 1) > 1 else step
     loss = f", loss {state['loss']:.4f}" if math.isfinite(state["loss"]) else ""

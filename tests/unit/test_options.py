@@ -7,6 +7,7 @@ import pytest
 from holdfast.launcher.agent.standby import FLAGS, early_arguments
 from holdfast.launcher.cli.arguments import job_options, parse_before_script
 from holdfast.launcher.cli.run import Stopped, build_parser
+from holdfast.launcher.cli.status import describe
 from holdfast.launcher.options import JobOptions
 
 OWN = ["--checkpoint", "model.pt", "--standbys", "0", "-h", "--nproc", "--", "--no-such-option=1", "-m"]
@@ -54,3 +55,8 @@ def test_the_coordinator_reads_what_was_asked_for_as_it_was_said() -> None:
     options = job_options(parse_before_script(build_parser(), words))
     assert (options.redundancy, options.limits.lease_min_ns, options.preload) == ("rs:2+1", 4_000_000_000, ("a", "b"))
     assert JobOptions.decoded(options.encoded()) == options
+
+
+def test_the_status_of_a_job_without_a_leader_is_one_line() -> None:
+    (line,) = describe("j", "", {"job": "j", "standby": True})
+    assert "not in charge" in line

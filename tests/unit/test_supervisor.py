@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent.supervisor import Supervisor
-from holdfast.launcher.agent.watcher import SlotState
-from holdfast.launcher.messages import Topology
+from holdfast.launcher.agent.session import CoordinatorSession, Hooks
+from holdfast.launcher.agent.supervisor import Refill, Supervisor
+from holdfast.launcher.agent.watcher import Slot, SlotState
+from holdfast.launcher.messages import Host, Topology
 from holdfast.launcher.options import Limits
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
@@ -132,3 +133,25 @@ def test_a_rank_that_trains_again_after_its_last_step_is_watched_again() -> None
     for done in (True, False, True):
         supervisor._on_message(0, {"done": done})
         assert slot.done is done
+
+
+def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
+    """The next cluster state is made of these hellos: with the leader's address in all, nobody could be elected."""
+    supervisor, _, _ = starting()
+    session = CoordinatorSession(me=Host(2, coordinator="own:1"), token="t", world_size=3, hooks=Hooks(on_order=print))
+    supervisor._session = session
+    supervisor.on_coordinator_moved("leader:1")
+    (hello,) = session._protocol.opened(0, [])
+    assert (hello.host.coordinator, supervisor.coordinator) == ("own:1", "leader:1")
+
+
+def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() -> None:
+    supervisor, _, _ = starting()
+    supervisor._session = SimpleNamespace(fenced=lambda: None)  # type: ignore[assignment]
+    supervisor._link = SimpleNamespace()  # type: ignore[assignment]
+    supervisor.attach({}, [], {}, 0)
+    slot = supervisor._watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
+    supervisor._managed, supervisor._refill = True, Refill(slot, 1, 0.0)
+    supervisor.fence("this host was given up by the others")
+    supervisor._tick()
+    assert not supervisor.has_ranks
