@@ -1,9 +1,6 @@
 """The `holdfast` command: finds the subcommand and calls it. Imports nothing heavy before it knows which.
 
-    holdfast run | status | drain | plan | chaos | bench | ckpt | version
-
-A subcommand is a module with `main(argv) -> int`; one that is not installed is said so in a line. Exit code 2
-means that nothing was done.
+A subcommand is a module with `main(argv) -> int`. Bad arguments are one line and exit code 2: nothing was done.
 """
 
 from __future__ import annotations
@@ -51,9 +48,11 @@ def usage() -> str:
 
 def version(argv: Sequence[str]) -> int:
     """`holdfast version`."""
-    del argv
     import importlib.metadata
 
+    from .values import OneLineParser
+
+    OneLineParser("holdfast version", "Print the version.").parse_args(argv)
     try:
         print(f"holdfast {importlib.metadata.version('holdfast')}")
     except importlib.metadata.PackageNotFoundError:
@@ -70,13 +69,7 @@ def _find(command: str) -> Callable[[Sequence[str]], int]:
         near = difflib.get_close_matches(command, COMMANDS, n=1)
         hint = f"; did you mean {near[0]}?" if near else ""
         raise ConfigError(f"no command {command!r}{hint} (see holdfast --help)")
-    name = COMMANDS[command][0]
-    try:
-        found: Callable[[Sequence[str]], int] = importlib.import_module(name).main
-    except ModuleNotFoundError as error:
-        if error.name is None or not name.startswith(error.name):
-            raise
-        raise ConfigError(f"`holdfast {command}` is not part of this installation") from None
+    found: Callable[[Sequence[str]], int] = importlib.import_module(COMMANDS[command][0]).main
     return found
 
 

@@ -30,7 +30,10 @@ EXAMPLES: Final = """examples:
 
 def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(
-        "holdfast advise", "Compute goodput and survival for each redundancy and interval.", EXAMPLES
+        "holdfast advise",
+        "Compute goodput and survival for each redundancy and interval.",
+        EXAMPLES,
+        abbreviations=False,
     )
     count: dict[str, Any] = {"type": at_least(1), "metavar": "N"}
     time: dict[str, Any] = {"type": parse_seconds, "metavar": "TIME"}

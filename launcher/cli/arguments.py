@@ -8,11 +8,12 @@ Not here: torchrun's own options, the script, and what a host makes of all that 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import secrets
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -74,6 +75,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     _add_hosts(parser)
 
 
+def _add_seconds(add: Callable[..., object], option: str, default: float, about: str) -> None:
+    add(option, type=float, default=default, metavar="S", help=f"{about} (default {default:g})")
+
+
 def _add_recovery(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("holdfast, recovery").add_argument
     add(
@@ -94,35 +99,26 @@ def _add_recovery(parser: argparse.ArgumentParser) -> None:
 
 def _add_patience(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("holdfast, patience: slow is not dead (docs/FAULTS.md)").add_argument
-    add(
+    _add_seconds(
+        add,
         "--lease-min",
-        type=float,
-        default=DEFAULT.limits.lease_min_ns / 1e9,
-        metavar="S",
-        help="a rank that provably cannot go on is ended after this (default %(default)g); a slow one is not",
+        DEFAULT.limits.lease_min_ns / 1e9,
+        "a rank that provably cannot go on is ended after this (default %(default)g); a slow one is not",
     )
     add(
         "--lease-start",
         type=float,
         default=DEFAULT.limits.start_ns / 1e9,
         metavar="S",
-        help="as --lease-user, for a rank's start (default %(default)g)",
+        help="as --lease-user, for a rank's start",
     )
-    add(
+    _add_seconds(
+        add,
         "--lease-user",
-        type=float,
-        default=DEFAULT.limits.user_ns / 1e9,
-        metavar="S",
-        help="a rank in which nothing at all happens is ended after this, one that works after 10 times as long "
-        "(default %(default)g)",
+        DEFAULT.limits.user_ns / 1e9,
+        "a rank in which nothing at all happens is ended after this, one that works after 10 times as long",
     )
-    add(
-        "--stop-grace",
-        type=float,
-        default=DEFAULT.limits.stop_grace_ns / 1e9,
-        metavar="S",
-        help="stopped (SIGSTOP) so long: replaced (default %(default)g)",
-    )
+    _add_seconds(add, "--stop-grace", DEFAULT.limits.stop_grace_ns / 1e9, "stopped (SIGSTOP) so long: replaced")
 
 
 def _add_hosts(parser: argparse.ArgumentParser) -> None:
@@ -157,19 +153,9 @@ def _add_hosts(parser: argparse.ArgumentParser) -> None:
     )
     add("--preemption-file", default="", metavar="PATH", help="stop this host as on SIGTERM once PATH exists")
     add("--preemption-command", default="", metavar="CMD", help="the same once CMD, run every second, exits with 0")
-    add(
-        "--host-wait",
-        type=float,
-        default=DEFAULT.host_wait_s,
-        metavar="S",
-        help="longest such wait, and for hosts of --rdzv-file (default %(default)g)",
-    )
-    add(
-        "--host-lease",
-        type=float,
-        default=DEFAULT.host_lease_s,
-        metavar="S",
-        help="silence after which a host that is perhaps only cut off is given up (default %(default)g)",
+    _add_seconds(add, "--host-wait", DEFAULT.host_wait_s, "longest such wait, and for hosts of --rdzv-file")
+    _add_seconds(
+        add, "--host-lease", DEFAULT.host_lease_s, "silence after which a host that is perhaps only cut off is given up"
     )
     add("--spare", action="store_true", help="be a host without ranks until another one is lost")
     add(
@@ -265,6 +251,8 @@ def _check(arguments: argparse.Namespace) -> None:
     for name in ("lease_min", "lease_start", "lease_user", "stop_grace", "host_wait", "host_lease"):
         if not getattr(arguments, name) > 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
+        if math.isinf(getattr(arguments, name)):
+            raise ConfigError(f"--{name.replace('_', '-')} must be finite: give a large number of seconds")
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: less would lose "
@@ -273,14 +261,11 @@ def _check(arguments: argparse.Namespace) -> None:
     for name in ("rdzv_endpoint", "standalone", "join") if arguments.rdzv_file else ():
         if getattr(arguments, name):
             raise ConfigError(f"--rdzv-file and --{name.replace('_', '-')} both say how hosts meet: give one of them")
-    if arguments.min_ranks < 0:
-        raise ConfigError(f"--min-ranks must be 0 or more, got {arguments.min_ranks}")
+    for name in ("min_ranks", "standbys", "max_restarts"):
+        if (getattr(arguments, name) or 0) < 0:
+            raise ConfigError(f"--{name.replace('_', '-')} must be 0 or more, got {getattr(arguments, name)}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):
         raise ConfigError("--min-ranks needs the state of those that are lost: snapshots, and --recovery exact")
-    if arguments.standbys < 0:
-        raise ConfigError(f"--standbys must be 0 or more, got {arguments.standbys}")
-    if arguments.max_restarts is not None and arguments.max_restarts < 0:
-        raise ConfigError(f"--max-restarts must be 0 or more, got {arguments.max_restarts}")
     for name in ("coordinator_bind", "join"):
         try:
             split(getattr(arguments, name) or "none:0")

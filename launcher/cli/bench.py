@@ -15,6 +15,8 @@ from typing import Final
 
 from holdfast.proto.errors import ConfigError
 
+from .values import OneLineParser
+
 BENCHMARKS: Final = {
     "compare": "the table of README: against torchrun with DCP, torchft, lm-resiliency, pipelining, DeepSpeed",
     "soak": "ten minutes of mixed chaos over four hosts; the end is bit-identical to the unbroken run",
@@ -50,12 +52,8 @@ def find(name: str, start: Path) -> Path:
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast bench`; returns the script's exit code."""
     listed = "\n".join(f"  {name:<11} {text}" for name, text in BENCHMARKS.items())
-    parser = argparse.ArgumentParser(
-        prog="holdfast bench",
-        description="Run a benchmark of the repository.",
-        epilog=f"benchmarks:\n{listed}\n\n{EXAMPLES}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    about = "Run a benchmark of the repository."
+    parser = OneLineParser("holdfast bench", about, f"benchmarks:\n{listed}\n\n{EXAMPLES}")
     parser.add_argument("name", choices=sorted(BENCHMARKS), metavar="NAME", help="which one")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="given to the script; --help for its own")
     arguments = parser.parse_args(list(argv))

@@ -45,7 +45,8 @@ EXAMPLES: Final = """examples:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = OneLineParser("holdfast chaos", "Run a job and inject faults into it while it trains.", EXAMPLES)
+    about = "Run a job and inject faults into it while it trains."
+    parser = OneLineParser("holdfast chaos", about, EXAMPLES, abbreviations=False)
     add = parser.add_argument_group("when (one of)").add_mutually_exclusive_group().add_argument
     add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (5s)")
     add("--mtbf", type=parse_seconds, help="mean time between failures of a Poisson process")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Sequence
 from typing import Final
 
@@ -10,6 +9,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import registry
 from ..client import ControlClient
+from .values import OneLineParser
 
 ANSWER_S: Final = 5.0
 EXAMPLES: Final = """\
@@ -24,12 +24,8 @@ The job must have been started with --min-ranks N, or --nnodes MIN:MAX. No step 
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast drain`; returns the exit code."""
-    parser = argparse.ArgumentParser(
-        prog="holdfast drain",
-        description="Have a rank or a host leave a running job, which goes on without it.",
-        epilog=EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    about = "Have a rank or a host leave a running job, which goes on without it."
+    parser = OneLineParser("holdfast drain", about, EXAMPLES)
     parser.add_argument("target", metavar="RANK|HOST", help="as `holdfast status` names them")
     parser.add_argument("--undo", action="store_true", help="have it come back")
     parser.add_argument("--job", help="which job; needed if several run")

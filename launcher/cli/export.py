@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import re
 import sys
@@ -21,6 +20,7 @@ from ..observe.exports import ScalarWriter, write_csv, write_trace
 from ..observe.records import PORTION, RUN_HELP, RunRecords, open_run, replacing
 from ..observe.steps import Commits
 from ..observe.summary import LIVE
+from .values import OneLineParser
 
 FOLLOW_S: Final = 2.0
 PATIENCE_S: Final = 120.0
@@ -68,9 +68,7 @@ def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> No
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast export`; returns the exit code."""
     about = "Write a run's steps and recoveries for other tools."
-    parser = argparse.ArgumentParser(
-        "holdfast export", description=about, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = OneLineParser("holdfast export", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument("--tensorboard", type=Path, metavar="DIR", help="scalars: loss, step time, recovery spans")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="steps, recoveries, ranks and hosts for Perfetto")

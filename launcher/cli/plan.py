@@ -20,6 +20,8 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Stage, stages_of
 from holdfast.proto.planner import choose_grid, grid_plan
 
+from .values import OneLineParser, positive, read_text
+
 MICROBATCHES: Final = 8
 """By replica, if none are given."""
 ROOM: Final = 2.0
@@ -37,20 +39,15 @@ seconds: forward and backward of one microbatch; nbytes: state (weights, moments
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast plan`; returns the exit code."""
-    parser = _parser()
-    arguments = parser.parse_args(list(argv))
+    arguments = _parser().parse_args(list(argv))
     found = explain(arguments)
     print(json.dumps(found) if arguments.json else "\n".join(describe(found)))
     return 0
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="holdfast plan",
-        description="Show how a job would go on with fewer ranks: who has which layers, what moves, how fast it is.",
-        epilog=EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    about = "Show how a job would go on with fewer ranks: who has which layers, what moves, how fast it is."
+    parser = OneLineParser("holdfast plan", about, EXAMPLES)
     add = parser.add_argument_group("the full job").add_argument
     add("--layers", type=int, metavar="L", help="how many; all cost the same")
     add("--costs", type=Path, metavar="FILE", help="JSON with the costs of each layer, instead of --layers")
@@ -63,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--speeds", default="", metavar="RANK=X,...", help="speeds of ranks that are slower or faster than 1")
     add(
         "--room",
-        type=float,
+        type=positive,
         default=ROOM,
         metavar="X",
         help="state that a rank can hold, in times of what the fullest rank of the full job has (default %(default)g)",
@@ -85,8 +82,6 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
     if not members:
         raise ConfigError("no rank is left")
     speeds = _speeds(arguments.speeds)
-    if not arguments.room > 0:
-        raise ConfigError(f"--room must be above 0, not {arguments.room:g}")
     fullest = max(moved_bytes((), full, costs).values(), default=0)
     room = dict.fromkeys(members, int(arguments.room * fullest))
     ways = {
@@ -174,11 +169,9 @@ def _costs(arguments: argparse.Namespace) -> Costs:
             raise ConfigError(f"--layers must be at least 1, not {arguments.layers}")
         return Costs((1.0,) * arguments.layers, (1,) * arguments.layers)
     try:
-        found = json.loads(arguments.costs.read_text(encoding="utf-8"))
+        found = json.loads(read_text("--costs", arguments.costs))
         seconds = tuple(map(float, found["seconds"]))
         nbytes = tuple(map(int, found.get("nbytes", [1] * len(seconds))))
-    except OSError as error:
-        raise ConfigError(f"--costs {arguments.costs}: {error.strerror}") from None
     except (ValueError, TypeError, KeyError, AttributeError):
         raise ConfigError(f"--costs {arguments.costs}: no JSON as `holdfast plan --help` shows it") from None
     if not seconds or len(nbytes) != len(seconds) or not all(isfinite(n) and n >= 0 for n in (*seconds, *nbytes)):

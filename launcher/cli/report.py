@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import time
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from holdfast.proto.errors import ConfigError
 from ..observe.records import RUN_HELP, open_run
 from ..observe.report import report_path, write_report
 from ..observe.summary import summarize
+from .values import OneLineParser
 
 EXAMPLES: Final = """\
 examples:
@@ -30,9 +30,7 @@ A job writes its own report when it ends, unless HOLDFAST_REPORT=0.
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast report`; returns the exit code."""
     about = "Write one HTML page of a run: loss, failures, recoveries, goodput. It opens offline."
-    parser = argparse.ArgumentParser(
-        "holdfast report", description=about, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = OneLineParser("holdfast report", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument("other", nargs="?", metavar="OTHER", help="a run to compare it with")
     output = parser.add_mutually_exclusive_group()

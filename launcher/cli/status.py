@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 from collections import Counter
@@ -13,13 +12,14 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import registry
 from ..client import ControlClient
+from .values import OneLineParser
 
 ANSWER_S: Final = 5.0
 
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
-    parser = argparse.ArgumentParser(prog="holdfast status", description="What a running job does now.")
+    parser = OneLineParser("holdfast status", "What a running job does now.")
     parser.add_argument("--job", help="which job; needed if several run")
     parser.add_argument(
         "--json", action="store_true", help="all there is, for programs; docs/OBSERVE.md has the fields"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import re
@@ -26,6 +25,7 @@ from ..observe.model import RankState
 from ..observe.records import RUN_HELP, RunRecords, open_run
 from ..observe.screen import GREY, dashboard, frame, heading, line, ranks_now
 from ..observe.summary import summarize
+from .values import OneLineParser
 
 REFRESH_S: Final = 0.4
 TAIL_BYTES: Final = 1 << 15
@@ -117,9 +117,7 @@ def _single_keys(descriptor: int) -> Iterator[None]:
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast top`; returns the exit code."""
     about = "Watch a job: ranks, loss, throughput, recoveries, and a rank's log or stack."
-    parser = argparse.ArgumentParser(
-        "holdfast top", description=about, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = OneLineParser("holdfast top", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument("--once", action="store_true", help="print one picture; the default without a terminal")
     arguments = parser.parse_args(list(argv))

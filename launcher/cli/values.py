@@ -1,4 +1,4 @@
-"""Times, counts and files on a command line; what is wrong with them is a ConfigError of one line."""
+"""The parser of every verb, and times, counts and files in it: what is wrong is a ConfigError of one line."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ UNITS: Final = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
 class OneLineParser(argparse.ArgumentParser):
     """A parser with examples under its help, which refuses without printing the usage."""
 
-    def __init__(self, prog: str, description: str, examples: str) -> None:
+    def __init__(self, prog: str, description: str, examples: str = "", *, abbreviations: bool = True) -> None:
         raw = argparse.RawDescriptionHelpFormatter
-        super().__init__(prog, description=description, epilog=examples, formatter_class=raw, allow_abbrev=False)
+        super().__init__(prog, None, description, examples, formatter_class=raw, allow_abbrev=abbreviations)
 
     def error(self, message: str) -> NoReturn:
         """Raises ConfigError."""

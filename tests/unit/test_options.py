@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from holdfast.launcher.agent.standby import FLAGS, early_arguments
+from holdfast.launcher.cli import COMMANDS, main
 from holdfast.launcher.cli.arguments import job_options, parse_before_script
 from holdfast.launcher.cli.run import Stopped, build_parser
 from holdfast.launcher.cli.status import describe
@@ -60,3 +63,26 @@ def test_the_coordinator_reads_what_was_asked_for_as_it_was_said() -> None:
 def test_the_status_of_a_job_without_a_leader_is_one_line() -> None:
     (line,) = describe("j", "", {"job": "j", "standby": True})
     assert "not in charge" in line
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *(f"{verb} --no-such-option" for verb in COMMANDS),
+        "nope",
+        "bench nope",
+        "drain",
+        "plan --layers 4 --ranks 2 --room inf",
+        "run --standbys 0 --lease-user inf train.py",
+    ],
+)
+def test_bad_arguments_of_every_verb_are_one_line_and_exit_code_2(
+    words: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # `holdfast run` takes the process for its own
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    assert main(words.split()) == 2
+    out, err = capsys.readouterr()
+    (line,) = err.splitlines()
+    assert ": error: " in line
+    assert not out
