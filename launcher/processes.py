@@ -65,6 +65,7 @@ class ProcStat:
     exiting: bool
     ticks: int
     status: int
+    started: int
 
 
 def parse_stat(data: bytes) -> ProcStat:
@@ -78,6 +79,7 @@ def parse_stat(data: bytes) -> ProcStat:
         exiting=bool(int(fields[6]) & _PF_EXITING),
         ticks=sum(int(field) for field in fields[11:15]),
         status=int(fields[49]),
+        started=int(fields[19]),
     )
 
 
@@ -91,11 +93,8 @@ def read_stat(pid: int) -> ProcStat | None:
 
 def start_ticks(pid: int) -> int:
     """When the process started, in ticks; tells it from a later one with its pid. 0: there is none."""
-    try:
-        data = Path(f"/proc/{pid}/stat").read_bytes()
-        return int(data[data.rindex(b")") + 2 :].split()[19])
-    except (OSError, ValueError):
-        return 0
+    stat = read_stat(pid)
+    return stat.started if stat is not None else 0
 
 
 def children(of: int | str = "self") -> list[int]:
@@ -231,14 +230,6 @@ def spawn_rank(
     with append_logs(stdout, stderr) as (out, err):
         proc = subprocess.Popen(list(command), env=dict(environment), stdout=out, stderr=err, start_new_session=True)
     return RankHandler(local_rank, proc)
-
-
-def describe_exit(code: int) -> str:
-    """An exit code as Popen gives it, in words: "exit 1", "SIGKILL"."""
-    try:
-        return signal.Signals(-code).name if code < 0 else f"exit {code}"
-    except ValueError:
-        return f"signal {-code}"
 
 
 def tell(line: str) -> None:

@@ -55,15 +55,10 @@ def path_of(job: str) -> Path:
     return directory() / f"{job}.json"
 
 
-def entry(job: str, coordinator: str, token: str, events: str) -> JobEntry:
-    """The entry of a job whose agent is this process."""
-    pid = os.getpid()
-    return JobEntry(job, coordinator, token, pid, start_ticks(pid), time.time(), events)
-
-
-def write(job: JobEntry) -> Path:
-    """Publish or update an entry; readers see the old or the new one, whole. Returns its path."""
-    path = path_of(job.job)
+def publish(name: str, coordinator: str, token: str, events: Path | None) -> None:
+    """Write or update the entry of a job whose agent is this process; readers see the old or the new one, whole."""
+    path, pid = path_of(name), os.getpid()
+    job = JobEntry(name, coordinator, token, pid, start_ticks(pid), time.time(), str(events or ""))
     handle, temporary = tempfile.mkstemp(prefix=".", dir=path.parent)  # mkstemp makes it 0600
     try:
         with os.fdopen(handle, "w") as file:
@@ -72,7 +67,6 @@ def write(job: JobEntry) -> Path:
     except BaseException:
         os.unlink(temporary)
         raise
-    return path
 
 
 def read(path: Path) -> JobEntry | None:
@@ -96,8 +90,7 @@ def list_jobs() -> list[JobEntry]:
         if job is not None and is_alive(job):
             found.append(job)
         else:
-            with contextlib.suppress(FileNotFoundError):
-                path.unlink()
+            path.unlink(missing_ok=True)
     return sorted(found, key=lambda job: job.started)
 
 

@@ -1,7 +1,7 @@
 """The lease page: how a rank shows that it lives, with no RPC on the path of a healthy step.
 
-One page of shared memory per rank *slot*, owned by the agent and mapped by each incarnation of
-the rank. Every field is one aligned 8-byte word with one writer, so a reader sees old or new, never half.
+One page of shared memory per incarnation of a rank, owned by the agent and mapped by the rank.
+Every field is one aligned 8-byte word with one writer, so a reader sees old or new, never half.
 
     training thread ── renew() at each microbatch boundary ──▶ PROGRESS_NS PHASE STEP ACTION LONGEST_NS
     monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND
@@ -86,7 +86,6 @@ class Word(IntEnum):
     STEP = 3  # step of the live state (committed), +1 so that 0 means none
     ACTION = 4  # counts renewals
     LONGEST_NS = 5  # the longest that one phase has taken so far, waits for peers left out
-    INCARNATION = 6
     GENERATION = 7
     SNAPSHOT_STEP = 8  # newest step wholly copied to the snapshot manager, +1
     FAULT_ORDER = 9  # FaultKind number + 1, written by the agent, cleared by the rank
@@ -185,16 +184,6 @@ class LeasePage:
     def phase(self) -> Phase:
         """What the training thread last said it does."""
         return Phase(self._words[Word.PHASE])
-
-    def reset(self, incarnation: int, now_ns: int) -> None:
-        """A new process takes the slot. FIRED_MASK stays: a scripted fault fires once per job."""
-        fired = self._words[Word.FIRED_MASK]
-        for index in range(len(Word)):
-            self._words[index] = 0
-        self._words[Word.FIRED_MASK] = fired
-        self._words[Word.INCARNATION] = incarnation
-        self._words[Word.BEAT_NS] = now_ns
-        self._words[Word.PROGRESS_NS] = now_ns
 
     def release(self) -> None:
         """Drop the view so that the mapping under it can be closed."""

@@ -68,9 +68,9 @@ class OomKills:
 
     def _count(self) -> int:
         for file in self._files:
-            found = _read(file)
-            if found is not None:
-                return found
+            with contextlib.suppress(OSError):
+                if found := _COUNT.search(file.read_text()):
+                    return int(found[1])
         return 0
 
 
@@ -90,11 +90,3 @@ def _files(root: Path) -> Iterator[Path]:
     yield mounted / "memory.events"  # in a container the path is that of the host
     yield mounted / "memory/memory.oom_control"
     yield root / "proc/vmstat"
-
-
-def _read(file: Path) -> int | None:
-    try:
-        found = _COUNT.search(file.read_text())
-    except OSError:
-        return None
-    return int(found[1]) if found else None

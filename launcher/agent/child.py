@@ -29,7 +29,8 @@ from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, JobFailed
 
-from ..processes import describe_exit, has_descriptors, tell
+from ..processes import has_descriptors, tell
+from .detector import describe_exit
 from .loop import Loop
 
 START_DEADLINE_S: Final = 60.0

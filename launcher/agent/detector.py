@@ -108,13 +108,15 @@ ALIVE: Final = Verdict(Health.ALIVE)
 
 def describe_status(status: int) -> str:
     """A wait status in an operator's words: "SIGKILL", "exit 1"."""
-    number = status & 0x7F
-    if number == 0:
-        return f"exit {status >> 8 & 0xFF}"
+    return describe_exit(-(status & 0x7F) or status >> 8 & 0xFF)
+
+
+def describe_exit(code: int) -> str:
+    """The same of an exit code as Popen gives it."""
     try:
-        return signal.Signals(number).name
+        return signal.Signals(-code).name if code < 0 else f"exit {code}"
     except ValueError:
-        return f"signal {number}"
+        return f"signal {-code}"
 
 
 def judge(sample: Sample, limits: Limits) -> Verdict:
@@ -194,12 +196,11 @@ def decide_replacement(rank: int, deaths: Sequence[Death], used: int, budget: in
         return Replace()
     here = [d for d in deaths if d.best_step == deaths[-1].best_step and not d.injected]
     own = [d for d in here if d.reason not in FROM_OUTSIDE]
+    after = f"after step {here[0].best_step}" if here[0].best_step >= 0 else "before the first step"
     if deaths[-1].raised and sum(d.raised == deaths[-1].raised for d in own) >= SAME_ERRORS:
-        after = f"after step {here[0].best_step}" if here[0].best_step >= 0 else "before the first step"
         return Refuse(f"rank {rank} raised the same error again {after}: {deaths[-1].raised}")
     if len(own) >= SAME_STEP_DEATHS or len(here) >= SAME_STEP_KILLS:
         reasons = ", ".join(death.reason for death in here[-SAME_STEP_DEATHS:])
-        after = f"after step {here[0].best_step}" if here[0].best_step >= 0 else "before the first step"
         return Refuse(f"rank {rank} died {len(here)} times {after} with no step committed in between ({reasons})")
     return Replace()
 

@@ -9,20 +9,20 @@ over an abstract unix socket; only processes of our own user are heard. All call
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import socket
-import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
+
+from holdfast.ckpt.sockets import user_of
 
 from .loop import Loop
 
 LINE_LIMIT: Final = 1 << 20
 """Names of some thousand modules are the longest that a rank says."""
-_PEERCRED: Final = struct.Struct("3i")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,6 @@ class AgentSocket:
     def __init__(
         self,
         loop: Loop,
-        name: str,
         *,
         on_hello: Callable[[int, int, int], Welcome | None],
         on_message: Callable[[int, dict[str, Any]], None],
@@ -59,11 +58,15 @@ class AgentSocket:
         self._on_hello = on_hello
         self._on_message = on_message
         self._connections: set[Connection] = set()
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._listener.bind("\0" + name)
-        self._listener.listen(128)
-        self._listener.setblocking(False)
-        loop.watch(self._listener.fileno(), self._accept)
+        self._listener: socket.socket | None = None
+
+    def listen(self, name: str) -> None:
+        """Take connections under that abstract name; before the loop starts."""
+        listener = self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        listener.bind("\0" + name)
+        listener.listen(128)
+        listener.setblocking(False)
+        self._loop.watch(listener.fileno(), partial(self._accept, listener))
 
     def push(self, message: dict[str, Any]) -> None:
         """Send to every rank that said hello."""
@@ -86,27 +89,27 @@ class AgentSocket:
 
     def close(self) -> None:
         """Close everything (any thread, once the loop has stopped)."""
-        self._listener.close()
+        if self._listener is not None:
+            self._listener.close()
         for connection in self._connections:
             connection.socket.close()
         self._connections.clear()
 
     # ---- callbacks ----------------------------------------------------------------------------------
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         while True:
             try:
-                accepted, _ = self._listener.accept()
+                accepted, _ = listener.accept()
             except BlockingIOError:
                 return
-            credentials = accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEERCRED.size)
-            if _PEERCRED.unpack(credentials)[1] != os.getuid():
+            if user_of(accepted) != os.getuid():
                 accepted.close()
                 continue
             accepted.setblocking(False)
             connection = Connection(accepted)
             self._connections.add(connection)
-            self._loop.watch(accepted.fileno(), lambda connection=connection: self._read(connection))  # type: ignore[misc]
+            self._loop.watch(accepted.fileno(), partial(self._read, connection))
 
     def _read(self, connection: Connection) -> None:
         try:
@@ -150,6 +153,5 @@ class AgentSocket:
     def _drop(self, connection: Connection) -> None:
         if connection in self._connections:
             self._connections.discard(connection)
-            with contextlib.suppress(ValueError):
-                self._loop.unwatch(connection.socket.fileno())
+            self._loop.unwatch(connection.socket.fileno())
             connection.socket.close()

@@ -23,19 +23,6 @@ from typing import Any
 Call = Callable[[], Any]
 
 
-class Timer:
-    """A call that is due; `cancel` makes it nothing."""
-
-    __slots__ = ("call",)
-
-    def __init__(self, call: Call | None) -> None:
-        self.call = call
-
-    def cancel(self) -> None:
-        """Do not call."""
-        self.call = None
-
-
 class Loop:
     """See the module's docstring. `watch`, `unwatch`, `later` are for callbacks, or before `start`."""
 
@@ -45,7 +32,7 @@ class Loop:
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._selector.register(self._wake, selectors.EVENT_READ, self._drain)
         self._posted: deque[Call] = deque()
-        self._timers: list[tuple[float, int, Timer]] = []
+        self._timers: list[tuple[float, int, Call]] = []
         self._order = itertools.count()
         self._tick: Call | None = None
         self._tick_s = 0.0
@@ -83,11 +70,9 @@ class Loop:
         """Make `call` every so many seconds; replaces the tick that was set."""
         self._tick, self._tick_s, self._next_tick = call, seconds, time.monotonic()
 
-    def later(self, seconds: float, call: Call) -> Timer:
+    def later(self, seconds: float, call: Call) -> None:
         """Make `call` once, so many seconds from now."""
-        timer = Timer(call)
-        heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._order), timer))
-        return timer
+        heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._order), call))
 
     def watch(self, descriptor: int, call: Call) -> None:
         """Make `call` whenever the descriptor is readable."""
@@ -118,9 +103,7 @@ class Loop:
     def _run_due(self) -> None:
         now = time.monotonic()
         while self._timers and self._timers[0][0] <= now:
-            call = heapq.heappop(self._timers)[2].call
-            if call is not None:
-                self._guarded(call)
+            self._guarded(heapq.heappop(self._timers)[2])
         if self._tick is not None and now >= self._next_tick:
             # After a stall one tick is enough: catching up would only burn the time that is short.
             self._next_tick = max(self._next_tick + self._tick_s, now)

@@ -17,27 +17,48 @@ import ctypes
 import gc
 import importlib.machinery
 import io
+import json
 import os
 import pkgutil
 import random
 import runpy
 import signal
+import struct
 import sys
 import threading
 import types
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
 
-if TYPE_CHECKING:
-    from .zygote import Assignment
-
+HEADER: Final = struct.Struct("!I")
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
 
 # ---- the beginning ---------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """What a standby is to become. `argv` starts with the script or the module's name."""
+
+    environment: dict[str, str]
+    argv: list[str]
+    is_module: bool
+    cwd: str
+
+    def encode(self) -> bytes:
+        """As it goes over the standby's socket."""
+        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd]).encode()
+        return HEADER.pack(len(body)) + body
+
+    @staticmethod
+    def decode(body: bytes) -> Assignment:
+        """Inverse of encode, without the length."""
+        return Assignment(*json.loads(body))
 
 
 def become(assignment: Assignment) -> Callable[[], object]:

@@ -86,16 +86,17 @@ class SnapshotManager(Service):
     command = python("holdfast.ckpt.memory.manager")
     patience_s = 8.0  # its death costs what no living rank maps
 
-    def __init__(self, here: LocalJob, name: str, cleanup: Sequence[Path]) -> None:
+    def __init__(self, here: LocalJob, name: str) -> None:
         super().__init__(here)
         self.name = name
         self.ranks: Callable[[], list[int]] = list
-        self._cleanup = cleanup
+        self.cleanup = [here.directory]
+        """What it removes if we are killed."""
         self._client: SmpClient | None = None
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/memory/manager.py."""
-        return ["--socket", self.name, "--ttl", str(SMP_TTL_S), "--cleanup", *map(str, self._cleanup)]
+        return ["--socket", self.name, "--ttl", str(SMP_TTL_S), "--cleanup", *map(str, self.cleanup)]
 
     def on_start(self, pid: int) -> None:
         """It knows of no rank."""

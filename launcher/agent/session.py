@@ -1,7 +1,7 @@
 """The agent's stream to the coordinator in charge: carries what AgentProtocol hears and says.
 
-    started(rank), exited(rank) ──▶ outbox ──▶ stream, of one thread ──▶ coordinator
-    hooks                       ◀── what AgentProtocol returns      ◀── orders
+    say() ──▶ outbox ──▶ stream, of one thread ──▶ coordinator
+    hooks ◀── what AgentProtocol returns      ◀── orders
 
 Not here: any rule of the protocol (protocol.py), what orders mean (supervisor.py). Invariant: the outbox is
 swapped under the lock under which the protocol says what the new stream begins with, so nothing falls between two.
@@ -25,19 +25,7 @@ from holdfast.proto.channel import CHANNEL, TOKEN_HEADER, Outbox
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import (
-    AgentFailed,
-    AgentWelcome,
-    Beat,
-    HeldBefore,
-    JobDone,
-    Learnt,
-    Leaving,
-    Promised,
-    RankExited,
-    RankStarted,
-    Retired,
-)
+from holdfast.proto.messages import AgentWelcome, Beat, JobDone, Learnt, Leaving, Promised
 
 from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
@@ -119,22 +107,11 @@ class CoordinatorSession:
             self._protocol.moved(address)
             self._changed.notify_all()
 
-    def started(self, started: RankStarted) -> None:
-        """A process holds a rank now."""
-        self._say(started)
-
-    def exited(self, exited: RankExited) -> None:
-        """A rank's process ended, or was fenced."""
-        self._say(exited)
-
-    def failed(self, reason: str, *, waits: bool = False, rank: int = -1, held: tuple[HeldBefore, ...] = ()) -> None:
-        """This host cannot go on. `waits`: it does until it is told to stop, as the others are; `rank`: it can, but not
-        with this one, and has these snapshots."""
-        self._say(AgentFailed(reason, waits, rank, held))
-
-    def retired(self, held: tuple[HeldBefore, ...]) -> None:
-        """A rank of a script was ended on order, and this host has these snapshots."""
-        self._say(Retired(held))
+    def say(self, message: AgentMessage) -> None:
+        """Tell the coordinator in charge, now or when there is one. Never waits."""
+        with self._changed:
+            self._protocol.say(message)
+            self._outbox.put(message)
 
     def leave(self, drain_s: float, serve_s: float) -> bool:
         """Ask the other hosts to go on without this one. Returns whether they do; if not, its state must be saved.
@@ -155,11 +132,6 @@ class CoordinatorSession:
             if protocol.notice() == "draining":  # out of time: it is enough that a generation stands without it
                 return self.index not in protocol.cluster.members.values()
             return protocol.notice() == "released"
-
-    def _say(self, message: AgentMessage) -> None:
-        with self._changed:
-            self._protocol.say(message)
-            self._outbox.put(message)
 
     def fenced(self) -> None:
         """Our ranks have ended because nobody in charge was heard: from now on this is a host without any."""

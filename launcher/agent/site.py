@@ -20,7 +20,6 @@ import socket
 import tempfile
 import time
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,7 +32,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from .. import registry
 from ..client import ControlClient
 from ..eventlog import claim
-from ..messages import Host as Described
+from ..messages import Host
 from ..processes import become_subreaper, kill_leaders, tell
 from .bootstrap import Bootstrap
 from .child import LocalJob, Service
@@ -104,14 +103,20 @@ class HostServices:
         self.directory = Path(tempfile.mkdtemp(prefix="holdfast-"))
         self._here = LocalJob(self.job, self.token, self.directory)
         self._address = bootstrap.coordinator if bootstrap is not None else ""
-        self._coordinator: Coordinator | None = None
-        self._smp: SnapshotManager | None = None
+        self._events = run.events or self.directory / "events.jsonl"
+        self._label = f"{self.name}-{site.index}" if site.index > 0 else self.name  # hosts may share a machine
+        self._label += f"-{secrets.token_hex(3)}" if site.index < 0 else ""
+        self._socket_name = f"{self.job}-agent-{self._label}"
+        given = ["--options", run.options.encoded(), "--world-size", str(site.world_size), "--hosts", str(site.hosts)]
+        given += ["--events", str(self._events), *([] if site.leads else ["--standby"])]
+        self._coordinator = Coordinator(self._here, (site.leads and run.options.bind) or join(site.address, 0), given)
+        self._smp = SnapshotManager(self._here, f"{self.job}-smp-{self._label}")
         self._protection: Protection | None = None
         self._saver: SaverProcess | None = None
         self._cut_off = False
         self._supervisor: Supervisor | None = None
         self._recorder: Recorder | None = None
-        self._loop: Loop | None = None
+        self._loop = Loop(lambda error: self.supervisor.on_crash(error))
         self._session: CoordinatorSession | None = None
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
         self._door: socket.socket | None = None
@@ -161,7 +166,7 @@ class HostServices:
 
     def is_alive(self) -> bool:
         """Whether the agent still watches its ranks, or has no need to (any thread)."""
-        return self.ending or self._loop is None or time.monotonic() - self._loop.turned_at < STUCK_S
+        return self.ending or time.monotonic() - self._loop.turned_at < STUCK_S
 
     def is_cut_off(self) -> bool:
         """Whether no coordinator with a quorum was heard for a lease; once closed, as it was then (any thread)."""
@@ -172,13 +177,12 @@ class HostServices:
     def leading(self) -> tuple[Bootstrap, list[str]] | None:
         """How to join the job, and its hosts' doors, if this host's coordinator is in charge (any thread)."""
         session, own = self._session, self._coordinator
-        if session is None or own is None or session.address != own.address or self.is_cut_off():
+        if session is None or session.address != own.address or self.is_cut_off():
             return None
         return replace(self.bootstrap(), coordinator=own.address), session.doors
 
     def status(self) -> dict[str, Any] | None:
         """What this host's coordinator knows of the job, if it is in charge and answers (any thread)."""
-        assert self._coordinator is not None
         with contextlib.suppress(PeerLost), ControlClient(self._coordinator.address, self.token) as client:
             found = client.status(STATUS_S)
             return None if found.get("standby") else found
@@ -190,7 +194,6 @@ class HostServices:
 
     def _watch_time_limit(self) -> None:
         """Stop a grace before the scheduler does: what it allows after its own SIGTERM is not known here."""
-        assert self._loop is not None
         left_s = self.run.end_time - time.time()
         if left_s > self.saving.grace_s or not (self.supervisor.view().managed or self._has_own()):
             self._loop.later(1.0, self._watch_time_limit)
@@ -204,30 +207,21 @@ class HostServices:
     def _start(self) -> None:
         options, site = self.run.options, self.site
         become_subreaper()
-        anywhere = join(site.address, 0)
-        events = self.run.events or self.directory / "events.jsonl"
-        claim(events, self.job, anew=site.leads)
-        role = ["--hosts", str(site.hosts), *([] if site.leads else ["--standby"])]
-        given = ["--options", options.encoded(), "--world-size", str(site.world_size), "--events", str(events), *role]
-        self._coordinator = Coordinator(self._here, (site.leads and options.bind) or anywhere, given)
+        claim(self._events, self.job, anew=site.leads)
         self._coordinator.child.start()
-        suffix = f"{self.name}-{site.index}" if site.index > 0 else self.name
-        suffix += f"-{secrets.token_hex(3)}" if site.index < 0 else ""
-        smp = f"{self.job}-smp-{suffix}"
         self.memory = self._make_memory()
-        entry = [registry.path_of(self.job)] if site.leads else []
-        memory = [self.memory.root] if self.memory is not None else []
-        self._smp = SnapshotManager(self._here, smp, [self.directory, *memory, *entry])
+        self._smp.cleanup += [self.memory.root] if self.memory is not None else []
+        self._smp.cleanup += [registry.path_of(self.job)] if site.leads else []
         self._smp.child.start()
         SaverPage.create(self._here.saver_page)
         if self.saving.folder is not None:
-            self._saver = self._make_saver(self.saving, smp, suffix, events)
+            self._saver = self._make_saver(self.saving)
         if site.several and options.redundancy != "none":
             self._protection = Protection(
                 self._here,
-                f"{self.job}-protect-{suffix}",
-                smp=smp,
-                bind=anywhere,
+                f"{self.job}-protect-{self._label}",
+                smp=self._smp.name,
+                bind=join(site.address, 0),
                 on_refused=lambda why: self.supervisor.refuse(why),
             )
         self._smp.child.await_up()
@@ -237,12 +231,12 @@ class HostServices:
             self._protection.child.start()
             self._protection.child.await_up()
         self._coordinator.child.await_up()
-        own = self._coordinator.address
-        self._address = self._address or own
-        self._assemble(f"{self.job}-agent-{suffix}", own)
-        self.supervisor.on_checkpoints = partial(self._save_for_script, smp, suffix, events)
-        registry.write(registry.entry(self.job, self._address, self.token, str(self.run.events or "")))
-        self._run()
+        self._address = self._address or self._coordinator.address
+        self._session = self._make_session()
+        self._supervisor = Supervisor(self._loop, self._session, options, self.name)
+        self._connect(self._supervisor)
+        registry.publish(self.job, self._address, self.token, self.run.events)
+        self._run(self._session)
 
     def _make_memory(self) -> MemoryFolder | None:
         founds = self.site.index >= 0
@@ -265,25 +259,18 @@ class HostServices:
         self.close()
         self.run.zygote, self.run.saved = None, False
 
-    def _make_saver(self, saving: Saving, smp: str, name: str, events: Path) -> SaverProcess:
+    def _make_saver(self, saving: Saving) -> SaverProcess:
         site = self.site
         if site.leads and site.several and saving.folder is not None:
             mark(saving.folder, self.job, self.token)
-        return SaverProcess(
-            self._here,
-            saving,
-            smp=smp,
-            world_size=site.world_size,
-            events=events,
-            host=name if site.several else "",
-        )
+        host, size = self._label if site.several else "", site.world_size
+        return SaverProcess(self._here, saving, smp=self._smp.name, world_size=size, events=self._events, host=host)
 
-    def _save_for_script(self, smp: str, name: str, events: Path, folder: str, every: int | None) -> None:
+    def _save_for_script(self, folder: str, every: int | None) -> None:
         """A rank's protect() names a folder for checkpoints (the loop's thread)."""
-        assert self._loop is not None
         if self._saver is None:
             self.saving = replace(self.saving, folder=Path(folder), every=every or self.saving.every, by_script=True)
-            self._saver = self._make_saver(self.saving, smp, name, events)
+            self._saver = self._make_saver(self.saving)
             self._saver.child.start()
             self._saver.child.watch(self._loop)
 
@@ -291,7 +278,6 @@ class HostServices:
         """A socket that takes connections as long as this process lives."""
         self._door, address = listen(self.site.address)
         self._door.setblocking(False)
-        assert self._loop is not None
         self._loop.watch(self._door.fileno(), self._at_the_door)
         return address
 
@@ -300,83 +286,68 @@ class HostServices:
         with contextlib.suppress(OSError):
             self._door.accept()[0].close()
 
-    def _assemble(self, socket_name: str, own: str) -> None:
+    def _make_session(self) -> CoordinatorSession:
         options, site = self.run.options, self.site
-        loop = Loop(lambda error: self.supervisor.on_crash(error))
-        self._loop = loop
-        me = Described(
+        me = Host(
             index=site.index,
             name=self.name,
             address=site.address,
             door=self._open_door() if site.several else "",
-            coordinator=own,
+            coordinator=self._coordinator.address,
             protector=self._protection.address if self._protection is not None else "",
             capacity=site.capacity,
             domain=options.domain,
         )
         hooks = Hooks(
             on_order=lambda order: self.supervisor.on_order(order),
-            on_leader=lambda address: loop.post(lambda: self._led_from(address)),
+            on_leader=lambda address: self._loop.post(lambda: self._led_from(address)),
             on_fenced=lambda: self.supervisor.fence("this host was given up by the others"),
         )
-        session = CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
-        self._session = session
-        self._supervisor = Supervisor(
-            loop,
-            session,
-            job=self.job,
-            limits=options.limits,
-            budget=options.budget,
-            host=self.name,
-            shrinks=options.min_ranks > 0,
-        )
-        if site.several:
-            self._supervisor.several_hosts(options.host_lease_s * FENCE_PART)
+        return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
+
+    def _connect(self, supervisor: Supervisor) -> None:
+        """Tell supervisor and services of each other, and start the standbys."""
+        options, starter = self.run.options, supervisor.starter
+        supervisor.listen(self._socket_name, lambda: [service.child.pid for service in self._services()])
+        supervisor.on_coordinator_moved(self._address)
+        if self.site.several:
+            supervisor.several_hosts(options.host_lease_s * FENCE_PART)
+            supervisor.relay_by(self._coordinator.address)
         if self._protection is not None:
-            self._supervisor.on_topology = self._protection.topology
-        self._supervisor.on_trainer = [part.follow for part in (self._saver, self._protection) if part is not None]
-        self._socket_name = socket_name
-        pool = None
-        if options.standbys and site.python:
-            pool = StandbyPool(
-                loop,
+            supervisor.on_topology = self._protection.topology
+        supervisor.on_trainer = [part.follow for part in (self._saver, self._protection) if part is not None]
+        supervisor.on_checkpoints, supervisor.held = self._save_for_script, self._smp.held
+        starter.on_started, self._smp.ranks = self._smp.rank_started, supervisor.pids
+        self._coordinator.on_moved = self._moved
+        if options.standbys and self.site.python:
+            starter.pool = StandbyPool(
+                self._loop,
                 target=options.standbys,
                 preload=options.preload,
                 settings=self.run.settings,
                 environment={**os.environ},
-                on_ready=lambda pid: self.supervisor.on_started(pid),
-                on_change=self._supervisor.on_pool_change,
+                on_ready=self._smp.rank_started,
+                on_change=supervisor.on_pool_change,
                 early=self.run.zygote,
             )
+            starter.pool.start()
         elif self.run.zygote is not None:
             self.run.zygote.close()  # nobody will ask it for anything
-        self._supervisor.listen(socket_name, pool, lambda: [service.child.pid for service in self._services()])
 
     def _services(self) -> list[Service]:
         found = (self._coordinator, self._smp, self._protection, self._saver)
         return [service for service in found if service is not None]
 
-    def _run(self) -> None:
-        assert self._loop is not None
-        assert self._session is not None
-        assert self._coordinator is not None
-        assert self._smp is not None
-        supervisor = self.supervisor
-        supervisor.set_coordinator(self._address)
-        if self.site.several:
-            supervisor.relay_by(self._coordinator.address)
-        self._coordinator.on_moved = self._moved
-        supervisor.on_started, self._smp.ranks = self._smp.rank_started, supervisor.pids
-        supervisor.held = self._smp.held
+    def _run(self, session: CoordinatorSession) -> None:
         if self.run.events is not None:
             self._recorder = Recorder(self.run.events, self.job, self.name, lambda: self.index, self.site.hosts)
-            supervisor.on_process = self._recorder.follow
+            self.supervisor.on_process = self._recorder.follow
         for service in self._services():
             service.child.watch(self._loop)
         self._preemption.start(self._loop)
         if time.time() + self.saving.grace_s < self.run.end_time < math.inf:  # else every run would stop at once
             self._watch_time_limit()
-        self._session.start(self._address)
+        session.start(self._address)
         self._loop.start()
 
     def _moved(self, address: str) -> None:
@@ -392,7 +363,7 @@ class HostServices:
         """The coordinator in charge listens there."""
         self.supervisor.on_coordinator_moved(address)
         try:
-            registry.write(registry.entry(self.job, address, self.token, str(self.run.events or "")))
+            registry.publish(self.job, address, self.token, self.run.events)
         except OSError as error:  # a full disk: training does not need the entry
             tell(f"holdfast status on this host will not find the coordinator at {address}: {error.strerror}")
 
@@ -403,7 +374,7 @@ class HostServices:
             env.JOB: self.job,
             env.TOKEN: self.token,
             env.AGENT: self._socket_name,
-            env.COORDINATOR: self.supervisor.coordinator,
+            env.COORDINATOR: self.supervisor.starter.coordinator,
             env.INCARNATION: str(epoch),
             env.FAULTS: options.faults,
             env.RUN_DIR: str(self.run.folder or ""),
@@ -416,8 +387,7 @@ class HostServices:
             found[GLOO] = interface
         if self._protection is not None:
             found[env.PROTECTOR] = self._protection.name
-        if self._smp is not None:
-            found[env.SMP] = self._smp.name
+        found[env.SMP] = self._smp.name
         found[env.SAVER] = str(self._here.saver_page)
         if self._saver is not None:
             found[env.CHECKPOINTS] = str(self.saving.folder)
@@ -454,7 +424,7 @@ class HostServices:
         grace_s = self.saving.grace_s
         if stopped:
             self._begin_grace()
-        self.supervisor.settle(grace_s * SETTLE_PART, number, others=stopped and self.site.several)
+        self.supervisor.watcher.settle(grace_s * SETTLE_PART, number, others=stopped and self.site.several)
         return max(1, int(grace_s * OWN_END_PART))
 
     def _save(self, finished: bool) -> None:
@@ -469,13 +439,12 @@ class HostServices:
             run.saved = self._saver.finish(patience_s)
         elif self._idle:
             run.saved = True  # a spare that was not needed has lost nothing
-        elif finished or self.site.several or smp is None:
+        elif finished or self.site.several:
             return  # who ended well has had the time to save what it wants to keep
         elif self.saving.rescue and run.folder is not None and run.events is not None and (halves := smp.halves()):
             run.saved = True  # if there is no new step
             if any(half.whole and half.step > max(self.saving.start, 0) for half in halves):
-                folder = self.saving.into(run.folder)
-                saver = self._make_saver(folder, smp.name, "", run.events)
+                saver = self._make_saver(self.saving.into(run.folder))
                 saver.child.start()
                 run.saved = saver.finish(patience_s)
 
@@ -499,8 +468,7 @@ class HostServices:
             if self.memory is not None:
                 stack.callback(self.memory.close)
             stack.callback(self._kill_unknown)
-            if self._smp is not None:
-                stack.callback(self._smp.close)
+            stack.callback(self._smp.close)
             stack.callback(self._save_own)
             # A host that is stopped leaves the job only once it has saved: the others, which may not be stopped, or not
             # yet, then keep that step and write their part, instead of going back to what they can recover.
@@ -514,13 +482,12 @@ class HostServices:
                 stack.callback(self._save, finished)
             if self._supervisor is not None:
                 stack.callback(self._supervisor.close)
-            if self._loop is not None:
-                stack.callback(self._loop.stop)
+            stack.callback(self._loop.stop)
 
     def _end_records(self, finished: bool) -> None:
-        if self._recorder is not None and self._coordinator is not None:
+        if self._recorder is not None:
             outcome = "finished" if finished else "failed" if self._deadline is None else "stopped"
-            leads = self.supervisor.coordinator == self._coordinator.address
+            leads = self.supervisor.starter.coordinator == self._coordinator.address
             self._recorder.close(outcome, leads=leads, deadline=self._deadline)
 
     def _kill_unknown(self) -> None:

@@ -91,7 +91,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
     host = HostServices(run, site, bootstrap)
     try:
         # Ranks may be waiting for this host. The zygote is half through its imports; a fresh process would begin them.
-        for standby in host.supervisor.first_standbys(1):
+        for standby in host.supervisor.starter.first_standbys(1):
             standby.discard()
         host.supervisor.stand_by(_template(arguments, host, (entrypoint, *map(str, argv)), python, config))
         woken, known, since = threading.Event(), False, time.monotonic()
@@ -118,7 +118,6 @@ def _template(
     arguments: argparse.Namespace, host: HostServices, command: tuple[str, ...], python: Any, config: Any
 ) -> Program:
     """How one of our ranks would be started, had torchrun started it."""
-    sized = {"LOCAL_WORLD_SIZE": config.nproc_per_node, "WORLD_SIZE": host.site.world_size}
     environment = {
         "RANK": "0",
         "LOCAL_RANK": "0",
@@ -134,7 +133,8 @@ def _template(
         "TORCHELASTIC_MAX_RESTARTS": str(config.max_restarts),
         "TORCHELASTIC_SIGNALS_TO_HANDLE": config.signals_to_handle,
         "TORCHELASTIC_USE_AGENT_STORE": "False",
-        **{name: str(value) for name, value in sized.items()},
+        "LOCAL_WORLD_SIZE": str(config.nproc_per_node),
+        "WORLD_SIZE": str(host.site.world_size),
     }
     logs = "" if arguments.redirects in ("0", 0) else os.path.join(arguments.log_dir, "spare", "0")
     return Program(

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -27,8 +28,9 @@ from holdfast.ckpt.process import deaf_children
 
 from ..processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from .loop import Loop
+from .program import Assignment
 from .settings import Setting, settings_of_program
-from .zygote import FORK, Assignment, Imported
+from .zygote import FORK, Imported
 
 ZYGOTE_STARTS: Final = 3  # so many in a row without a standby are worth a line
 ZYGOTE_RETRY_MOST_S: Final = 60.0
@@ -228,16 +230,10 @@ class StandbyPool:
 
     def learn(self, learnt: Imported) -> None:
         """Ranks have imported these: from now on standbys have too. Those that there are serve until then."""
-        if self._learnt is not None or self._zygote is None or self._control is None:
+        if self._learnt is not None or self._control is None:
             return
         self._learnt = learnt
-        self._loop.unwatch(self._control.fileno())
-        self._zygote.close()
-        for standby in self._pending:
-            self._loop.unwatch(standby.socket.fileno())
-            standby.socket.close()
-        self._pending.clear()
-        self._warm = False
+        self._end_zygote()
         self.start()
 
     @property
@@ -275,7 +271,7 @@ class StandbyPool:
                     return
             standby = Standby(ours, learnt=self._learnt is not None)
             self._pending.append(standby)
-            self._loop.watch(ours.fileno(), lambda standby=standby: self._on_standby(standby))  # type: ignore[misc]
+            self._loop.watch(ours.fileno(), partial(self._on_standby, standby))
 
     def assign(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
         """Make a standby a rank; None if there is none (or none that listens)."""
@@ -355,8 +351,7 @@ class StandbyPool:
         self._serve_claim()
         self._on_change()
 
-    def _zygote_ended(self) -> None:
-        # It never says anything: readable means that it is gone.
+    def _end_zygote(self) -> None:
         assert self._control is not None
         assert self._zygote is not None
         self._loop.unwatch(self._control.fileno())
@@ -366,6 +361,10 @@ class StandbyPool:
             self._loop.unwatch(standby.socket.fileno())
             standby.socket.close()
         self._pending.clear()
+
+    def _zygote_ended(self) -> None:
+        # It never says anything: readable means that it is gone.
+        self._end_zygote()
         if self._starts == ZYGOTE_STARTS:
             tell("the zygote keeps failing: replacements start as fresh processes meanwhile")
         self._loop.later(min(ZYGOTE_RETRY_MOST_S, 2.0 ** (self._starts - 1)), self.start)

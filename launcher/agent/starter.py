@@ -4,8 +4,8 @@
                  ──▶ zygote warm        ──▶ None: ask again when it has forked   tens of milliseconds
                  ──▶ else, or too late  ──▶ Started(handler, "fresh")            seconds until it is up
 
-All calls are made by the loop's thread. Not here: whether the slot gets one (detector.py), and what it means
-to torch's agent and to the others (supervisor.py).
+It also decides when the standbys are refilled, and what they import. Calls are the loop's thread's unless they say
+otherwise. Not here: whether the slot gets one (detector.py), and what it means to torch's agent (supervisor.py).
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.address import join, split
+from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt
 
 from ..processes import RankHandler, has_descriptors, spawn_rank
-from .standby import StandbyPool
+from .program import Assignment
+from .standby import Standby, StandbyPool
 from .watcher import Slot
-from .zygote import Assignment
+from .zygote import Imported
 
+REFILL_S: Final = 2.0  # standbys are refilled when the rank has committed again, at the latest after this
+FIRST_FORKS_S: Final = 60.0  # longest wait for the zygote's imports; each fresh rank would need as long for its own
 FORK_WAIT_S: Final = 1.0  # longest wait for a fork of a warm zygote before a fresh process is started
 
 
@@ -57,6 +61,12 @@ class Program:
             error_file=error_file,
         )
 
+    def keep_error_file(self, incarnation: int) -> None:
+        """Keep a dead process' error file as error.<incarnation>.json; its name is for the next one's error."""
+        if self.error_file != os.devnull and os.path.exists(self.error_file):
+            stem, extension = os.path.splitext(self.error_file)
+            os.replace(self.error_file, f"{stem}.{incarnation}{extension}")
+
 
 def _adopted_log(path: str, rank: int) -> str:
     """.../attempt_0/1/stdout.log of one of our ranks becomes .../attempt_0/adopted-7/stdout.log of rank 7."""
@@ -77,16 +87,18 @@ class Started:
 class Starter:
     """See the module's docstring."""
 
-    def __init__(self, pool: StandbyPool | None, on_started: Callable[[int], None] = lambda pid: None) -> None:
-        """`on_started` gets 0 before a fresh process starts, then its pid."""
-        self._on_started = on_started
+    def __init__(self) -> None:
+        self.pool: StandbyPool | None = None
+        self.on_started: Callable[[int], None] = lambda pid: None
+        """Gets 0 before a fresh process starts, then its pid."""
         self.programs: dict[int, Program] = {}
         self.coordinator = ""
         self.store = ""
         """HOST:PORT where ranks that start anew together find each other; empty: as torchrun told them."""
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
-        self._pool = pool
+        self._replaced: tuple[Slot, float] | None = None  # the last one, until when the refill waits for it
+        self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # when started, and set since
         self._asked: dict[int, float] = {}  # local rank -> until when a fork is waited for
 
     def launch(self, slot: Slot) -> Started | None:
@@ -96,21 +108,21 @@ class Starter:
         program = self.programs[slot.local_rank]
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         environment = {**program.environment, **changed, **self._rendezvous(slot.incarnation + 1)}
-        if self._pool is not None and program.python is not None:
+        if self.pool is not None and program.python is not None:
             argv, is_module = program.python
             assignment = Assignment(environment, list(argv), is_module, os.getcwd())
-            handler = self._pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
+            handler = self.pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
                 return Started(handler, "standby")
-            if self._pool.warm and self._may_wait(slot.local_rank):
-                self._pool.refill(at_least=len(self._asked))
+            if self.pool.warm and self._may_wait(slot.local_rank):
+                self.pool.refill(at_least=len(self._asked))
                 return None
         self._asked.pop(slot.local_rank, None)
         command, logs = program.command, {"stdout": program.stdout, "stderr": program.stderr}
-        self._on_started(0)
+        self.on_started(0)
         handler = spawn_rank(slot.local_rank, command, environment, **logs)
-        self._on_started(handler.proc.pid)
+        self.on_started(handler.proc.pid)
         return Started(handler, "fresh")
 
     def open_store(self, address: str) -> str:
@@ -141,13 +153,48 @@ class Starter:
         return now < self._asked.setdefault(local_rank, now + FORK_WAIT_S)
 
     def forget(self) -> None:
-        """All ranks were started anew."""
+        """The slots that there were are closed."""
         self._asked.clear()
+        self._replaced = None
+
+    # ---- standbys -----------------------------------------------------------------------------------
+
+    @property
+    def pids(self) -> list[int]:
+        """Zygote and standbys."""
+        return self.pool.pids if self.pool is not None else []
+
+    def first_standbys(self, count: int) -> list[Standby]:
+        """For all ranks of a start (main thread, not under the supervisor's lock); none if they are not to be had."""
+        return self.pool.claim(count, FIRST_FORKS_S) if self.pool is not None else []
+
+    def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str], ranks: int) -> None:
+        """A rank has imported these. Once all `ranks` of this host have said so, standbys import them in advance."""
+        self._environments[local_rank] = self.programs[local_rank].environment, environment
+        if self.pool is not None and len(self._environments) == ranks:
+            self.pool.learn(Imported.of(modules, list(self._environments.values())))
+
+    def refill_after(self, slot: Slot) -> None:
+        """Put refills off until the slot's new process has committed: until then the cores are for the recovery."""
+        self._replaced = slot, time.monotonic() + REFILL_S
+
+    def refill_if_due(self) -> None:
+        """Do the refill that was put off, if its time has come."""
+        if self._replaced is not None:
+            slot, until = self._replaced
+            if slot.page.lease.get(Word.COMMIT_NS) or time.monotonic() > until:
+                self._replaced = None
+                self.refill()
 
     def refill(self) -> None:
-        """Bring the standbys up to their number."""
-        if self._pool is not None and self._pool.warm and has_descriptors():
-            self._pool.refill()
+        """Bring the standbys up to their number, unless that is put off."""
+        if self._replaced is None and self.pool is not None and self.pool.warm and has_descriptors():
+            self.pool.refill()
+
+    def close(self) -> None:
+        """End zygote and standbys (any thread, once the loop has stopped)."""
+        if self.pool is not None:
+            self.pool.close()
 
 
 def python_argv(entrypoint: str, arguments: tuple[Any, ...]) -> tuple[tuple[str, ...], bool] | None:

@@ -10,47 +10,52 @@ slots, torch's handler table and its worker ids. Invariants:
 * a lost process is fenced (killed, connection closed, lease page dropped) before its slot is given away;
 * a job none of whose ranks ever said hello is torchrun's alone: nothing here touches its ranks.
 
-Long: every path that puts a process into a slot, or ends one, holds one lock and sees the same tables.
+Not here: where processes come from, and the standbys (starter.py); what is done to all slots alike (watcher.py).
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.proto.channel import VIA
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
-from holdfast.proto.lease import HELD, LET_GO, Word
-from holdfast.proto.messages import Adopt, Announce, HeldBefore, InjectOrder, JobDone, RankStarted, Retire, StopJob
+from holdfast.proto.lease import LET_GO, Word
+from holdfast.proto.messages import (
+    Adopt,
+    AgentFailed,
+    Announce,
+    HeldBefore,
+    InjectOrder,
+    JobDone,
+    RankStarted,
+    Retire,
+    Retired,
+    StopJob,
+)
 
 from ..messages import AgentOrder, Topology
-from ..options import Limits
+from ..options import JobOptions
 from ..processes import RankHandler, kill_sessions, reap_orphans, tell
 from .causes import OUT_OF_MEMORY, OomKills, Raised
-from .detector import LOST, Death, Health, Refuse, Standing, Verdict, decide_replacement, settled
+from .detector import Death, Health, Refuse, Verdict, decide_replacement
 from .link import AgentSocket, Welcome
 from .loop import Loop
 from .session import CoordinatorSession
-from .standby import Standby, StandbyPool
 from .starter import Program, Started, Starter
 from .watcher import TICK_S, Page, Slot, SlotState, Watcher, describe_end, exit_of
-from .zygote import Imported
 
-REFILL_S: Final = 2.0  # standbys are refilled when the rank has committed again, at the latest after this
 HOUSEKEEPING_S: Final = 1.0
-FIRST_FORKS_S: Final = 60.0  # longest wait for the zygote's imports; each fresh rank would need as long for its own
 UNKILLABLE_S: Final = 30.0
 GONE_S: Final = 120.0  # a host without ranks waits so long for a coordinator that does not answer
 HEARD_S: Final = 30.0  # longest wait of a host that refuses the job until the coordinator has stopped all of them
 LAST_WORD_S: Final = 5.0  # ranks have ended well: longest wait for what the coordinator has to say about it
-SETTLE_POLL_S: Final = 0.002
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"  # what a script's own check may say
 QUIET_WAIT_NS: Final = 30_000_000_000
 STALL_NS: Final = 90_000_000_000  # ranks of one host that all wait for so long wait for nobody
@@ -66,54 +71,24 @@ class JobView:
     good: bool = False  # every rank of the job has finished, wherever it ran
 
 
-@dataclass(slots=True)
-class Refill:
-    """Standbys are low since this rank was replaced."""
-
-    slot: Slot
-    incarnation: int
-    since: float
-
-
-@dataclass(slots=True)
-class Torch:
-    """The two tables of torch's agent in which a replaced process must appear together."""
-
-    handlers: dict[int, Any] = field(default_factory=dict)
-    workers: list[Any] = field(default_factory=list)
-
-
 class Supervisor:
     """See the module's docstring."""
 
-    def __init__(
-        self,
-        loop: Loop,
-        session: CoordinatorSession,
-        *,
-        job: str,
-        limits: Limits,
-        budget: int,
-        host: str,
-        shrinks: bool = False,
-    ) -> None:
-        """`shrinks`: the job may go on with fewer ranks."""
+    def __init__(self, loop: Loop, session: CoordinatorSession, options: JobOptions, host: str) -> None:
         self._loop = loop
         self._session = session
-        self._job = job
-        self._budget = budget
+        self._budget = options.budget
         self._host = host
         self._lock = threading.RLock()
         self._frozen = True
         self._managed = False
         self._stop: HoldfastError | None = None
         self._refusal: ConfigError | None = None  # why this host cannot run the job
-        self._watcher = Watcher(limits)
-        self._torch = Torch()
-        self._adopted: dict[int, Any] = {}  # local rank -> handler, of ranks that torch knows nothing of
+        self.watcher = Watcher(options.limits)
+        self._handlers: dict[int, Any] = {}  # the two tables of torch's agent: a new process appears in both at once
+        self._workers: list[Any] = []
         self._corpses: list[Any] = []
         self._sessions: set[int] = set()
-        self._refill: Refill | None = None
         self._used = 0
         self._best_step = -1
         self._trainer = 1
@@ -121,14 +96,12 @@ class Supervisor:
         self._refused_at = 0.0
         self._relay = ""
         self._quiet_told = False
-        self._link: AgentSocket | None = None
-        self._pool: StandbyPool | None = None
-        self._starter = Starter(None)
-        self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # when started, and set since
+        self._link = AgentSocket(loop, on_hello=self._on_hello, on_message=self._on_message)
+        self.starter = Starter()
         self._raised = Raised()
         self._oom = OomKills()
         self._service_pids: Callable[[], list[int]] = list
-        self._shrinks = shrinks
+        self._shrinks = options.min_ranks > 0  # the job may go on with fewer ranks
         self._several = False  # hosts, or a rank that torch has started is gone: its tables do not tell the job's end
         self._done = False
         self._finished_at = 0.0
@@ -136,7 +109,6 @@ class Supervisor:
         self._fence_s = 0.0
         self.template: Program | None = None  # how a rank of another host is started here
         self.on_topology: Callable[[Topology], None] = lambda told: None
-        self.on_started: Callable[[int], None] = lambda pid: None  # see Starter
         self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # it has taken the slot
         self.on_trainer: list[Callable[[int], None]] = []
         self.on_checkpoints: Callable[[str, int | None], None] = lambda folder, every: None  # a script asks for them
@@ -145,39 +117,32 @@ class Supervisor:
 
     # ---- main thread --------------------------------------------------------------------------------
 
-    def listen(self, name: str, pool: StandbyPool | None, service_pids: Callable[[], list[int]]) -> None:
+    def listen(self, name: str, service_pids: Callable[[], list[int]]) -> None:
         """Open the agent socket, before the loop starts. `service_pids`: children that others wait for."""
         self._service_pids = service_pids
-        self._link = AgentSocket(self._loop, name, on_hello=self._on_hello, on_message=self._on_message)
-        self._pool, self._starter = pool, Starter(pool, lambda pid: self.on_started(pid))
-        if pool is not None:
-            pool.start()
+        self._link.listen(name)
         self._loop.later(HOUSEKEEPING_S, self._housekeep)
 
     def attach(self, handlers: dict[int, Any], workers: list[Any], programs: dict[int, Program], epoch: int) -> None:
         """torch has started (or restarted) all ranks; `epoch` is their common incarnation."""
         with self._lock:
-            self._torch = Torch(handlers, workers)
-            self._starter.programs = programs
-            self._starter.forget()
-            self._watcher.close()
-            self._refill, self._managed = None, False
+            self._handlers, self._workers = handlers, workers
+            self.starter.programs = programs
+            self.starter.forget()
+            self.watcher.close()
+            self._managed = False
             now_ns = time.monotonic_ns()
             for local_rank, handler in handlers.items():
                 rank = int(workers[local_rank].global_rank)
-                slot = Slot(local_rank, rank, Page.create(epoch, now_ns, 0), handler.proc, epoch)
-                slot.open(self._watcher.clock_ns)
-                self._watcher.slots[local_rank] = slot
+                slot = Slot(local_rank, rank, Page.create(now_ns, 0), handler.proc, epoch)
+                slot.open(self.watcher.clock_ns)
+                self.watcher.slots[local_rank] = slot
                 self._tell_started(slot, "standby" if isinstance(handler, RankHandler) else "fresh")
             self._begin()
 
     def several_hosts(self, fence_s: float) -> None:
         """This is one host of several: it ends with the job, and its ranks end after so long without a coordinator."""
         self._several, self._fence_s = True, fence_s
-
-    def first_standbys(self, count: int) -> list[Standby]:
-        """Standbys for all ranks of a start (before it: not under the lock); none if they are not to be had."""
-        return self._pool.claim(count, FIRST_FORKS_S) if self._pool is not None else []
 
     def stand_by(self, template: Program) -> None:
         """A host without ranks of its own, until it is given some."""
@@ -188,7 +153,7 @@ class Supervisor:
 
     def view(self) -> JobView:
         """State of the job, consistent while the caller holds `locked()`."""
-        states = {slot.state for slot in self._watcher.slots.values()}
+        states = {slot.state for slot in self.watcher.slots.values()}
         finished = not self._several and states == {SlotState.FINISHED}
         ended = SlotState.REFUSED in states or (finished and self._all_is_said())
         return JobView(self._managed, ended, self._stop, good=self._several and self._done)
@@ -201,13 +166,13 @@ class Supervisor:
     @property
     def finished(self) -> bool:
         """Whether every rank has ended well, here and elsewhere."""
-        states = {slot.state for slot in self._watcher.slots.values()}
+        states = {slot.state for slot in self.watcher.slots.values()}
         return self._done if self._several else states == {SlotState.FINISHED}
 
     @property
     def has_ranks(self) -> bool:
         """Whether this host was given any."""
-        return bool(self._watcher.slots)
+        return bool(self.watcher.slots)
 
     def locked(self) -> threading.RLock:
         """The lock under which torch's tables do not change."""
@@ -218,50 +183,22 @@ class Supervisor:
         with self._lock:
             self._frozen = True
             if self._managed:
-                for slot in self._watcher.slots.values():
+                for slot in self.watcher.slots.values():
                     slot.resume()  # a stopped process would make the shutdown wait for its timeout
 
     def keep_training(self) -> None:
         """Ranks that got the host's stop signal too are to ignore it: the agent ends them."""
         with self._lock:
-            for slot in self._watcher.slots.values():
+            for slot in self.watcher.slots.values():
                 slot.page.lease.set(Word.HOLD, LET_GO)
-
-    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
-        """The job is stopped: have the ranks keep what they told, and end those that a signal would simply end.
-
-        After freeze(). The others get it from torch: scripts that listen to it, and Ctrl-C, which Python raises.
-        `others`: the job has ranks on other hosts.
-        """
-        over = (SlotState.FINISHED, SlotState.RETIRED)
-        slots = [slot for slot in self._watcher.slots.values() if slot.state not in over]
-        for slot in slots:
-            slot.page.lease.set(Word.HOLD, HELD)
-
-        def standing(slot: Slot) -> Standing:
-            lives = slot.state is SlotState.RUNNING and slot.proc.poll() is None
-            return Standing.of(slot.page.lease) if lives else LOST
-
-        pause, deadline = threading.Event(), time.monotonic() + patience_s
-        while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
-            pause.wait(SETTLE_POLL_S)
-        for slot in slots if number is not signal.SIGINT else ():
-            if slot.page.lease.get(Word.OWN_END):
-                slot.page.lease.set(
-                    Word.HOLD, LET_GO
-                )  # its handler may only make a note, for the script's loop to find
-            elif slot.hello:
-                slot.kill()
 
     def close(self) -> None:
         """Once torch has ended the ranks and the loop has stopped: end what is left, free everything."""
         with self._lock:
             self._frozen = True
-        if self._pool is not None:
-            self._pool.close()
-        if self._link is not None:
-            self._link.close()
-        self._watcher.close()
+        self.starter.close()
+        self._link.close()
+        self.watcher.close()
         deadline = time.monotonic() + 2.0
         while kill_sessions(self._sessions) and time.monotonic() < deadline:
             self._reap()
@@ -273,7 +210,7 @@ class Supervisor:
 
     def _on_hello(self, rank: int, incarnation: int, pid: int) -> Welcome | None:
         with self._lock:  # held while torch starts the ranks: a quick one is not refused, it waits
-            for slot in self._watcher.slots.values():
+            for slot in self.watcher.slots.values():
                 if (slot.rank, slot.incarnation, slot.state) == (rank, incarnation, SlotState.RUNNING):
                     self._begin_watching()
                     slot.hello = True
@@ -289,19 +226,17 @@ class Supervisor:
     def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:
         if "config_error" in message:
             self._end_job(ConfigError(str(message["config_error"])))
-        slot = self._watcher.slots[local_rank]
+        slot = self.watcher.slots[local_rank]
         if "raised" in message:
-            self._raised.heard(slot.rank, message["raised"], self._starter.programs[local_rank].stderr)
+            self._raised.heard(slot.rank, message["raised"], self.starter.programs[local_rank].stderr)
         if "done" in message:
             slot.done = message["done"]
         if "checkpoints" in message:
             self.on_checkpoints(*message["checkpoints"])
         if "together" in message:
             self._together = True
-        if "imports" in message and self._pool is not None:
-            self._environments[local_rank] = self._starter.programs[local_rank].environment, message["environment"]
-            if len(self._environments) == len(self._watcher.slots):
-                self._pool.learn(Imported.of(message["imports"], list(self._environments.values())))
+        if "imports" in message:
+            self.starter.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
         if "trainer" in message:
             slot.done, slot.trainer = False, int(message["trainer"])
             self._at_trainer(slot.trainer)
@@ -310,51 +245,37 @@ class Supervisor:
         """A rank is at that trainer of the script; the steps of a new one, and who died at them, are counted anew."""
         if number > self._trainer:
             self._trainer, self._best_step = number, -1
-            for slot in self._watcher.slots.values():
+            for slot in self.watcher.slots.values():
                 slot.deaths.clear()
             for follow in self.on_trainer:
                 follow(number)
 
-    @property
-    def coordinator(self) -> str:
-        """Where the coordinator listens, for processes that are started now."""
-        return self._starter.coordinator
-
-    def set_coordinator(self, address: str) -> None:
-        """The coordinator listens there; before the loop starts."""
-        self._starter.coordinator = address
-
     def on_coordinator_moved(self, address: str) -> None:
-        """The coordinator listens somewhere else now."""
-        self._starter.coordinator = address
-        self._show_way()
+        """The coordinator in charge listens there from now on."""
+        self.starter.coordinator = address
+        self._link.push({"coordinator": self._way()})
 
     def relay_by(self, address: str) -> None:
         """This host's own coordinator listens there: the ranks reach the one in charge by it."""
         self._relay = address
-        self._show_way()
+        self._link.push({"coordinator": self._way()})
 
     def _way(self) -> str:
-        leader = self._starter.coordinator
+        leader = self.starter.coordinator
         return leader if self._relay in ("", leader) else f"{self._relay}{VIA}{leader}"
-
-    def _show_way(self) -> None:
-        if self._link is not None:
-            self._link.push({"coordinator": self._way()})
 
     def _tick(self) -> None:
         now_ns = time.monotonic_ns()
-        self._watcher.advance(now_ns)
+        self.watcher.advance(now_ns)
         with self._lock:
             if self._frozen or not self._managed:
                 return
-            for slot, verdict in list(self._watcher.verdicts()):
+            for slot, verdict in list(self.watcher.verdicts()):
                 self._lost(slot, verdict, now_ns)
             self._serve_waiting()
-            if self._refill is not None:
-                self._refill_if_due()
+            self.starter.refill_if_due()
         silence_s = self._session.silence_s if self._several else 0.0
-        if silence_s > self._fence_s and self._watcher.slots:
+        if silence_s > self._fence_s and self.watcher.slots:
             self._fence(f"no coordinator was heard for {silence_s:.1f} s")
         if silence_s > GONE_S and not self._done:
             self._end_job(
@@ -363,7 +284,6 @@ class Supervisor:
 
     def _lost(self, slot: Slot, verdict: Verdict, now_ns: int) -> None:
         """A slot's process is dead, dying, or about to be killed. The coordinator hears of it first."""
-        assert self._link is not None
         self._link.drain(slot.local_rank)  # what it said last may be why it ended
         if self._stop is not None:
             return
@@ -373,8 +293,8 @@ class Supervisor:
         exited = exit_of(slot, verdict, now_ns)
         if verdict.proof:
             tell(describe_end(verdict, exited))
-        self._session.exited(exited)
-        there = [s.live_step for s in self._watcher.slots.values() if s.trainer == self._trainer]
+        self._session.say(exited)
+        there = [s.live_step for s in self.watcher.slots.values() if s.trainer == self._trainer]
         self._best_step = max([self._best_step, *there])
         if verdict.health is Health.FINISHED:
             slot.state = SlotState.FINISHED
@@ -383,7 +303,7 @@ class Supervisor:
         slot.kill()
         self._link.drop(slot.local_rank)
         raised = self._raised.take(slot.rank)
-        if self._together and any(other.state is SlotState.LOST for other in self._watcher.slots.values()):
+        if self._together and any(other.state is SlotState.LOST for other in self.watcher.slots.values()):
             slot.state = SlotState.LOST  # by the loss of another one, and that counts
             return
         slot.deaths.append(Death(self._best_step, verdict.reason, slot.injected, raised))
@@ -394,11 +314,11 @@ class Supervisor:
             tell(decision.reason)
             self._retire(slot)
             slot.broken = True
-            self._session.failed(decision.reason, rank=slot.rank, held=self.held())
+            self._session.say(AgentFailed(decision.reason, rank=slot.rank, held=self.held()))
             return
         if isinstance(decision, Refuse):
             slot.state, self._refused_at = SlotState.REFUSED, time.monotonic()
-            self._session.failed(decision.reason)
+            self._session.say(AgentFailed(decision.reason))
             if slot.adopted or (raised and not self._several):  # torch knows nothing of it, or nothing more to say
                 self._end_job(JobFailed(decision.reason))
             else:
@@ -414,53 +334,39 @@ class Supervisor:
     def _replace(self, slot: Slot) -> None:
         if self._together and slot.proc.poll() is None:
             return  # it holds memory, of a device too, until it has ended
-        started = self._starter.launch(slot)
+        started = self.starter.launch(slot)
         if started is not None:
             self._install(slot, started)
 
     def _serve_waiting(self) -> None:
         """Slots that wait for a fork get it if it has come, or a fresh process if that took too long."""
-        for slot in self._watcher.slots.values():
+        for slot in self.watcher.slots.values():
             if slot.state is SlotState.REPLACING:
                 self._replace(slot)
 
     def _install(self, slot: Slot, started: Started) -> None:
         """Give the slot to the new process: in torch's tables, in ours, and in what others are told."""
         handler = started.handler
-        old = self._adopted.get(slot.local_rank) if slot.adopted else self._torch.handlers[slot.local_rank]
-        if slot.adopted:
-            self._adopted[slot.local_rank] = handler
-        else:
-            self._torch.handlers[slot.local_rank] = handler
-            self._torch.workers[slot.local_rank].id = handler.proc.pid
-        for log in (old._stdout, old._stderr) if old is not None else ():
-            if log is not None:
+        if not slot.adopted:
+            old, self._handlers[slot.local_rank] = self._handlers[slot.local_rank], handler
+            self._workers[slot.local_rank].id = handler.proc.pid
+            for log in filter(None, (old._stdout, old._stderr)):
                 log.close()
-        _keep_error_file(self._starter.programs[slot.local_rank].error_file, slot.incarnation)
-        if old is not None:
-            self._corpses.append(old.proc)
-        slot.close()
-        fired = slot.page.lease.get(Word.FIRED_MASK)
-        slot.page.close()
-        slot.incarnation += 1
-        slot.page = Page.create(slot.incarnation, time.monotonic_ns(), fired)
-        slot.proc = handler.proc
-        slot.open(self._watcher.clock_ns)
-        slot.state = SlotState.RUNNING
+        self.starter.programs[slot.local_rank].keep_error_file(slot.incarnation)
+        self._corpses.append(slot.proc)
+        slot.give_to(handler.proc, self.watcher.clock_ns)
         self._tell_started(slot, started.source)
-        self._refill = Refill(slot, slot.incarnation, time.monotonic())
+        self.starter.refill_after(slot)
 
     def pids(self) -> list[int]:
         """Processes that run as ranks now, and those that may be the next."""
-        standbys = self._pool.pids if self._pool is not None else []
         with self._lock:
-            ranks = [slot.proc.pid for slot in self._watcher.slots.values() if slot.state is SlotState.RUNNING]
-        return ranks + standbys
+            return [slot.proc.pid for slot in self.watcher.running()] + self.starter.pids
 
     def _tell_started(self, slot: Slot, source: str) -> None:
         self._sessions.add(slot.proc.pid)
-        self._session.started(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._starter.store))
-        self.on_process(slot, self._starter.programs[slot.local_rank])
+        self._session.say(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self.starter.store))
+        self.on_process(slot, self.starter.programs[slot.local_rank])
 
     # ---- orders of the coordinator (posted by the session's thread) --------------------------------
 
@@ -500,11 +406,11 @@ class Supervisor:
             case Adopt():
                 self._adopt(order)
             case Retire(_, rank, incarnation):
-                for slot in [slot for slot in self._watcher.slots.values() if slot.rank == rank]:
+                for slot in [slot for slot in self.watcher.slots.values() if slot.rank == rank]:
                     if slot.incarnation <= incarnation and slot.state is not SlotState.RETIRED:
                         self._retire(slot)
                 if self._together:
-                    self._session.retired(self.held())
+                    self._session.say(Retired(self.held()))
             case Topology():
                 self.on_topology(order)
             case JobDone():
@@ -513,44 +419,43 @@ class Supervisor:
     def _adopt(self, order: Adopt) -> None:
         """Start a process for a rank of a lost host, or for any rank if all start anew."""
         rank, incarnation = order.rank, order.incarnation
-        template = self.template or next(iter(self._starter.programs.values()), None)
-        slots = list(self._watcher.slots.values())
+        template = self.template or next(iter(self.starter.programs.values()), None)
+        slots = list(self.watcher.slots.values())
         known = next((slot for slot in slots if slot.rank == rank and slot.state is not SlotState.RETIRED), None)
         if template is None or (known is not None and known.incarnation >= incarnation):
             return
         if order.together:
             self._together = True
-            self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order)
+            self.starter.meet(order.store or self.starter.open_store(self._session.own_address), order)
             if known is not None:
                 self._start_anew(known, incarnation)
                 return
         # The place of one that has left: its device is free, unless it was lost with it.
         free = sorted([s for s in slots if s.state is SlotState.RETIRED], key=lambda s: (s.broken, s.rank != rank))
         place = known or next(iter(free), None)
-        local_rank = place.local_rank if place is not None else 1 + max(self._watcher.slots, default=-1)
+        local_rank = place.local_rank if place is not None else 1 + max(self.watcher.slots, default=-1)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired)
-        self._starter.programs[local_rank] = template.for_adopted(rank, local_rank)
-        self._watcher.slots[local_rank] = slot
+        self.starter.programs[local_rank] = template.for_adopted(rank, local_rank)
+        self.watcher.slots[local_rank] = slot
         tell(f"rank {rank} goes on here")
         self._replace(slot)
 
-    def _retire(self, slot: Slot) -> None:
-        """The job goes on without it."""
-        assert self._link is not None
+    def _end_process(self, slot: Slot) -> None:
         if slot.state is SlotState.RUNNING:
             slot.kill()
             self._link.drop(slot.local_rank)
             self._corpses.append(slot.proc)
+
+    def _retire(self, slot: Slot) -> None:
+        """The job goes on without it."""
+        self._end_process(slot)
         slot.close()
         slot.state, self._several = SlotState.RETIRED, True
 
     def _start_anew(self, slot: Slot, incarnation: int) -> None:
         """Its process ends, if there is one, and another one begins when it has."""
-        assert self._link is not None
-        if slot.state is SlotState.RUNNING:
-            slot.kill()
-            self._link.drop(slot.local_rank)
+        self._end_process(slot)
         slot.state, slot.incarnation = SlotState.REPLACING, incarnation - 1
         self._replace(slot)
 
@@ -566,36 +471,28 @@ class Supervisor:
         """The job cannot be run like this on this host (any thread)."""
         # It ends with the others: if it went before they knew, they would take it for lost, and go on without it.
         self._refusal = ConfigError(reason)
-        self._session.failed(reason, waits=True)
+        self._session.say(AgentFailed(reason, waits=True))
         self._loop.post(lambda: self._loop.later(HEARD_S, lambda: self._end_job(ConfigError(reason))))
 
     def _fence(self, reason: str) -> None:
         with self._lock:
             if self._frozen:
                 return
-            if self._watcher.slots:
+            if self.watcher.slots:
                 tell(f"{reason}: the ranks of this host end, it waits to be given others")
-            assert self._link is not None
-            for slot in self._watcher.slots.values():
-                if slot.state is SlotState.RUNNING:
-                    slot.kill()
-                    self._link.drop(slot.local_rank)
-                    self._corpses.append(slot.proc)
-            self.template = self.template or next(iter(self._starter.programs.values()), None)
-            self._watcher.close()
-            self._refill = None  # it looks at a page that is closed now
+            for slot in self.watcher.slots.values():
+                self._end_process(slot)
+            self.template = self.template or next(iter(self.starter.programs.values()), None)
+            self.watcher.close()
+            self.starter.forget()
         self._session.fenced()
 
     def _inject(self, rank: int, kind: str) -> None:
-        slot = self._slot_of(rank)
+        slot = next((slot for slot in self.watcher.running() if slot.rank == rank), None)
         if slot is None or kind.upper() not in FaultKind.__members__:
             tell(f"fault {kind!r} for rank {rank} not injected: no such rank or kind")
             return
         slot.inject(FaultKind[kind.upper()])
-
-    def _slot_of(self, rank: int) -> Slot | None:
-        slots = self._watcher.slots.values()
-        return next((s for s in slots if s.rank == rank and s.state is SlotState.RUNNING), None)
 
     def _end_job(self, error: HoldfastError) -> None:
         if self._stop is None:  # every rank reports the same mistake: it is told once
@@ -615,48 +512,31 @@ class Supervisor:
             traceback.print_exception(error)
         self._end_job(JobFailed(f"the agent failed: {type(error).__name__}: {error}", host=self._host))
 
-    def _refill_if_due(self) -> None:
-        """Refill once the replaced rank has committed: until then the cores are for the recovery."""
-        refill = self._refill
-        assert refill is not None
-        committed = refill.slot.page.lease.get(Word.COMMIT_NS) != 0 or refill.slot.incarnation != refill.incarnation
-        if committed or time.monotonic() - refill.since > REFILL_S:
-            self._refill = None
-            self._starter.refill()
-
     def _housekeep(self) -> None:
         self._loop.later(HOUSEKEEPING_S, self._housekeep)
         self._corpses = [corpse for corpse in self._corpses if corpse.poll() is None]
         self._reap()
-        if self._refill is None and not self._frozen:
-            self._starter.refill()
+        if not self._frozen:
+            self.starter.refill()
         self._give_up_if_unkillable()
-        for line in self._watcher.slow():
+        for line in self.watcher.slow():
             tell(line)
-        waiting_ns = self._watcher.all_waiting_ns() if self._managed else 0
+        waiting_ns = self.watcher.all_waiting_ns() if self._managed else 0
         if waiting_ns > QUIET_WAIT_NS and not self._quiet_told:
             tell(f"all ranks of {self._host} wait for peers since {waiting_ns // 10**9} s")
         self._quiet_told = waiting_ns > QUIET_WAIT_NS
-        if waiting_ns > STALL_NS and not self._several and self._link is not None:
+        if waiting_ns > STALL_NS and not self._several:
             self._link.push({"stalled": True})  # with several hosts a rank elsewhere may be at work
 
     def _give_up_if_unkillable(self) -> None:
         """torch waits for the exit of the rank that failed the job; one stuck in the kernel never exits."""
-        for slot in self._watcher.slots.values():
+        for slot in self.watcher.slots.values():
             if slot.state is SlotState.REFUSED and time.monotonic() > self._refused_at + UNKILLABLE_S:
                 self._end_job(JobFailed("a killed rank does not end: it is stuck in the kernel", rank=slot.rank))
 
     def _reap(self) -> None:
-        known = [slot.proc.pid for slot in self._watcher.slots.values()] + self._service_pids()
-        known += self._pool.pids if self._pool is not None else []
+        known = [slot.proc.pid for slot in self.watcher.slots.values()] + self._service_pids()
+        known += self.starter.pids
         known += [corpse.pid for corpse in self._corpses]
-        handlers = [*self._torch.handlers.values(), *self._adopted.values()]
-        known += [handler.proc.pid for handler in handlers]
+        known += [handler.proc.pid for handler in self._handlers.values()]
         reap_orphans(known)
-
-
-def _keep_error_file(path: str, incarnation: int) -> None:
-    """Keep a dead process' error file as error.<incarnation>.json; its name is for the next one's error."""
-    if path and path != os.devnull and os.path.exists(path):
-        stem, extension = os.path.splitext(path)
-        os.replace(path, f"{stem}.{incarnation}{extension}")

@@ -27,11 +27,11 @@ from torch.distributed.elastic.multiprocessing.api import SignalException, Subpr
 
 from .bootstrap import MANAGED, MEETING, announce, own_address, publish, receive
 from .localrun import LocalRun
+from .program import Assignment
 from .restarts import Restarts
 from .site import HostServices, Site
 from .standby import Standby
 from .starter import Program, python_argv
-from .zygote import Assignment
 
 multiprocessing: Any = importlib.import_module("torch.distributed.elastic.multiprocessing.api")
 
@@ -86,8 +86,8 @@ class HoldfastAgent(LocalElasticAgent):
         self._restarts.begin(self._host)
         supervisor, ours = self._host.supervisor, self._host.environment(self._epoch)
         supervisor.attached = False
-        standbys = supervisor.first_standbys(spec.local_world_size) if self._host.site.python else []
-        with supervisor.locked(), _environment(ours), _forked(standbys, supervisor.on_started):
+        standbys = supervisor.starter.first_standbys(spec.local_world_size) if self._host.site.python else []
+        with supervisor.locked(), _environment(ours), _forked(standbys, supervisor.starter.on_started):
             pids: dict[int, Any] = super()._start_workers(worker_group)
             context = self._pcontext
             if isinstance(context, SubprocessContext):

@@ -15,6 +15,7 @@ import mmap
 import os
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -24,12 +25,12 @@ from typing import Final
 
 from holdfast.ckpt.sockets import readable
 from holdfast.proto.faults import FaultKind
-from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import RankExited
 
 from ..options import Limits
 from ..processes import AdoptedProcess, kill_group, parse_stat
-from .detector import Death, Health, Sample, Verdict, judge
+from .detector import LOST, Death, Health, Sample, Standing, Verdict, judge, settled
 from .signs import LOOK_NS, Signs, halted
 
 TICK_S: Final = 0.01
@@ -48,6 +49,7 @@ OWN_CODE: Final = str(Path(__file__).parents[2]) + os.sep
 SLOW_NS: Final = 60_000_000_000
 """A silence of which the operator hears."""
 
+SETTLE_POLL_S: Final = 0.002
 _PHASES: Final = {int(phase): phase for phase in Phase}
 
 
@@ -71,14 +73,15 @@ class Page:
     lease: LeasePage
 
     @staticmethod
-    def create(incarnation: int, now_ns: int, fired_mask: int) -> Page:
+    def create(now_ns: int, fired_mask: int) -> Page:
         """A page for a new process; scripted faults that fired stay fired."""
         fd = os.memfd_create("holdfast-lease", os.MFD_CLOEXEC)
         os.ftruncate(fd, PAGE_BYTES)
         os.lseek(fd, PAGE_BYTES, os.SEEK_SET)  # the process writes its stack there, through the same open file
         memory = mmap.mmap(fd, PAGE_BYTES)
         lease = LeasePage(memoryview(memory))
-        lease.reset(incarnation, now_ns)
+        lease.set(Word.BEAT_NS, now_ns)
+        lease.set(Word.PROGRESS_NS, now_ns)
         lease.set(Word.FIRED_MASK, fired_mask)
         return Page(fd, memory, lease)
 
@@ -135,7 +138,7 @@ class Slot:
         """A place for a rank that moves here: its last process, number `incarnation`, died elsewhere."""
         gone = AdoptedProcess(0)
         gone.returncode = -signal.SIGKILL
-        page = Page.create(incarnation, now_ns, fired_mask)
+        page = Page.create(now_ns, fired_mask)
         return Slot(local_rank, rank, page, gone, incarnation, SlotState.REPLACING, adopted=True)
 
     def inject(self, fault: FaultKind) -> None:
@@ -155,6 +158,16 @@ class Slot:
         self.fired_at_start = self.page.lease.get(Word.FIRED_MASK)
         self.hello = self.done = self.ordered = False
         self.trainer = 1
+
+    def give_to(self, proc: subprocess.Popen[bytes] | AdoptedProcess, clock_ns: int) -> None:
+        """The next incarnation holds the place, with a page of its own."""
+        self.close()
+        fired = self.page.lease.get(Word.FIRED_MASK)
+        self.page.close()
+        self.incarnation += 1
+        self.page, self.proc = Page.create(time.monotonic_ns(), fired), proc
+        self.open(clock_ns)
+        self.state = SlotState.RUNNING
 
     def close(self) -> None:
         """Watch it no more."""
@@ -303,13 +316,16 @@ class Watcher:
             self.clock_ns += min(now_ns - self._last_ns, LONGEST_GAP_NS)
         self._last_ns = now_ns
 
+    def running(self) -> list[Slot]:
+        """The slots that hold a process."""
+        return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
+
     def verdicts(self) -> Iterator[tuple[Slot, Verdict]]:
         """Judge every running slot; yields what is not alive."""
-        for slot in self.slots.values():
-            if slot.state is SlotState.RUNNING:
-                verdict = judge(slot.sample(self.clock_ns), self.limits)
-                if verdict.health is not Health.ALIVE:
-                    yield slot, verdict
+        for slot in self.running():
+            verdict = judge(slot.sample(self.clock_ns), self.limits)
+            if verdict.health is not Health.ALIVE:
+                yield slot, verdict
 
     def slow(self) -> Iterator[str]:
         """A line for each silence that has become long enough to be worth one; nothing follows from it yet."""
@@ -328,10 +344,35 @@ class Watcher:
 
     def all_waiting_ns(self) -> int:
         """For how long all running ranks of this host have been blocked on peers; 0 if one is not."""
-        running = [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
+        running = self.running()
         if not running or not all(slot.hello and slot.phase is Phase.WAITING and not slot.done for slot in running):
             return 0
         return self.clock_ns - max(slot.marks.progress_at_ns for slot in running)
+
+    def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
+        """The job is stopped: have the ranks keep what they told, and end those that a signal would simply end.
+
+        The others get it from torch: scripts that listen to it, and Ctrl-C, which Python raises.
+        `others`: the job has ranks on other hosts. For the main thread, once the supervisor is frozen.
+        """
+        over = (SlotState.FINISHED, SlotState.RETIRED)
+        slots = [slot for slot in self.slots.values() if slot.state not in over]
+        for slot in slots:
+            slot.page.lease.set(Word.HOLD, HELD)
+
+        def standing(slot: Slot) -> Standing:
+            lives = slot.state is SlotState.RUNNING and slot.proc.poll() is None
+            return Standing.of(slot.page.lease) if lives else LOST
+
+        pause, deadline = threading.Event(), time.monotonic() + patience_s
+        while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
+            pause.wait(SETTLE_POLL_S)
+        for slot in slots if number is not signal.SIGINT else ():
+            if slot.page.lease.get(Word.OWN_END):
+                # Its handler may only make a note, for the script's loop to find.
+                slot.page.lease.set(Word.HOLD, LET_GO)
+            elif slot.hello:
+                slot.kill()
 
     def close(self) -> None:
         """Close every slot."""

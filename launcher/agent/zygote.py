@@ -24,7 +24,6 @@ import re
 import select
 import signal
 import socket
-import struct
 import sys
 import weakref
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -33,10 +32,9 @@ from typing import Any, Final, NoReturn
 
 from holdfast.ckpt.sockets import readable
 
-from .program import become, run_to_exit
+from .program import HEADER, Assignment, become, run_to_exit
 from .settings import apply
 
-HEADER: Final = struct.Struct("!I")
 FORK: Final = b"fork"
 PRELOADED: Final = (
     "torch",
@@ -55,26 +53,6 @@ PRELOADED: Final = (
 WHO: Final = frozenset(("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES"))
 """Variables that are another process' in each rank."""
 OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.proto")
-
-
-@dataclass(frozen=True, slots=True)
-class Assignment:
-    """What a standby is to become. `argv` starts with the script or the module's name."""
-
-    environment: dict[str, str]
-    argv: list[str]
-    is_module: bool
-    cwd: str
-
-    def encode(self) -> bytes:
-        """As it goes over the standby's socket."""
-        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd]).encode()
-        return HEADER.pack(len(body)) + body
-
-    @staticmethod
-    def decode(body: bytes) -> Assignment:
-        """Inverse of encode, without the length."""
-        return Assignment(*json.loads(body))
 
 
 # ---- zygote ----------------------------------------------------------------------------------------------

@@ -17,23 +17,21 @@ Ranks that share microbatches, directly or through others, are ordered together;
 * "gpipe": the same without limits, and no backward at a rank before its last forward. Backwards run in
   ascending, not in reverse order of microbatches: neighbours meet early in the gradient tree.
 
-It runs nothing, moves nothing and measures nothing. Invariants (`check` proves them for a given schedule):
+It runs nothing, moves nothing and measures nothing. Invariants (tests/helpers/schedules.py proves them of one):
 
 * all lists agree with one common order of all actions, so blocking receives cannot deadlock;
 * messages from one rank to another are consumed in the order in which they are sent, for every plan: a
-  transport that ignores tags, as NCCL does, needs that (`send_order`);
+  transport that ignores tags, as NCCL does, needs that;
 * a send in reap[i] is consumed, in that common order, before action i starts: waiting for it there cannot
   deadlock either;
 * a limit in flight is exceeded only where keeping it would block; peak_in_flight is what really happens.
-
-Long: the values, the two ways to an order and the proof share the notions above and little else does.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate, groupby
@@ -116,104 +114,6 @@ def make_schedule(
     starts, ends = _replay(work, orders)
     ranks_done = tuple(_rank_schedule(work, orders[rank], starts, ends) for rank in range(plan.world_size))
     return Schedule(ranks_done, max(ends.values(), default=0) * work.tick)
-
-
-def receives(plan: Plan, rank: int, action: Action) -> int | None:
-    """The rank whose message `action` needs: activations for a forward, gradients for a backward."""
-    return _peer(plan, rank, action, -1 if action.kind == "F" else 1)
-
-
-def sends(plan: Plan, rank: int, action: Action) -> int | None:
-    """The rank that the result of `action` is sent to; None if it stays or ends here."""
-    return _peer(plan, rank, action, 1 if action.kind == "F" else -1)
-
-
-def _peer(plan: Plan, rank: int, action: Action, direction: int) -> int | None:
-    hops = plan.paths[action.microbatch].hops
-    assert hops[action.hop].rank == rank, f"{action} is not at rank {rank}"
-    at = action.hop + direction
-    return hops[at].rank if 0 <= at < len(hops) and hops[at].rank != rank else None
-
-
-def consumer(action: Action) -> Action:
-    """The action that needs what `action` sends."""
-    return Action(action.kind, action.microbatch, action.hop + (1 if action.kind == "F" else -1))
-
-
-def send_order(plan: Plan, schedule: Schedule, a: int, b: int) -> tuple[Action, ...]:
-    """The actions whose results go from rank a to rank b, in the order of sending, and so of receiving.
-
-    Holds for every plan and is asserted here: a transport without tags would otherwise hand an activation
-    to whoever waits for a gradient of the same shape.
-    """
-    sent = tuple(action for action in schedule.ranks[a].actions if sends(plan, a, action) == b)
-    received = [action for action in schedule.ranks[b].actions if receives(plan, b, action) == a]
-    assert [consumer(action) for action in sent] == received, f"rank {b} expects other messages than {a} sends"
-    return sent
-
-
-def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
-    """Raise AssertionError unless the schedule is complete, ordered, and cannot deadlock.
-
-    Deadlocks are looked for by running the lists, on no clock: once with sends that never block, and once
-    where reaping waits and a send completes only when its receiver has come within `lookahead` actions.
-    """
-    visits = [(m, hop) for m, path in enumerate(plan.paths) for hop in range(len(path.hops))]
-    every = {Action("F", *visit) for visit in visits} | {Action("B", *visit) for visit in visits}
-    assert len(schedule.ranks) == plan.world_size, "one list a rank is needed"
-    place = {a: (rank, i) for rank, mine in enumerate(schedule.ranks) for i, a in enumerate(mine.actions)}
-    assert place.keys() == every, "not each action once"
-    assert sum(len(mine.actions) for mine in schedule.ranks) == len(every), "not each action once"
-    pairs: set[tuple[int, int]] = set()
-    for rank, mine in enumerate(schedule.ranks):
-        targets = [sends(plan, rank, action) for action in mine.actions]
-        pairs |= {(rank, target) for target in targets if target is not None}
-        reaped = [(i, j) for i, sent in enumerate(mine.reap) for j in sent]
-        assert len(mine.reap) == len(mine.actions), f"rank {rank}: one tuple to reap for each action"
-        assert len({j for _, j in reaped}) == len(reaped), f"rank {rank} reaps a send twice"
-        assert all(0 <= j < i and targets[j] is not None for i, j in reaped), f"rank {rank} reaps what it did not send"
-        held = accumulate(1 if action.kind == "F" else -1 for action in mine.actions)
-        assert max(held, default=0) == mine.peak_in_flight, f"rank {rank}: peak_in_flight is wrong"
-    for a, b in pairs:
-        send_order(plan, schedule, a, b)
-    _run_dry(plan, schedule, place, None)
-    _run_dry(plan, schedule, place, lookahead)
-
-
-def _run_dry(plan: Plan, schedule: Schedule, place: Mapping[Action, tuple[int, int]], lookahead: int | None) -> None:
-    """Run the lists until nothing moves; lookahead None means that no send is ever waited for."""
-    reached = [0] * plan.world_size  # actions whose reaping is over
-    done = [0] * plan.world_size
-
-    def needs(action: Action) -> Iterator[Action]:
-        last = len(plan.paths[action.microbatch].hops) - 1
-        if action.kind == "B":
-            yield Action("F", action.microbatch, action.hop)
-            if action.hop < last:
-                yield Action("B", action.microbatch, action.hop + 1)
-        elif action.hop:
-            yield Action("F", action.microbatch, action.hop - 1)
-
-    def posted(receiver: Action) -> bool:
-        rank, index = place[receiver]
-        return lookahead is None or index < reached[rank] + lookahead
-
-    def advance(rank: int) -> bool:
-        mine, index = schedule.ranks[rank], done[rank]
-        if index == len(mine.actions) or not all(posted(consumer(mine.actions[j])) for j in mine.reap[index]):
-            return False
-        moved, reached[rank] = reached[rank] <= index, index + 1
-        if all(done[at] > i for at, i in (place[need] for need in needs(mine.actions[index]))):
-            done[rank] += 1
-            return True
-        return moved
-
-    while any([advance(rank) for rank in range(plan.world_size)]):
-        pass
-    stuck = [
-        f"rank {r} at {mine.actions[done[r]]}" for r, mine in enumerate(schedule.ranks) if done[r] < len(mine.actions)
-    ]
-    assert not stuck, "deadlock: " + ", ".join(stuck)
 
 
 @dataclass(frozen=True, slots=True)

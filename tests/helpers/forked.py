@@ -21,8 +21,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from holdfast.launcher.agent.program import Assignment
 from holdfast.launcher.agent.standby import Standby, Zygote
-from holdfast.launcher.agent.zygote import FORK, Assignment
+from holdfast.launcher.agent.zygote import FORK
 from holdfast.launcher.processes import AdoptedProcess, become_subreaper
 
 DEADLINE_S = 240.0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pathlib
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import accumulate, pairwise
@@ -13,18 +15,13 @@ from hypothesis import strategies as st
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Hop, Path, Plan, Stage, staged_plan
 from holdfast.proto.planner import grid_plan, share
-from holdfast.runtime.pipeline.schedule import (
-    Action,
-    Schedule,
-    check,
-    consumer,
-    make_schedule,
-    receives,
-    send_order,
-    sends,
-)
+from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
 from holdfast.runtime.pipeline.swap import swap_costs, swapped_plan
 from holdfast.runtime.pipeline.weave import Stop, weave
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "helpers"))
+
+from schedules import check, consumer, receives, send_order, sends
 
 thorough = settings(derandomize=True, deadline=None, max_examples=120)
 

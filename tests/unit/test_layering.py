@@ -4,8 +4,8 @@
     runtime  ─┘                                 launcher to runtime: it starts ranks, it does not load them
     launcher: cli ─▶ agent, coordinator         a folder is a process; what lies beside them is for all
     pure modules                                reach no torch, grpc, socket, time, os, threading, subprocess
-    the runtime                                 has no circle of imports, also not for types
-    every module                                opens with a docstring; 600 lines, functions 60 (else Long:)
+    all modules                                 have no circle of imports, also not for types
+    every module                                opens with a docstring; 600 lines, functions 60
     where a tensor lies                         is known to two modules
     the packages                                no time.sleep, no handler that hides any error; pickle in one module;
                                                 no class name for two things
@@ -266,9 +266,7 @@ def undocumented(module: Module) -> list[str]:
 
 
 def too_long(module: Module) -> list[str]:
-    """Files and functions beyond the limit, unless the module's docstring argues for it after `Long:`."""
-    if "Long:" in (ast.get_docstring(module.tree) or ""):
-        return []
+    """Files and functions beyond the limit."""
     lines = len(module.text.splitlines())
     found = [module.at(module.tree, f"{lines} lines, at most {LINES_MAX}")] if lines > LINES_MAX else []
     for node in ast.walk(module.tree):
@@ -405,7 +403,7 @@ def test_a_module_that_breaks_a_rule_is_found(rule: Rule, text: str) -> None:
         (points_left, "from holdfast.proto.plan import Plan\nfrom ..pieces import Box\nimport torch"),
         (spelt_wrong, "from holdfast.proto.plan import Plan\nfrom ..pieces import Box\nfrom . import digest"),
         (impurities, "import math\nfrom holdfast.proto.ids import Rank"),
-        (too_long, '"""A table. Long: one line per name."""\n' + "x = 1\n" * LINES_MAX),
+        (too_long, "x = 1\n" * LINES_MAX),
         (too_long, "def f():\n" + "    x = 1\n" * (FUNCTION_LINES_MAX - 1)),
         (hidden_errors, "try:\n    f()\nexcept FileNotFoundError:\n    pass"),
         (hidden_errors, "try:\n    f()\nexcept Exception as error:\n    report(error)"),
@@ -446,8 +444,8 @@ def test_a_class_name_for_two_things_is_found() -> None:
 # ---- the house keeps them ---------------------------------------------------------------------------------
 
 
-def test_in_the_runtime_no_modules_need_each_other() -> None:
-    _nothing(circles(module for module in packages() if module.root == "runtime"))
+def test_no_modules_need_each_other() -> None:
+    _nothing(circles(packages()))
 
 
 def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:

@@ -16,8 +16,9 @@ import pytest
 
 from holdfast.launcher.agent import standby
 from holdfast.launcher.agent.loop import Loop
+from holdfast.launcher.agent.program import HEADER, Assignment
 from holdfast.launcher.agent.standby import Standby, StandbyPool, Zygote, early_environment
-from holdfast.launcher.agent.zygote import HEADER, Assignment, Imported
+from holdfast.launcher.agent.zygote import Imported
 from holdfast.launcher.processes import append_logs
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.agent.session import CoordinatorSession, Hooks
-from holdfast.launcher.agent.supervisor import Refill, Supervisor
+from holdfast.launcher.agent.supervisor import Supervisor
 from holdfast.launcher.agent.watcher import Slot, SlotState
 from holdfast.launcher.messages import Host, Topology
-from holdfast.launcher.options import Limits
+from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages import StopJob
@@ -26,8 +26,8 @@ def starting() -> tuple[Supervisor, list[Any], list[Any]]:
     told: list[Any] = []
     later: list[Any] = []
     loop: Any = SimpleNamespace(post=lambda act: act(), later=lambda seconds, act: later.append((seconds, act)))
-    session: Any = SimpleNamespace(failed=lambda reason, waits=False: told.append((reason, waits)))
-    return Supervisor(loop, session, job="j", limits=Limits(), budget=3, host="here"), told, later
+    session: Any = SimpleNamespace(say=lambda failed: told.append((failed.reason, failed.waits)))
+    return Supervisor(loop, session, JobOptions(budget=3), "here"), told, later
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError)])
@@ -79,7 +79,7 @@ def test_ranks_that_all_wait_for_each_other_are_told_to_begin_anew(
     supervisor, _, _ = starting()
     pushed: list[dict[str, bool]] = []
     watcher: Any = SimpleNamespace(slots={}, slow=lambda: (), all_waiting_ns=lambda: waiting_s * 10**9)
-    supervisor._watcher, supervisor._managed, supervisor._several = watcher, True, several
+    supervisor.watcher, supervisor._managed, supervisor._several = watcher, True, several
     supervisor._link = SimpleNamespace(push=pushed.append)  # type: ignore[assignment]
     supervisor._housekeep()
     assert pushed == told
@@ -100,14 +100,14 @@ def test_a_stopped_script_whose_handler_only_notes_the_signal_comes_to_where_it_
         )
         for rank, page in enumerate(pages)
     }
-    supervisor._watcher = SimpleNamespace(slots=slots)  # type: ignore[assignment]
+    supervisor.watcher.slots = slots  # type: ignore[assignment]
     pages[1].set(Word.OWN_END, 1)
     between_steps = [threading.Thread(target=Stopping(page).border, daemon=True) for page in pages]
     for page in pages:
         page.set(Word.HOLD, 1)
     for thread in between_steps:
         thread.start()
-    supervisor.settle(1.0, signal.SIGTERM)
+    supervisor.watcher.settle(1.0, signal.SIGTERM)
     assert killed == [0]
     between_steps[1].join(5)
     assert [thread.is_alive() for thread in between_steps] == [True, False]
@@ -119,7 +119,6 @@ def test_a_host_without_ranks_gives_up_its_number_too_when_it_is_told_so() -> No
     supervisor, _, _ = starting()
     fenced: list[bool] = []
     supervisor._session = SimpleNamespace(fenced=lambda: fenced.append(True))  # type: ignore[assignment]
-    supervisor._link = SimpleNamespace()  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
     supervisor.fence("this host was given up by the others")
     assert fenced
@@ -129,7 +128,7 @@ def test_a_rank_that_trains_again_after_its_last_step_is_watched_again() -> None
     """A script may have several loops: after each it may take as long as it likes, but not within the next."""
     supervisor, _, _ = starting()
     slot: Any = SimpleNamespace(rank=0, done=False)
-    supervisor._watcher.slots[0] = slot
+    supervisor.watcher.slots[0] = slot
     for done in (True, False, True):
         supervisor._on_message(0, {"done": done})
         assert slot.done is done
@@ -142,16 +141,16 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
     supervisor._session = session
     supervisor.on_coordinator_moved("leader:1")
     (hello,) = session._protocol.opened(0, [])
-    assert (hello.host.coordinator, supervisor.coordinator) == ("own:1", "leader:1")
+    assert (hello.host.coordinator, supervisor.starter.coordinator) == ("own:1", "leader:1")
 
 
 def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() -> None:
     supervisor, _, _ = starting()
     supervisor._session = SimpleNamespace(fenced=lambda: None)  # type: ignore[assignment]
-    supervisor._link = SimpleNamespace()  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
-    slot = supervisor._watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
-    supervisor._managed, supervisor._refill = True, Refill(slot, 1, 0.0)
+    slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
+    supervisor._managed = True
+    supervisor.starter.refill_after(slot)
     supervisor.fence("this host was given up by the others")
     supervisor._tick()
     assert not supervisor.has_ranks

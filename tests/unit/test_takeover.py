@@ -60,7 +60,7 @@ class Cluster:
         for index in range(HOSTS):
             me = Host(index, f"host{index}", door=self.door(index), coordinator=self.controls[index].protocol.address)
             session = CoordinatorSession(me=me, token="t", world_size=HOSTS, hooks=Hooks(on_order=lambda order: None))
-            session.started(RankStarted(index, 0, 1))
+            session.say(RankStarted(index, 0, 1))
             session.start(self.controls[0].protocol.address)
             self.sessions.append(session)
 

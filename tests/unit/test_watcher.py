@@ -83,7 +83,7 @@ def test_a_rank_that_goes_on_after_a_long_wait_is_never_taken_for_hung_whenever_
     stores = stores_of(9 * S, Phase.EXCHANGE)
     assert len(stores) >= 2
     for before in itertools.combinations_with_replacement(range(READS), len(stores)):
-        page = Page.create(0, 0, 0)
+        page = Page.create(0, 0)
         page.lease.renew(5 * S, Phase.WAITING)
         slot = watched(page)
         lease = page.lease
@@ -97,7 +97,7 @@ def test_a_rank_that_goes_on_after_a_long_wait_is_never_taken_for_hung_whenever_
 
 
 def test_a_rank_that_hangs_is_found_and_one_that_only_takes_its_time_is_not() -> None:
-    page = Page.create(0, 0, 0)
+    page = Page.create(0, 0)
     page.lease.renew(5 * S, Phase.EXCHANGE)
     slot = watched(page)
     assert judge(slot.sample(4 * S), Limits()).health is Health.ALIVE
@@ -108,7 +108,7 @@ def test_a_rank_that_hangs_is_found_and_one_that_only_takes_its_time_is_not() ->
 
 
 def test_the_stack_of_a_rank_is_read_as_far_as_it_is_the_users() -> None:
-    page = Page.create(0, 0, 0)
+    page = Page.create(0, 0)
     slot = watched(page)
     assert slot.stack() == "", "it never said how to ask"
     page.lease.set(Word.STACK_SIGNAL, offer_stack(page.fd))
@@ -178,7 +178,7 @@ def test_a_debugger_is_seen(started: Callable[..., subprocess.Popen[bytes]]) -> 
 
 
 def test_the_operator_hears_once_of_a_long_silence_and_what_happens_in_it() -> None:
-    page = Page.create(0, 0, 0)
+    page = Page.create(0, 0)
     page.lease.renew(5 * S, Phase.OPTIMIZER)
     watcher = Watcher(Limits())
     slot = watcher.slots[0] = watched(page)

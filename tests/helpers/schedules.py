@@ -1,0 +1,107 @@
+"""Proves the invariants of runtime/pipeline/schedule.py for a given schedule, without any of its code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import accumulate
+
+from holdfast.proto.plan import Plan
+from holdfast.runtime.pipeline.schedule import Action, Schedule
+
+
+def receives(plan: Plan, rank: int, action: Action) -> int | None:
+    """The rank whose message `action` needs: activations for a forward, gradients for a backward."""
+    return _peer(plan, rank, action, -1 if action.kind == "F" else 1)
+
+
+def sends(plan: Plan, rank: int, action: Action) -> int | None:
+    """The rank that the result of `action` is sent to; None if it stays or ends here."""
+    return _peer(plan, rank, action, 1 if action.kind == "F" else -1)
+
+
+def _peer(plan: Plan, rank: int, action: Action, direction: int) -> int | None:
+    hops = plan.paths[action.microbatch].hops
+    assert hops[action.hop].rank == rank, f"{action} is not at rank {rank}"
+    at = action.hop + direction
+    return hops[at].rank if 0 <= at < len(hops) and hops[at].rank != rank else None
+
+
+def consumer(action: Action) -> Action:
+    """The action that needs what `action` sends."""
+    return Action(action.kind, action.microbatch, action.hop + (1 if action.kind == "F" else -1))
+
+
+def send_order(plan: Plan, schedule: Schedule, a: int, b: int) -> tuple[Action, ...]:
+    """The actions whose results go from rank a to rank b, in the order of sending, and so of receiving.
+
+    Holds for every plan and is asserted here: a transport without tags would otherwise hand an activation
+    to whoever waits for a gradient of the same shape.
+    """
+    sent = tuple(action for action in schedule.ranks[a].actions if sends(plan, a, action) == b)
+    received = [action for action in schedule.ranks[b].actions if receives(plan, b, action) == a]
+    assert [consumer(action) for action in sent] == received, f"rank {b} expects other messages than {a} sends"
+    return sent
+
+
+def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
+    """Raise AssertionError unless the schedule is complete, ordered, and cannot deadlock.
+
+    Deadlocks are looked for by running the lists, on no clock: once with sends that never block, and once
+    where reaping waits and a send completes only when its receiver has come within `lookahead` actions.
+    """
+    visits = [(m, hop) for m, path in enumerate(plan.paths) for hop in range(len(path.hops))]
+    every = {Action("F", *visit) for visit in visits} | {Action("B", *visit) for visit in visits}
+    assert len(schedule.ranks) == plan.world_size, "one list a rank is needed"
+    place = {a: (rank, i) for rank, mine in enumerate(schedule.ranks) for i, a in enumerate(mine.actions)}
+    assert place.keys() == every, "not each action once"
+    assert sum(len(mine.actions) for mine in schedule.ranks) == len(every), "not each action once"
+    pairs: set[tuple[int, int]] = set()
+    for rank, mine in enumerate(schedule.ranks):
+        targets = [sends(plan, rank, action) for action in mine.actions]
+        pairs |= {(rank, target) for target in targets if target is not None}
+        reaped = [(i, j) for i, sent in enumerate(mine.reap) for j in sent]
+        assert len(mine.reap) == len(mine.actions), f"rank {rank}: one tuple to reap for each action"
+        assert len({j for _, j in reaped}) == len(reaped), f"rank {rank} reaps a send twice"
+        assert all(0 <= j < i and targets[j] is not None for i, j in reaped), f"rank {rank} reaps what it did not send"
+        held = accumulate(1 if action.kind == "F" else -1 for action in mine.actions)
+        assert max(held, default=0) == mine.peak_in_flight, f"rank {rank}: peak_in_flight is wrong"
+    for a, b in pairs:
+        send_order(plan, schedule, a, b)
+    _run_dry(plan, schedule, place, None)
+    _run_dry(plan, schedule, place, lookahead)
+
+
+def _run_dry(plan: Plan, schedule: Schedule, place: Mapping[Action, tuple[int, int]], lookahead: int | None) -> None:
+    """Run the lists until nothing moves; lookahead None means that no send is ever waited for."""
+    reached = [0] * plan.world_size  # actions whose reaping is over
+    done = [0] * plan.world_size
+
+    def needs(action: Action) -> Iterator[Action]:
+        last = len(plan.paths[action.microbatch].hops) - 1
+        if action.kind == "B":
+            yield Action("F", action.microbatch, action.hop)
+            if action.hop < last:
+                yield Action("B", action.microbatch, action.hop + 1)
+        elif action.hop:
+            yield Action("F", action.microbatch, action.hop - 1)
+
+    def posted(receiver: Action) -> bool:
+        rank, index = place[receiver]
+        return lookahead is None or index < reached[rank] + lookahead
+
+    def advance(rank: int) -> bool:
+        mine, index = schedule.ranks[rank], done[rank]
+        if index == len(mine.actions) or not all(posted(consumer(mine.actions[j])) for j in mine.reap[index]):
+            return False
+        moved, reached[rank] = reached[rank] <= index, index + 1
+        if all(done[at] > i for at, i in (place[need] for need in needs(mine.actions[index]))):
+            done[rank] += 1
+            return True
+        return moved
+
+    while any([advance(rank) for rank in range(plan.world_size)]):
+        pass
+    stuck = [
+        f"rank {r} at {mine.actions[done[r]]}" for r, mine in enumerate(schedule.ranks) if done[r] < len(mine.actions)
+    ]
+    assert not stuck, "deadlock: " + ", ".join(stuck)
