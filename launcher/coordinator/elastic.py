@@ -12,15 +12,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Final
 
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Adopt, Announce, HeldBefore, JobDone, Join, Pace, Restored, Retire, StopJob
 
-from ..messages import Host, Notice
+from ..messages import LEASE_NS, Host, Notice
 from .actions import Action, Record, Tell
 from .hosts import HostBook, assign
 from .membership import Membership, State
-from .planned import Planned
 from .recovery import Recovery
 
 GATHER_NS: Final = 500_000_000
@@ -29,23 +30,59 @@ FLUSHES: Final = 3
 """Generations that may be spent on a snapshot of the newest step before a planned change."""
 
 
+@dataclass(slots=True)
+class Planned:
+    """When a generation begins that nothing forces: ranks are back, or leave; layers or parity are divided anew.
+
+        wanted ─┬─ every rank holds a step of the generation that stands ──▶ now
+                └─ not yet: only the memory of ranks has its state       ──▶ once rank 0 tells of a further step
+
+    A rank that is cut off between two steps goes on from a snapshot. Invariant: what is planned costs no step that was
+    kept, and no job.
+    """
+
+    reason: str = ""
+    """Of the generation that is wanted; empty: none is."""
+    is_kept: bool = False
+    _first: int = NO_STEP
+
+    def begun(self) -> None:
+        """Another generation begins, whatever for: it does what was wanted."""
+        self.reason, self.is_kept = "", False
+
+    def committed(self, step: int, *, first: bool) -> None:
+        """`first`: of its generation, which some rank may not have seen yet."""
+        if first:
+            self._first = step
+        elif step > self._first:
+            self.is_kept = True
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the generation that is wanted may begin."""
+        return self.is_kept and bool(self.reason)
+
+
 class ElasticMembership(Membership, ABC):
     """See the module's docstring."""
 
     def __init__(
         self,
         world_size: int,
-        book: HostBook,
         *,
-        generation: int,
-        members: Mapping[int, int] | None,
-        spread: bool,
-        wait_ns: int,
-        min_ranks: int,
+        generation: int = 0,
+        members: Mapping[int, int] | None = None,
+        lease_ns: int = LEASE_NS,
+        spread: bool = True,
+        wait_ns: int = 600_000_000_000,
+        min_ranks: int = 0,
     ) -> None:
-        """See Job."""
+        """`spread`: ranks of a lost host go to the others if no host has room; else a host is waited for, `wait_ns`.
+
+        `min_ranks`: the job goes on without them as long as so many are left, until a host comes; 0: never.
+        """
         super().__init__(world_size, generation=generation, members=members)
-        self.book = book
+        self.book = HostBook(lease_ns)
         self._spread = spread
         self._wait_ns = wait_ns
         self._waiting: dict[int, int] = {}  # rank without a host -> until when one is waited for

@@ -15,7 +15,7 @@ itself from the last word of a coordinator, and ends its ranks by then. Invarian
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from ..messages import SILENT_NS, Host
 
@@ -70,11 +70,11 @@ def assign(
 class HostBook:
     """All hosts that ever said hello, and their leases."""
 
-    def __init__(self, lease_ns: int, hosts: Iterable[Host] = ()) -> None:
+    def __init__(self, lease_ns: int) -> None:
         self.lease_ns = lease_ns
         self.reserved = 0
         """Numbers below this are for the hosts that the job starts with: a spare may say hello before them."""
-        self.all: dict[int, Host] = {host.index: host for host in hosts}
+        self.all: dict[int, Host] = {}
 
     def live(self) -> dict[int, Host]:
         """Hosts that are not given up."""

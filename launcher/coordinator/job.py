@@ -25,17 +25,16 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
-from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement
+from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.proto.messages import Announce, Form, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
 from holdfast.proto.recovery.decide import Impossible, united
+from holdfast.proto.recovery.ladder import stages
 
-from ..messages import FIRST, LEASE_NS, ClusterState, Host, Topology, placement_message, placement_of
+from ..messages import FIRST, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .dividing import Division
 from .elastic import ElasticMembership
-from .hosts import HostBook
-from .placing import fitting, snapshots, stages_of
 from .quorum import JointQuorum, configurations
 from .status import host_rows, redundancy_row, stage_rows
 from .stragglers import Stragglers
@@ -50,31 +49,9 @@ REBUILDS_TRIED: Final = 8
 class Job(ElasticMembership):
     """See the module's docstring. One instance per coordinator, on one event loop."""
 
-    def __init__(
-        self,
-        world_size: int,
-        *,
-        generation: int = 0,
-        members: Mapping[int, int] | None = None,
-        lease_ns: int = LEASE_NS,
-        redundancy: str = "auto",
-        spread: bool = True,
-        wait_ns: int = 600_000_000_000,
-        min_ranks: int = 0,
-    ) -> None:
-        """`spread`: ranks of a lost host go to the others if no host has room; else a host is waited for, `wait_ns`.
-
-        `min_ranks`: the job goes on without them as long as so many are left, until a host comes; 0: never.
-        """
-        super().__init__(
-            world_size,
-            HostBook(lease_ns),
-            generation=generation,
-            members=members,
-            spread=spread,
-            wait_ns=wait_ns,
-            min_ranks=min_ranks,
-        )
+    def __init__(self, world_size: int, *, redundancy: str = "auto", **options: Any) -> None:
+        """`options`: those of ElasticMembership."""
+        super().__init__(world_size, **options)
         self._redundancy = redundancy
         self.term = FIRST
         self.quorum = JointQuorum()
@@ -89,12 +66,10 @@ class Job(ElasticMembership):
         self._mismatch = ""
 
     @staticmethod
-    def from_cluster(
-        world_size: int, cluster: ClusterState, now_ns: int, *, term: Term = FIRST, **options: object
-    ) -> Job:
+    def from_cluster(world_size: int, cluster: ClusterState, now_ns: int, *, term: Term = FIRST, **options: Any) -> Job:
         """A job that another coordinator led until now; hosts that say nothing are lost when their lease ends."""
         members = {rank: cluster.incarnations[rank] for rank in cluster.members}
-        job = Job(world_size, generation=cluster.generation, members=members, **options)  # type: ignore[arg-type]
+        job = Job(world_size, generation=cluster.generation, members=members, **options)
         job.recall(now_ns, cluster)
         job.together = cluster.together
         job._starts = cluster.together and not job._waiting.keys().isdisjoint(cluster.members)
@@ -136,7 +111,8 @@ class Job(ElasticMembership):
         if index != known.index or known.index not in self.quorum.newest.values():
             actions.append(Record({"event": "host_joined", "host": known.index, "name": known.name}))
         ranks = list(ranks)
-        actions += self.on_host_ranks(now_ns, known.index, ranks)
+        for rank, incarnation, pid in ranks:
+            actions += self.on_rank_started(now_ns, rank, incarnation, pid, known.index, "")
         if self.quorum.newest:  # an order to start a rank may never have reached it
             there = {rank: incarnation for rank, incarnation, _ in ranks}
             here = {r: s for r, s in self.ranks.items() if s.host == known.index and not s.finished}
@@ -156,11 +132,6 @@ class Job(ElasticMembership):
             return []
         self.quorum.learnt[index] = max(number, self.quorum.learnt.get(index, 0))
         return self._settle()
-
-    def on_agent_beat(self, now_ns: int, index: int) -> list[Action]:
-        """Its agent lives."""
-        self.book.beat(now_ns, index)
-        return []
 
     def on_agent_gone(self, now_ns: int, index: int) -> list[Action]:
         """An agent's stream ended; its door says whether it lives."""
@@ -356,12 +327,12 @@ class Job(ElasticMembership):
         if redundancy.m == 0 or not all(joined.image_bytes for joined in joins.values()):
             self._current, self.placement = None, 0
             return []
-        slots = snapshots(joins, {rank: self.ranks[rank].host for rank in joins})
+        slots = _snapshots(joins, {rank: self.ranks[rank].host for rank in joins})
         hosts = tuple(HostInfo(index, self.book.all[index].domain or f"host-{index}") for index in indices)
         old = self._current
         if old is not None and (old.slots, old.hosts) == (slots, hosts):
             return []
-        placement = place(slots, hosts, redundancy, self.generation, stages=stages_of(joins))
+        placement = place(slots, hosts, redundancy, self.generation, stages=_stages_of(joins))
         self._current, self.placement = placement, placement.number
         self._placements = [*self._placements, placement][-PLACEMENTS_KEPT:]
         event = {"placement": placement.number, "k": placement.k, "m": placement.m, "stripes": len(placement.stripes)}
@@ -436,3 +407,30 @@ class Job(ElasticMembership):
         found["stages"] = stage_rows(() if self.together else self.dividing.now.stages)
         found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.dividing.stragglers.slow)]
         return found
+
+
+def fitting(text: str, hosts: int, mode: str = "exact") -> Redundancy:
+    """What was asked for, as far as so many hosts can give it: after losses less is better than nothing.
+
+    `auto` with recovery mode "stale", where any two hosts could not be lost anyway, is a mirror on a host that has no
+    adjacent stage: then any hosts may be lost but the two of a pair.
+    """
+    if text.startswith("rs:"):
+        return Redundancy.parse(text, SHARDS_MAX).fitted(hosts)
+    found = Redundancy.parse(text, hosts) if hosts > 1 else NONE
+    return Redundancy(1, 1) if text == "auto" and mode == "stale" and found.m == 1 else found
+
+
+def _snapshots(joins: Mapping[int, Join], host_of: Mapping[int, int]) -> tuple[SlotInfo, ...]:
+    """Each rank's snapshot: on which host, how long, and of whose state it is a replica."""
+    peers = {rank: joined.peers for rank, joined in joins.items()}
+    return tuple(
+        SlotInfo(rank, host_of[rank], joined.image_bytes, min(peers[rank]) if len(peers[rank]) > 1 else -1)
+        for rank, joined in sorted(joins.items())
+    )
+
+
+def _stages_of(joins: Mapping[int, Join]) -> dict[int, int] | None:
+    """Rank -> stage. None where all is exact or nothing: it then does not matter who is whose neighbour."""
+    reports = [joined for _, joined in sorted(joins.items())]
+    return stages(reports) if all(report.units for report in reports) else None

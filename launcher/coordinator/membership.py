@@ -17,7 +17,7 @@ No socket, clock or thread: time is passed in, actions go to protocol.py. Invari
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum
 from itertools import chain
@@ -30,10 +30,12 @@ from holdfast.proto.messages import (
     Announce,
     Fence,
     Form,
+    Hello,
     Holds,
     JobDone,
     Join,
     Participant,
+    RankExited,
     Restored,
     StopJob,
     WhereAre,
@@ -43,7 +45,6 @@ from holdfast.proto.recovery.decide import Impossible
 from holdfast.proto.recovery.ladder import stages
 
 from .actions import Action, Record
-from .addresses import AddressBook
 from .dividing import Dividing, Division
 from .exactness import Exactness
 from .join_checks import mismatch, why_lost, why_not
@@ -51,7 +52,7 @@ from .keeping import Keeping
 from .ranks import RankRecord
 from .recovery import Recovery, formed_event
 from .status import rank_rows
-from .telling import links
+from .telling import AddressBook, links
 from .trainers import catch_up, left_behind
 
 SUSPECT_GRACE_NS = 500_000_000
@@ -102,13 +103,6 @@ class Membership:
 
     # ---- agents -------------------------------------------------------------------------------------
 
-    def on_host_ranks(self, now_ns: int, host: int, ranks: Iterable[tuple[int, int, int]]) -> list[Action]:
-        """An agent (re)connected and says which process holds each of its ranks: (rank, incarnation, pid)."""
-        actions: list[Action] = []
-        for rank, incarnation, pid in ranks:
-            actions += self.on_rank_started(now_ns, rank, incarnation, pid, host, "")
-        return actions
-
     def on_rank_started(
         self, now_ns: int, rank: int, incarnation: int, pid: int, host: int, source: str
     ) -> list[Action]:
@@ -122,43 +116,22 @@ class Membership:
         record.incarnation, record.pid, record.host, record.alive = incarnation, pid, host, True
         actions: list[Action] = []
         if source:
-            actions.append(
-                Record(
-                    {
-                        "event": "rank_started",
-                        "rank": rank,
-                        "incarnation": incarnation,
-                        "pid": pid,
-                        "host": host,
-                        "source": source,
-                    }
-                )
-            )
+            who = {"rank": rank, "incarnation": incarnation, "pid": pid, "host": host}
+            actions.append(Record({"event": "rank_started", **who, "source": source}))
         if replaced:
             # Perhaps the death itself was never heard of: the coordinator was away when the agent told it.
             cause: dict[str, object] | None = {"rank": rank, "reason": "unknown"} if unheard else None
             actions += self._begin(now_ns, f"rank {rank} was replaced", cause=cause)
         return actions
 
-    def on_rank_exited(
-        self,
-        now_ns: int,
-        rank: int,
-        incarnation: int,
-        reason: str,
-        *,
-        detected_ns: int,
-        last_progress_ns: int,
-        finished: bool = False,
-        phase: str = "",
-        proof: Mapping[str, object] | None = None,
-    ) -> list[Action]:
-        """An agent saw the end of a process (or ended it because it hung; `proof` says why, for the record)."""
+    def on_rank_exited(self, now_ns: int, exited: RankExited) -> list[Action]:
+        """An agent saw the end of a process, or ended it because it hung."""
+        rank, incarnation, reason = exited.rank, exited.incarnation, exited.reason
         record = self.ranks[rank]
         if incarnation < record.incarnation:
             return []
         record.alive = record.connected = False
-        if finished:
+        if exited.finished:
             record.finished = record.ended = True
             left: Action = Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})
             recovered = self._recovered_at_last(now_ns)
@@ -169,11 +142,12 @@ class Membership:
             "rank": rank,
             "incarnation": incarnation,
             "reason": reason,
-            "phase": phase,
-            "detected_ns": detected_ns,
-            "last_progress_ns": last_progress_ns,
+            "phase": exited.phase,
+            "detected_ns": exited.detected_ns,
+            "last_progress_ns": exited.last_progress_ns,
         }
-        actions: list[Action] = [Record({"event": "rank_lost", **cause, **(proof or {})})]
+        proof = {"proof": exited.proof, "stack": exited.stack.splitlines()} if exited.proof else {}
+        actions: list[Action] = [Record({"event": "rank_lost", **cause, **proof})]
         if record.finished:  # it had left the last barrier; its replacement will restore alone
             self._recovering(now_ns, cause)
             return actions
@@ -183,28 +157,16 @@ class Membership:
 
     # ---- ranks --------------------------------------------------------------------------------------
 
-    def on_rank_hello(
-        self,
-        now_ns: int,
-        rank: int,
-        incarnation: int,
-        pid: int,
-        host: int,
-        generation: int,
-        live_step: int,
-        since: int = 0,
-        trainer: int = 1,
-        together: bool = False,
-    ) -> list[Action]:
-        """A rank opened its session, perhaps again (this coordinator was restarted); `since`: as for on_restored."""
-        self.exactness.heard(since)
-        self.together = self.together or together
+    def on_rank_hello(self, now_ns: int, hello: Hello) -> list[Action]:
+        """A rank opened its session, perhaps again (this coordinator was restarted)."""
+        rank, incarnation, generation, trainer = hello.rank, hello.incarnation, hello.generation, hello.trainer
+        self.exactness.heard(hello.inexact_since)
+        self.together = self.together or hello.together
         record = self.ranks[rank]
         if incarnation < record.incarnation:
             return []  # a fenced process that does not know it yet
-        del host
         record.connected = record.alive = True
-        record.pid = pid  # where it runs its agent says, whose number may be newer than the rank's
+        record.pid = hello.pid  # where it runs its agent says, whose number may be newer than the rank's
         newer = incarnation > record.incarnation
         if newer:
             record.begin_anew()

@@ -272,10 +272,7 @@ class CoordinatorProtocol:
             if hello.incarnation < job.ranks[hello.rank].incarnation:
                 return self._end(caller.stream)  # it was replaced
             self._ranks[hello.rank] = caller
-            who = (hello.rank, hello.incarnation, hello.pid, hello.host, hello.generation)
-            actions = job.on_rank_hello(
-                now_ns, *who, hello.live_step, hello.inexact_since, hello.trainer, hello.together
-            )
+            actions = job.on_rank_hello(now_ns, hello)
         self._do(actions)
         for message in caller.backlog:
             self._heed(now_ns, caller, message)
@@ -449,27 +446,17 @@ def heed_rank(
 
 def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
     """What an agent said, to the job."""
-    actions = job.on_agent_beat(now_ns, host)
+    job.book.beat(now_ns, host)
     match message:
         case RankStarted(rank, incarnation, pid, source, store):
             actions = job.on_rank_started(now_ns, rank, incarnation, pid, host, source)
             # Of an order that has been overtaken by the next one its store says nothing.
             return [*actions, *job.on_store(store)] if store and incarnation == job.ranks[rank].incarnation else actions
-        case RankExited():
-            detected_ns, progress_ns = message.detected_ns, message.last_progress_ns
+        case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
             if foreign:
-                detected_ns, progress_ns = now_ns, now_ns - (detected_ns - progress_ns) if progress_ns else 0
-            return job.on_rank_exited(
-                now_ns,
-                message.rank,
-                message.incarnation,
-                message.reason,
-                detected_ns=detected_ns,
-                last_progress_ns=progress_ns,
-                finished=message.finished,
-                phase=message.phase,
-                proof={"proof": message.proof, "stack": message.stack.splitlines()} if message.proof else {},
-            )
+                progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0
+                message = replace(message, detected_ns=now_ns, last_progress_ns=progress_ns)
+            return job.on_rank_exited(now_ns, message)
         case AgentFailed(reason, _, rank, held) if rank >= 0:
             return job.on_rank_failed(now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):
@@ -480,4 +467,4 @@ def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, forei
             return job.on_leaving(now_ns, host)
         case Learnt(term, number):
             return job.on_agent_learnt(now_ns, host, term, number)
-    return actions
+    return []

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from holdfast.proto.messages import Term
 
@@ -112,9 +112,6 @@ class Asking(Protocol):
     cluster: ClusterState
     promised: Term
     asked: Term
-
-
-Who = TypeVar("Who", bound=Asking)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import traceback
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import grpc
@@ -26,6 +28,20 @@ TOGETHER_S: Final = 0.001
 """What the ranks of a host say within this time goes as one message: a fence has all of them answer at once."""
 ENDED: Final = object()
 """On a queue: the other side is gone."""
+
+
+async def read_stream(messages: AsyncIterator[Any], hear: Callable[[Any], None], end: Callable[[], None]) -> None:
+    """Call `hear` with each message, and `end` however the stream ends."""
+    try:
+        async for message in messages:
+            hear(message)
+    except grpc.RpcError:
+        pass  # the stream broke: same as its end
+    except Exception:
+        traceback.print_exc()  # a bug of ours: for the coordinator's log
+        raise
+    finally:
+        end()
 
 
 class Batch:
@@ -69,7 +85,8 @@ class Relay:
         """One rank's stream."""
         number, queue = next(self._numbers), asyncio.Queue[Any]()
         self._lines[number] = queue
-        reader = asyncio.create_task(self._read(number, messages, queue))
+        hear, end = partial(self._pass_on, number), partial(queue.put_nowait, ENDED)
+        reader = asyncio.create_task(read_stream(messages, hear, end))
         try:
             while (told := await queue.get()) is not ENDED and told.HasField("order"):
                 yield told.order
@@ -83,14 +100,8 @@ class Relay:
                 self.over = True
                 self._task.cancel()
 
-    async def _read(self, number: int, messages: AsyncIterator[Any], queue: asyncio.Queue[Any]) -> None:
-        try:
-            async for message in messages:
-                self._said.put(pb.RankSaid(line=number, message=message))
-        except grpc.RpcError:
-            pass  # the stream broke: same as its end
-        finally:
-            queue.put_nowait(ENDED)
+    def _pass_on(self, number: int, message: Any) -> None:
+        self._said.put(pb.RankSaid(line=number, message=message))
 
     async def _run(self, leader: str, token: str) -> None:
         try:

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-import traceback
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -30,7 +30,7 @@ from ..eventlog import EventLog
 from ..messages import AgentMessage
 from .actions import Probe, Record
 from .protocol import CoordinatorProtocol, End, Output, Send
-from .relay import Lines, Relay
+from .relay import Lines, Relay, read_stream
 from .telling import told
 
 DOOR_S: Final = 1.0
@@ -67,31 +67,13 @@ class Control(control_pb2_grpc.ControlServicer):
     async def HostSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
         """The streams of all ranks of a host."""
         del context
-        lines = Lines(
-            lambda line, said: self._carry(
-                self.protocol.on_message(time.monotonic_ns(), line, body_of(RankMessage, said))
-            ),
-            lambda line: self._carry(self.protocol.on_end(time.monotonic_ns(), line)),
-        )
-        reader = asyncio.create_task(self._read_lines(lines, request_iterator))
+        lines = Lines(partial(self._hear, RankMessage), self._ended)
+        reader = asyncio.create_task(read_stream(request_iterator, lines.on_said, lines.close))
         try:
             async for batch in lines.told():
                 yield batch
         finally:
             reader.cancel()
-            lines.close()
-
-    @staticmethod
-    async def _read_lines(lines: Lines, batches: Any) -> None:
-        try:
-            async for batch in batches:
-                lines.on_said(batch)
-        except grpc.RpcError:
-            pass  # the stream broke: same as its end
-        except Exception:
-            traceback.print_exc()  # a bug of ours: for the coordinator's log
-            raise
-        finally:
             lines.close()
 
     async def AgentSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
@@ -103,7 +85,8 @@ class Control(control_pb2_grpc.ControlServicer):
         """Orders for whoever says these messages, until either side ends it."""
         queue: asyncio.Queue[Any] = asyncio.Queue()
         self._queues.add(queue)
-        reader = asyncio.create_task(self._read(kinds, messages, queue))
+        hear, end = partial(self._hear, kinds, queue), partial(queue.put_nowait, End(queue))
+        reader = asyncio.create_task(read_stream(messages, hear, end))
         try:
             while not isinstance(order := await queue.get(), End):
                 yield order
@@ -112,22 +95,13 @@ class Control(control_pb2_grpc.ControlServicer):
         finally:
             reader.cancel()
             self._queues.remove(queue)
-            self._carry(self.protocol.on_end(time.monotonic_ns(), queue))
+            self._ended(queue)
+
+    def _ended(self, stream: Any) -> None:
+        self._carry(self.protocol.on_end(time.monotonic_ns(), stream))
 
     def _hear(self, kinds: Any, stream: Any, message: Any) -> None:
         self._carry(self.protocol.on_message(time.monotonic_ns(), stream, body_of(kinds, message)))
-
-    async def _read(self, kinds: Any, messages: Any, queue: asyncio.Queue[Any]) -> None:
-        try:
-            async for message in messages:
-                self._hear(kinds, queue, message)
-        except grpc.RpcError:
-            pass  # the stream broke: same as its end
-        except Exception:
-            traceback.print_exc()  # a bug of ours: for the coordinator's log
-            raise
-        finally:
-            queue.put_nowait(End(queue))
 
     def end_sessions(self) -> None:
         """End every stream in an orderly way."""

@@ -17,7 +17,7 @@ from typing import Any
 
 from holdfast.proto.codec import envelope, to_proto
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Form, Participant
+from holdfast.proto.messages import Addresses, Form, Participant
 from holdfast.proto.recovery.ladder import INEXACT
 
 
@@ -79,3 +79,33 @@ def links(talked: Mapping[int, Iterable[int]]) -> dict[int, frozenset[int]]:
         for other in others:
             found[other].add(rank)
     return {rank: frozenset(others) for rank, others in found.items()}
+
+
+class AddressBook:
+    """Where the ranks of a generation reach each other, and who still asks for it.
+
+    Most of it goes with the Form. Here is what a rank asks for because it talks to others than before, and
+    what a coordinator has to hear again that was not there when the generation was formed.
+    """
+
+    def __init__(self, generation: int, known: Mapping[int, bytes]) -> None:
+        self._generation = generation
+        self._known = dict(known)
+        self._asked: dict[int, frozenset[int]] = {}
+
+    def on_address(self, rank: int, value: bytes) -> list[Addresses]:
+        """A member says where it is. Returns what others have waited for."""
+        self._known[rank] = value
+        return [answer for asking in list(self._asked) for answer in self._answer(asking)]
+
+    def on_question(self, rank: int, who: Iterable[int]) -> list[Addresses]:
+        """A member lacks these addresses."""
+        self._asked[rank] = frozenset(who)
+        return self._answer(rank)
+
+    def _answer(self, rank: int) -> list[Addresses]:
+        known = {other: self._known[other] for other in self._asked[rank] if other in self._known}
+        self._asked[rank] -= known.keys()
+        if not self._asked[rank]:
+            del self._asked[rank]
+        return [Addresses(self._generation, known, (rank,))] if known else []

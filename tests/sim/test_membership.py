@@ -17,7 +17,7 @@ import pytest
 
 from holdfast.launcher.coordinator.membership import Membership, State
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Fence, Form, Join, StopJob
+from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.proto.recovery.durability import newest_common
 from holdfast.runtime.halves import choose_half
 
@@ -105,8 +105,11 @@ class World:
 
         def hello() -> None:
             if process.alive:
-                args = (rank, process.incarnation, 1, 0, 0, NO_STEP)
-                self.tell(self.coordinator.on_rank_hello(self.now_ns, *args))
+                self.tell(
+                    self.coordinator.on_rank_hello(
+                        self.now_ns, Hello(rank, process.incarnation, 1, 0, self.coordinator.world_size, 0, NO_STEP)
+                    )
+                )
 
         self.tell(self.coordinator.on_rank_started(self.now_ns, rank, process.incarnation, 1, 0, "fresh"))
         self.soon(hello, 40.0)
@@ -123,12 +126,7 @@ class World:
         def heard() -> None:
             self.tell(
                 self.coordinator.on_rank_exited(
-                    self.now_ns,
-                    rank,
-                    process.incarnation,
-                    "SIGKILL",
-                    detected_ns=self.now_ns,
-                    last_progress_ns=0,
+                    self.now_ns, RankExited(rank, process.incarnation, "SIGKILL", detected_ns=self.now_ns)
                 )
             )
             self.processes[rank] = Process(process.incarnation + 1)

@@ -14,7 +14,7 @@ from holdfast.launcher.coordinator.membership import Membership
 from holdfast.launcher.options import Recovering
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Announce, Fetched, Form, Join, Restored, Source
+from holdfast.proto.messages import Announce, Fetched, Form, Hello, Join, RankExited, Restored, Source
 from holdfast.proto.recovery.decide import Resume
 
 STAGES = {0: 0, 1: 1, 2: 2}
@@ -83,7 +83,7 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
     membership = Membership(3)
     for rank in range(3):
         membership.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
-        membership.on_rank_hello(2, rank, 0, 100 + rank, 0, 0, -1)
+        membership.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, membership.world_size, 0, -1))
 
     def join(generation: int, live: dict[int, int]) -> list[object]:
         actions: list[object] = []
@@ -95,9 +95,9 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
         return actions
 
     join(1, {0: 4, 1: 4, 2: 4})
-    membership.on_rank_exited(10, 1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4)
+    membership.on_rank_exited(10, RankExited(1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4))
     membership.on_rank_started(11, 1, 1, 201, 0, "standby")
-    membership.on_rank_hello(12, 1, 1, 201, 0, 0, -1)
+    membership.on_rank_hello(12, Hello(1, 1, 201, 0, membership.world_size, 0, -1))
     actions = join(2, {0: 6, 1: -1, 2: 6})
     (form,) = [action for action in actions if isinstance(action, Form)]
     assert (form.resume_step, form.members[1].source) == (6, Source("neighbours"))
@@ -113,7 +113,9 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
     last: list[object] = []
     for rank in range(3):
         incarnation = int(rank == 1)
-        last += membership.on_rank_exited(40, rank, incarnation, "", detected_ns=1, last_progress_ns=1, finished=True)
+        last += membership.on_rank_exited(
+            40, RankExited(rank, incarnation, "", detected_ns=1, last_progress_ns=1, finished=True)
+        )
     lines = [action.line for action in last if isinstance(action, Announce)]
     assert lines == [membership.exactness.last_line()], "once, and with the job's end"
 

@@ -7,11 +7,22 @@ from dataclasses import replace
 import pytest
 
 from holdfast.launcher.coordinator.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
-from holdfast.launcher.coordinator.job import PLACEMENTS_KEPT, REBUILDS_TRIED, Job
+from holdfast.launcher.coordinator.job import PLACEMENTS_KEPT, REBUILDS_TRIED, Job, fitting
 from holdfast.launcher.coordinator.membership import State
-from holdfast.launcher.coordinator.placing import fitting
 from holdfast.launcher.messages import SILENT_NS, ClusterState, Host, Topology
-from holdfast.proto.messages import Adopt, Announce, Fence, Form, HeldParity, JobDone, Join, StopJob, Term
+from holdfast.proto.messages import (
+    Adopt,
+    Announce,
+    Fence,
+    Form,
+    HeldParity,
+    Hello,
+    JobDone,
+    Join,
+    RankExited,
+    StopJob,
+    Term,
+)
 from holdfast.proto.recovery.decide import Impossible
 
 S = 1_000_000_000
@@ -75,7 +86,9 @@ class Cluster:
 
     def rank_hello(self, rank: int, generation: int = 0) -> list[Action]:
         slot = self.job.ranks[rank]
-        return self.job.on_rank_hello(self.now_ns, rank, slot.incarnation, 1, slot.host, generation, 0)
+        return self.job.on_rank_hello(
+            self.now_ns, Hello(rank, slot.incarnation, 1, slot.host, self.job.world_size, generation, 0)
+        )
 
     def start(self, rank: int) -> None:
         """The host that was given it starts a process, which says hello."""
@@ -125,7 +138,7 @@ class Cluster:
 
     def beat(self, *indices: int) -> None:
         for index in indices:
-            self.job.on_agent_beat(self.now_ns, index)
+            self.job.book.beat(self.now_ns, index)
 
     def pass_time(self, seconds: float, *beating: int) -> list[Action]:
         """Time goes by in half seconds; `beating` hosts say something each time."""
@@ -252,7 +265,7 @@ def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_los
 def test_the_last_state_is_found_although_those_who_hold_it_have_left() -> None:
     cluster = Cluster(3, redundancy="xor")
     for rank in (0, 1):
-        cluster.job.on_rank_exited(cluster.now_ns, rank, 0, "exit 0", detected_ns=0, last_progress_ns=0, finished=True)
+        cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True))
     cluster.kill(2)
     cluster.held, cluster.parity = {}, {}  # nobody who joins reports anything
     cluster.start(2)
@@ -265,7 +278,7 @@ def test_the_last_state_is_found_although_those_who_hold_it_have_left() -> None:
 
 def test_a_host_whose_ranks_have_all_ended_takes_nothing_with_it() -> None:
     cluster = Cluster()
-    cluster.job.on_rank_exited(cluster.now_ns, 2, 0, "exit 0", detected_ns=0, last_progress_ns=0, finished=True)
+    cluster.job.on_rank_exited(cluster.now_ns, RankExited(2, 0, "exit 0", finished=True))
     actions = cluster.kill(2)
     assert of(Adopt, actions) == of(Fence, actions) == []
 
@@ -273,8 +286,7 @@ def test_a_host_whose_ranks_have_all_ended_takes_nothing_with_it() -> None:
 def test_the_job_is_done_when_every_rank_has_ended_wherever_it_ran() -> None:
     cluster = Cluster()
     ended = [
-        cluster.job.on_rank_exited(cluster.now_ns, rank, 0, "exit 0", detected_ns=0, last_progress_ns=0, finished=True)
-        for rank in range(3)
+        cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True)) for rank in range(3)
     ]
     assert [len(of(JobDone, actions)) for actions in ended] == [0, 0, 1]
 
@@ -327,8 +339,8 @@ def test_what_processes_of_older_incarnations_say_changes_nothing() -> None:
     stale = replace(cluster.joined(2, 5), incarnation=0)
     assert job.on_join(now_ns, 2, job.generation, stale) == []
     assert job.on_rank_started(now_ns, 2, 0, 1, 2, "fresh") == []
-    assert job.on_rank_hello(now_ns, 2, 0, 1, 2, 1, 5) == []
-    assert job.on_rank_exited(now_ns, 2, 0, "SIGKILL", detected_ns=0, last_progress_ns=0) == []
+    assert job.on_rank_hello(now_ns, Hello(2, 0, 1, 2, job.world_size, 1, 5)) == []
+    assert job.on_rank_exited(now_ns, RankExited(2, 0, "SIGKILL")) == []
     assert job.on_session_lost(2, 0) == []
     assert (job.generation, job.state, dict(job.members)) == before
     assert job.ranks[2].host == 0
@@ -380,7 +392,7 @@ def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_lea
 
 def test_a_lost_rank_that_starts_again_on_its_host_waits_for_nobody() -> None:
     cluster = Cluster(3, redundancy="xor")
-    cluster.job.on_rank_exited(cluster.now_ns, 2, 0, "SIGKILL", detected_ns=0, last_progress_ns=0)
+    cluster.job.on_rank_exited(cluster.now_ns, RankExited(2, 0, "SIGKILL"))
     cluster.job.on_rank_started(cluster.now_ns, 2, 1, 7, 2, "standby")
     actions: list[Action] = []
     for rank in range(3):
@@ -429,11 +441,11 @@ def test_before_the_first_generation_stands_its_members_have_a_say_already() -> 
     job = Job(3, lease_ns=LEASE_NS)
     for index in range(3):
         job.on_agent_hello(S, host(index), [(index, 0, 1)])
-    job.on_rank_hello(S, 0, 0, 1, 0, 0, 0)
+    job.on_rank_hello(S, Hello(0, 0, 1, 0, job.world_size, 0, 0))
     for rank in range(3):
         actions = job.on_join(S, rank, 1, Join(rank, 0, (rank,), {}, until=UNTIL))
     assert of(Form, actions) == []
-    job.on_agent_beat(8 * S, 0)
+    job.book.beat(8 * S, 0)
     assert of(StepDown, job.on_tick(8 * S))
 
 
@@ -711,7 +723,7 @@ def test_a_healthy_job_is_taken_over_without_anybody_noticing() -> None:
     actions: list[Action] = []
     for index in range(3):
         actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 100 + index)])
-        actions += job.on_rank_hello(cluster.now_ns, index, 0, 100 + index, index, 1, 5)
+        actions += job.on_rank_hello(cluster.now_ns, Hello(index, 0, 100 + index, index, job.world_size, 1, 5))
     assert of(Fence, actions) == of(Adopt, actions) == []
     assert job.generation == 1
     assert state_told(actions).number > state_told(cluster.formed).number
@@ -741,7 +753,7 @@ def test_hosts_that_say_nothing_to_the_next_coordinator_are_lost_when_their_leas
     for _ in range(14):
         cluster.now_ns += S // 2
         for index in (1, 2):
-            job.on_agent_beat(cluster.now_ns, index)
+            job.book.beat(cluster.now_ns, index)
         actions = job.on_tick(cluster.now_ns)
         if of(Adopt, actions):
             break

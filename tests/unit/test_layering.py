@@ -74,7 +74,6 @@ PURE: Final = (
     "holdfast.launcher.coordinator.job",
     "holdfast.launcher.coordinator.join_checks",
     "holdfast.launcher.coordinator.membership",
-    "holdfast.launcher.coordinator.placing",
     "holdfast.launcher.coordinator.protocol",
     "holdfast.launcher.coordinator.quorum",
     "holdfast.launcher.coordinator.ranks",

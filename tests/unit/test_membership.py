@@ -7,7 +7,7 @@ import pytest
 from holdfast.launcher.coordinator.actions import Action, Record
 from holdfast.launcher.coordinator.membership import REPORT_NS, Membership, State
 from holdfast.launcher.eventlog import last_generation
-from holdfast.proto.messages import Announce, Fence, Fetched, Form, Join, Restored, StopJob
+from holdfast.proto.messages import Announce, Fence, Fetched, Form, Hello, Join, RankExited, Restored, StopJob
 
 HELD = {0: frozenset({4, 5}), 1: frozenset({4, 5})}
 
@@ -28,7 +28,7 @@ def formed(held: object = None) -> Membership:
     membership = Membership(2)
     for rank in (0, 1):
         membership.on_rank_started(1, rank, 0, 100 + rank, "h", "fresh")
-        membership.on_rank_hello(2, rank, 0, 100 + rank, "h", 0, -1)
+        membership.on_rank_hello(2, Hello(rank, 0, 100 + rank, "h", membership.world_size, 0, -1))
     for rank in (0, 1):
         membership.on_join(3, rank, 1, joined(rank, live=5, held=held))
     assert membership.state is State.RUNNING
@@ -36,12 +36,12 @@ def formed(held: object = None) -> Membership:
 
 
 def lose(membership: Membership, rank: int, incarnation: int = 0) -> list[Action]:
-    return membership.on_rank_exited(10, rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4)
+    return membership.on_rank_exited(10, RankExited(rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4))
 
 
 def replace(membership: Membership, rank: int, incarnation: int = 1) -> list[Action]:
     membership.on_rank_started(11, rank, incarnation, 200 + rank, "h", "standby")
-    return membership.on_rank_hello(12, rank, incarnation, 200 + rank, "h", 0, -1)
+    return membership.on_rank_hello(12, Hello(rank, incarnation, 200 + rank, "h", membership.world_size, 0, -1))
 
 
 def test_a_lost_rank_begins_a_new_generation_and_its_replacement_is_told_to_join_it() -> None:
@@ -153,7 +153,7 @@ def test_a_recovery_at_the_last_step_ends_when_its_members_leave(left: str) -> N
     if left == "nobody":
         assert membership.on_goodbye(4_000_010, 0, 0, 5) == []
     # The agent's word of its end may come before its own.
-    exited = membership.on_rank_exited(5_000_010, 1, 1, "exit 0", detected_ns=0, last_progress_ns=0, finished=True)
+    exited = membership.on_rank_exited(5000010, RankExited(1, 1, "exit 0", finished=True))
     (recovery,) = [one.event for one in exited if isinstance(one, Record) and one.event["event"] == "recovery"]
     assert (recovery["resume_step"], recovery["first_step"], recovery["resume_ms"]) == (5, None, 2.0)
     (line,) = [one.line for one in exited if isinstance(one, Announce)]
@@ -177,10 +177,10 @@ def test_a_rank_that_another_coordinator_put_into_this_generation_begins_a_newer
     membership = formed()
     lose(membership, 1)
     assert membership.generation == 2
-    (fence,) = of(Fence, membership.on_rank_hello(15, 0, 0, 1, 0, 2, 5))
+    (fence,) = of(Fence, membership.on_rank_hello(15, Hello(0, 0, 1, 0, membership.world_size, 2, 5)))
     assert isinstance(fence, Fence)
     assert fence.generation == 3
-    (again,) = of(Fence, membership.on_rank_hello(15, 0, 0, 1, 0, 2, 5))
+    (again,) = of(Fence, membership.on_rank_hello(15, Hello(0, 0, 1, 0, membership.world_size, 2, 5)))
     assert isinstance(again, Fence)
     assert (again.generation, again.ranks) == (3, (0,)), "of an older one it joins like everybody"
 

@@ -6,6 +6,8 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.proto.messages import Hello, RankExited
+
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from test_job import S, host, of, state_told
@@ -13,7 +15,7 @@ from test_job import S, host, of, state_told
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import heed_agent
-from holdfast.proto.messages import Adopt, Fence, Form, Holds, Join, RankExited, RankStarted, Retire, StopJob
+from holdfast.proto.messages import Adopt, Fence, Form, Holds, Join, RankStarted, Retire, StopJob
 
 STORE = "host0:7"
 
@@ -31,7 +33,9 @@ class Script:
         """All ranks come to protect()."""
         actions: list[Action] = []
         for rank, slot in self.job.ranks.items():
-            self.job.on_rank_hello(S, rank, slot.incarnation, 1, slot.host, 0, live, together=True)
+            self.job.on_rank_hello(
+                S, Hello(rank, slot.incarnation, 1, slot.host, self.job.world_size, 0, live, together=True)
+            )
         for rank, slot in self.job.ranks.items():
             held = {rank: self.held.get(rank, frozenset[int]())}
             joined = Join(rank, live, (rank,), held, incarnation=slot.incarnation, generation=self.job.generation)

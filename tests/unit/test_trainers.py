@@ -12,7 +12,7 @@ from torch import nn
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.membership import Membership, State
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Fence, Form, Join, StopJob
+from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.runtime import Trainer
 
 T = TypeVar("T", bound=Action)
@@ -33,7 +33,7 @@ def at_second() -> Membership:
     membership = Membership(2)
     for rank in (0, 1):
         membership.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
-        membership.on_rank_hello(2, rank, 0, 100 + rank, 0, 0, -1)
+        membership.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, membership.world_size, 0, -1))
     for rank in (0, 1):
         membership.on_join(3, rank, 1, joined(rank, 1, 0))
     for rank in (0, 1):
@@ -49,9 +49,9 @@ def at_second() -> Membership:
 
 def lose(membership: Membership, rank: int, incarnation: int = 0) -> None:
     """It is lost, and another process takes its place and says hello."""
-    membership.on_rank_exited(10, rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4)
+    membership.on_rank_exited(10, RankExited(rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4))
     membership.on_rank_started(11, rank, incarnation + 1, 200 + rank, 0, "standby")
-    membership.on_rank_hello(12, rank, incarnation + 1, 200 + rank, 0, 0, -1)
+    membership.on_rank_hello(12, Hello(rank, incarnation + 1, 200 + rank, 0, membership.world_size, 0, -1))
 
 
 def test_a_replacement_gets_the_end_of_the_first_trainer_alone_and_then_joins_the_others_at_the_second() -> None:
@@ -95,7 +95,7 @@ def test_a_rank_that_ends_without_the_trainer_that_others_wait_with_stops_the_jo
         membership.on_goodbye(20, rank, 0, 9)
     membership.on_join(21, 0, 2, joined(0, 3, 0))
     membership.on_join(22, 0, 3, joined(0, 3, 0))
-    ended = membership.on_rank_exited(23, 1, 0, "", detected_ns=0, last_progress_ns=0, finished=True)
+    ended = membership.on_rank_exited(23, RankExited(1, 0, "", finished=True))
     stop = one(StopJob, ended)
     assert stop.exit_code == 2
     assert "rank 1 ended after trainer 2, others are in trainer 3" in stop.reason
@@ -104,7 +104,7 @@ def test_a_rank_that_ends_without_the_trainer_that_others_wait_with_stops_the_jo
 def test_a_restarted_coordinator_learns_from_the_ranks_at_which_trainer_they_are() -> None:
     membership = Membership(2, generation=2, members={0: 0, 1: 0})
     for rank in (0, 1):
-        assert membership.on_rank_hello(1, rank, 0, 100 + rank, 0, 2, 7, trainer=2) == []
+        assert membership.on_rank_hello(1, Hello(rank, 0, 100 + rank, 0, membership.world_size, 2, 7, trainer=2)) == []
     lose(membership, 1)
     membership.on_join(13, 0, 3, joined(0, 2, 7, 6, 7))
     assert one(Form, membership.on_join(14, 1, 3, joined(1, 1, -1, 5, incarnation=1))).solo
