@@ -1,4 +1,4 @@
-"""What runs inside a rank. `from holdfast.runtime import Trainer` is the user's door."""
+"""What runs inside a rank. `from holdfast.runtime import Trainer` is the entry point."""
 
 from __future__ import annotations
 

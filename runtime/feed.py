@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -26,13 +26,11 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.plan import Plan
 
 from .batch import copied
+from .comm.group import Group
 from .config import TrainerConfig
 from .data import StreamSource, make_source, wanted
 from .recovery.peer import receive_parcel, send_parcel
 from .steps import Steps
-
-if TYPE_CHECKING:
-    from .comm.group import Group
 
 log = logging.getLogger(__name__)
 

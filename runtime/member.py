@@ -38,16 +38,13 @@ from holdfast.proto.messages import (
     Form,
     Goodbye,
     Hello,
-    Holds,
     Join,
     Keep,
-    Pace,
     RankMessage,
     RankOrder,
     Ready,
     Restored,
     Suspect,
-    WhereAre,
 )
 
 from .comm.group import Group
@@ -71,7 +68,7 @@ class AgentLink:
         with contextlib.suppress(OSError):
             self._socket.connect("\0" + identity.agent)
             self._socket.settimeout(COORDINATOR_DEADLINE_S)  # an agent that is gone ends this at once
-            self._send({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
+            self.say({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
             data, fds, _, _ = socket.recv_fds(self._socket, 65536, 1)
         if not fds or not data:
             # No error of the script: jobs end, and ranks are replaced, while others still start.
@@ -85,29 +82,14 @@ class AgentLink:
         line, _, self._buffer = self._buffer.partition(b"\n")
         self.coordinator: str = json.loads(line)["welcome"]["coordinator"]
         if identity.together:
-            self._send({"together": True})
+            self.say({"together": True})
 
-    def _send(self, message: dict[str, object]) -> None:
+    def say(self, message: dict[str, object]) -> None:
+        """Tell the agent; ends this process if that is gone."""
         try:
             self._socket.sendall(json.dumps(message).encode() + b"\n")
         except ConnectionError:
             os._exit(1)  # as in listen, which may see it a moment later
-
-    def config_error(self, message: str) -> None:
-        """Tell the operator, once, through the agent; the job ends with exit code 2."""
-        self._send({"config_error": message})
-
-    def say(self, message: dict[str, object]) -> None:
-        """Anything that needs no answer."""
-        self._send(message)
-
-    def done(self) -> None:
-        """This rank's training is complete."""
-        self._send({"done": True})
-
-    def trainer(self, number: int) -> None:
-        """It is not: the script trains again, with another trainer."""
-        self._send({"trainer": number})
 
     def listen(self, lease: Lease, on_coordinator: Any, on_stall: Callable[[], None]) -> None:
         """Beat, follow the coordinator's address, and end this process when the agent is gone."""
@@ -159,7 +141,7 @@ class Member:
 
     def next_trainer(self, number: int) -> int:
         """The script's next trainer begins; returns the generation from which it goes on."""
-        self._link.trainer(number)
+        self._link.say({"trainer": number})
         return self._protocol.current
 
     @property
@@ -171,14 +153,14 @@ class Member:
         """Wait for the order to join a generation newer than `newer_than`; returns it."""
         with self._lock:
             if not newer_than and not self._protocol.target:
-                self._say(Ready())
+                self.say(Ready())
             self._wait(lambda: self._protocol.target > newer_than, "the coordinator's next generation")
             return self._protocol.target
 
     def join(self, join: Join) -> Form:
         """Join a generation and wait until it stands. Raises Fenced when a newer one supersedes it."""
         with self._lock:
-            self._say(join)
+            self.say(join)
             form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks")
         return form
 
@@ -187,39 +169,23 @@ class Member:
         with self._lock:
             self._group = group
 
-    def where_are(self, generation: int, who: tuple[int, ...]) -> None:
-        """Have the addresses of these ranks delivered to the group (any thread)."""
-        self._say(WhereAre(generation, who))
-
     def restored(self, restored: Restored) -> None:
         """The state of the resume step is in place."""
-        self._say(replace(restored, restored_ns=time.monotonic_ns()))
+        self.say(replace(restored, restored_ns=time.monotonic_ns()))
 
     def committed(self, committed: Committed) -> None:
         """A step was committed. Never waits."""
-        self._say(replace(committed, committed_ns=time.monotonic_ns()))
-
-    def holds(self, holds: Holds) -> None:
-        """What this rank holds, where no barrier tells the others. Never waits."""
-        self._say(holds)
-
-    def pace(self, pace: Pace) -> None:
-        """How fast this rank computes. Never waits."""
-        self._say(pace)
+        self.say(replace(committed, committed_ns=time.monotonic_ns()))
 
     def fenced_soon(self, patience_s: float) -> bool:
         """Whether the generation is over, or will be within that time (any thread)."""
         with self._lock:
             return self._lock.wait_for(lambda: self._protocol.target > self._protocol.current, patience_s)
 
-    def suspect(self, generation: int, what: str) -> None:
-        """Communication broke; the coordinator finds out who is to blame."""
-        self._say(Suspect(generation, what))
-
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """All state after `step` is kept; this rank takes part no more."""
-        self._say(Goodbye(self._protocol.current, step, ledger))
-        self._link.done()
+        self.say(Goodbye(self._protocol.current, step, ledger))
+        self.done()
 
     def imported(self, modules: list[str]) -> None:
         """Installed modules that this rank has loaded."""
@@ -234,10 +200,11 @@ class Member:
         self._link.say({"done": over})
 
     def config_error(self, message: str) -> None:
-        """Report a fatal configuration error to the operator."""
-        self._link.config_error(message)
+        """Tell the operator, once, through the agent; the job ends with exit code 2."""
+        self._link.say({"config_error": message})
 
-    def _say(self, message: RankMessage) -> None:
+    def say(self, message: RankMessage) -> None:
+        """Tell the coordinator (any thread). Never waits."""
         with self._lock:
             self._protocol.say(message)
             self._outbox.put(message)
@@ -263,7 +230,7 @@ class Member:
 
     def _stalled(self) -> None:
         """A message was lost, or gloo lost track: a new generation sends everything again."""
-        self.suspect(self._protocol.current, "all ranks wait for each other")
+        self.say(Suspect(self._protocol.current, "all ranks wait for each other"))
 
     def _session(self) -> None:
         """Keep a stream to the coordinator, whichever process that is now."""
@@ -283,9 +250,9 @@ class Member:
             failed = address
 
     def _stream(self, address: str) -> None:
-        door, _, leader = address.partition(VIA)
+        nearest, _, leader = address.partition(VIA)
         metadata = [(TOKEN_HEADER, self.identity.token), *([(LEADER_HEADER, leader)] if leader else [])]
-        with grpc.insecure_channel(door, options=CHANNEL) as channel:
+        with grpc.insecure_channel(nearest, options=CHANNEL) as channel:
             with self._lock:
                 if address != self._address:
                     return  # nobody would cancel this stream

@@ -34,21 +34,16 @@ class OptimizerState:
     ) -> None:
         """`trained`: name -> what the optimizer updates."""
         self.optimizer = optimizer
-        self._trained = trained
+        self.trained = trained
         self._make_entry = make_entry
         self._seen: list[Any] = []
         self._names: dict[int, list[str]] = {}
         for name, parameter in trained.items():
             self._names.setdefault(id(parameter), []).append(name)
 
-    @property
-    def trained(self) -> Mapping[str, nn.Parameter]:
-        """Name -> what the optimizer updates."""
-        return self._trained
-
     def entries(self, name: str) -> list[Entry]:
         """The tensors that are kept of a parameter; none before the first step."""
-        kept = self.optimizer.state.get(self._trained[name], {})
+        kept = self.optimizer.state.get(self.trained[name], {})
         return [
             self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
         ]
@@ -73,7 +68,7 @@ class OptimizerState:
             return []
         made: dict[tuple[torch.Size, torch.dtype], dict[str, torch.Tensor]] = {}
         found = []
-        for name, parameter in self._trained.items():
+        for name, parameter in self.trained.items():
             if not parameter.requires_grad:
                 continue
             part = local_of(parameter)

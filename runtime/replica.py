@@ -66,13 +66,8 @@ class TensorImage:
         self._tensors = [tensor.detach() for _, tensor in there]
         self._device = device
         self._mark = mark
-        self._nbytes = aligned(end, ALIGN_BYTES) - HEADER_BYTES
+        self.nbytes = aligned(end, ALIGN_BYTES) - HEADER_BYTES
         self._straight: tuple[int, torch.Tensor] | None = None
-
-    @property
-    def nbytes(self) -> int:
-        """Its size."""
-        return self._nbytes
 
     def read(self, start: int, into: memoryview) -> None:
         """Bytes from `start` on, as many as `into` takes."""

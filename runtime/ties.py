@@ -18,7 +18,7 @@ import copy
 import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
@@ -26,11 +26,9 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Plan
 
+from .comm.group import Group, Work
 from .comm.tags import TIES
 from .state import Key, LayerSpec, build_unit, make_layer, one_line
-
-if TYPE_CHECKING:
-    from .comm.group import Group, Work
 
 _SAME = "holdfast_same"
 """Attribute of Parameters that were one: the same object."""

@@ -1,4 +1,4 @@
-"""Trainer: the user's door. A training loop that survives the death of any rank, bit for bit.
+"""Trainer: the entry point. A training loop that survives the death of any rank, bit for bit.
 
     trainer = Trainer(layers=[...], loss=loss_fn, optimizer=lambda p: AdamW(p), data=dataset,
                       microbatch_size=4, microbatches=8)
@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -28,8 +28,6 @@ from .config import TrainerConfig
 from .owner import Entry
 from .recovery.rejoin import Session
 from .worker import Worker
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -17,14 +16,12 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.plan import Partition, Plan
 
 from .barrier import mean, merge
+from .comm.group import Group
 from .config import TrainerConfig
 from .data import make_source, wanted
 from .layout import Layout
 from .lease import Lease
 from .pipeline.executor import Executor
-
-if TYPE_CHECKING:
-    from .comm.group import Group
 
 
 class Validation:

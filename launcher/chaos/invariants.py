@@ -11,11 +11,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from holdfast.proto.recovery.ladder import INEXACT
 
-SPANS: Final = ("detect", "reform", "restore", "resume", "total")
+from ..observe.model import SPANS
+from ..observe.summary import percentiles
 
 
 def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -69,9 +70,5 @@ class History:
 
 def span_percentiles(events: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, float]]:
     """Median, 99th percentile (nearest rank) and worst of each span of the recoveries, in milliseconds."""
-    found = {}
-    for span in SPANS:
-        if values := sorted(event[f"{span}_ms"] for event in events if event["event"] == "recovery"):
-            parts = {"p50": 0.5, "p99": 0.99, "worst": 1.0}
-            found[span] = {name: values[math.ceil(part * len(values)) - 1] for name, part in parts.items()}
-    return found
+    times = {span: [e[f"{span}_ms"] for e in events if e["event"] == "recovery"] for span in (*SPANS, "total")}
+    return {span: percentiles(values) for span, values in times.items() if values}

@@ -30,12 +30,10 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from types import FrameType, TracebackType
-from typing import Any, Final, Literal, Self
+from types import FrameType
+from typing import Any, Final, Self
 
-# What a host's hosts file knows: nothing; its own name as 127.0.1.1 (Debian's way); its own name as its own address;
-# the names of all. Where this machine allows no mount namespaces, hosts have its name and file, whatever was asked for.
-Names = Literal["none", "loopback", "own", "all"]
+from ..processes import read_stat
 
 NAMESPACES: Final = Path("/run/netns")
 SHARED_MEMORY: Final = Path("/dev/shm")
@@ -77,11 +75,8 @@ def _ip(lines: Sequence[str], namespace: str = "") -> None:
 
 def _started(pid: int) -> int | None:
     """When that process started, in ticks since boot; None if there is none. With the pid it names one for good."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return None
-    return None if fields[0] in "ZX" else int(fields[19])
+    stat = read_stat(pid)
+    return None if stat is None or stat.state in "ZX" else stat.started
 
 
 def _identity(path: str | Path) -> tuple[int, int] | None:
@@ -151,12 +146,12 @@ def _new_name(prefix: str) -> str:
 class EmulatedHost:
     """One namespace. Made by EmulatedHosts."""
 
-    def __init__(self, hosts: EmulatedHosts, index: int, folder: Path, private: Path, memory: Path) -> None:
-        self.index, self.folder, self.address = index, folder, hosts.address_of(index)
+    def __init__(self, hosts: EmulatedHosts, index: int, private: Path, memory: Path) -> None:
+        self.index, self.address = index, hosts.address_of(index)
         self.name = f"{hosts.name}-{index}"
         self.is_on = True
         self._hosts, self._private, self.memory = hosts, private, memory
-        for path in (folder, *(private / name for name in ("home", "run", "tmp")), memory):
+        for path in (*(private / name for name in ("home", "run", "tmp")), memory):
             path.mkdir(parents=True, exist_ok=True)
         (private / "run").chmod(0o700)
         (private / "hosts").write_text("".join(f"{line}\n" for line in ("127.0.0.1 localhost", *hosts.names_of(index))))
@@ -200,41 +195,21 @@ class EmulatedHost:
             self.is_on = True
             self._hosts.make([self.index])
 
-    def cut(self) -> None:
-        """Silently lose all packets between this host and all others."""
-        self._hosts.cut_off.add(self.index)
-        self._hosts.wire()
-
-    def join(self) -> None:
-        """Undo cut(). A partition stays."""
-        self._hosts.cut_off.discard(self.index)
-        self._hosts.wire()
-
 
 class EmulatedHosts:
     """Some hosts on one switch; a context manager."""
 
     host_class = EmulatedHost
 
-    def __init__(
-        self,
-        count: int,
-        *,
-        prefix: str | None = None,
-        folder: Path | None = None,
-        names: Names = "own",
-    ) -> None:
+    def __init__(self, count: int, *, prefix: str | None = None) -> None:
         assert 1 <= count <= 200
         self.count = count
         self.name = _new_name(prefix or "hf")
         assert OURS.fullmatch(self.name), f"a prefix is small letters and digits, got {prefix!r}"
         self.network = random.SystemRandom().randrange(1, 255)
-        self.cut_off: set[int] = set()
         self.own_names = False
         self._root = Path(tempfile.gettempdir()) / self.name
         self._memory = SHARED_MEMORY / self.name
-        self.folder = folder or self._root / "logs"
-        self._names = names
         self._groups: tuple[frozenset[int], ...] = ()
         self._bridges = 0
         self._wired: dict[str, str] = {}  # port -> bridge
@@ -252,15 +227,7 @@ class EmulatedHosts:
 
     def names_of(self, index: int) -> list[str]:
         """Lines for the hosts file of host `index`."""
-        match self._names:
-            case "none":
-                return []
-            case "loopback":
-                return [f"127.0.1.1 host{index}"]
-            case "own":
-                return [f"{self.address_of(index)} host{index}"]
-            case "all":
-                return [f"{self.address_of(other)} host{other}" for other in range(self.count)]
+        return [f"{self.address_of(index)} host{index}"]
 
     def _hardware(self, index: int) -> str:
         return f"02:77:00:00:{self.network:02x}:{index:02x}"
@@ -300,9 +267,7 @@ class EmulatedHosts:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def __getitem__(self, index: int) -> EmulatedHost:
@@ -321,8 +286,7 @@ class EmulatedHosts:
         with contextlib.suppress(OSError):
             self.own_names = subprocess.run(own, capture_output=True, timeout=COMMAND_S, check=False).returncode == 0
         for index in range(self.count):
-            own_places = (self.folder / f"host{index}", self._root / str(index), self._memory / str(index))
-            self._hosts.append(self.host_class(self, index, *own_places))
+            self._hosts.append(self.host_class(self, index, self._root / str(index), self._memory / str(index)))
         _ip([f"netns add {self.switch}"])
         self.make(range(self.count))
 
@@ -388,9 +352,8 @@ class EmulatedHosts:
         self.wire()
 
     def heal(self) -> None:
-        """Undo partition() and every cut()."""
+        """Undo partition()."""
         self._groups = ()
-        self.cut_off.clear()
         self.wire()
 
     def wire(self) -> None:
@@ -399,7 +362,7 @@ class EmulatedHosts:
         for host in self._hosts:
             port = self._port(host.index)
             group = next((n for n, group in enumerate(self._groups, 1) if host.index in group), 0)
-            if host.is_on and host.index not in self.cut_off:
+            if self._is_wired(host):
                 wanted[port] = f"g{group}"
         leaves = [port for port, bridge in self._wired.items() if wanted.get(port) != bridge]
         enters = [(port, bridge) for port, bridge in wanted.items() if self._wired.get(port) != bridge]
@@ -414,6 +377,9 @@ class EmulatedHosts:
             self.switch,
         )
         self._bridges, self._wired = max(self._bridges, made.stop), wanted
+
+    def _is_wired(self, host: EmulatedHost) -> bool:
+        return host.is_on
 
     def _port(self, index: int) -> str:
         return f"p{index}"

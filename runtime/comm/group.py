@@ -33,6 +33,7 @@ from .store import GenerationStore
 from .tags import GATHER, REDUCE
 from .waiter import Waiter
 
+ADDRESS_S = 30.0  # longest wait for the address of a peer
 GROUP_TIMEOUT_S = 1800.0
 """gloo's own timeout. Not a detector: a peer may compile, or be debugged, for as long as that before a step is redone.
 It also bounds how long an abandoned waiter keeps its tensors."""
@@ -87,7 +88,6 @@ class Group:
         world_size: int,
         backend: GlooBackend,
         ask: Callable[[tuple[int, ...]], None],
-        build_timeout_s: float = 30.0,
         reaper: Reaper | None = None,
     ) -> None:
         """`ask` has the addresses of ranks delivered that were not told to form()."""
@@ -96,7 +96,7 @@ class Group:
         self.rank = rank
         self.ranks = tuple(range(world_size))
         self._backend = backend
-        self._store = GenerationStore(ask, build_timeout_s)
+        self._store = GenerationStore(ask, ADDRESS_S)
         self._waiter = Waiter(generation)
         self._process_group: Any = None
         self._port = 0

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -20,9 +19,7 @@ from holdfast.proto.plan import Plan
 
 from ..comm.group import Group, Work
 from ..comm.tags import SHADOWS
-
-if TYPE_CHECKING:
-    from ..state import ModelState
+from ..state import ModelState
 
 _TENSORS_MAX = 1 << 14
 

@@ -27,7 +27,19 @@ from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
-from holdfast.proto.messages import Committed, Form, Holds, Join, Keep, Pace, Participant, Restored, Source
+from holdfast.proto.messages import (
+    Committed,
+    Form,
+    Holds,
+    Join,
+    Keep,
+    Pace,
+    Participant,
+    Restored,
+    Source,
+    Suspect,
+    WhereAre,
+)
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.ladder import MODES, Mode
 
@@ -240,12 +252,12 @@ class Session:
     def holds(self, holds: Holds) -> None:
         """Tell what this rank holds, where no barrier does. Never waits."""
         if self._member is not None:
-            self._member.holds(holds)
+            self._member.say(holds)
 
     def pace(self, pace: Pace) -> None:
         """Tell how fast this rank computes. Never waits."""
         if self._member is not None:
-            self._member.pace(pace)
+            self._member.say(pace)
 
     def imported(self, modules: list[str]) -> None:
         """Tell what the script has imported, so that processes that come later begin with it."""
@@ -308,7 +320,7 @@ class Session:
         while True:
             # A snapshot that turns out bad is told too: what the next generation resumes from leaves it out.
             if isinstance(error, (PeerLost, SnapshotError)) and self.generation:
-                self._member.suspect(self.generation, error.message)
+                self._member.say(Suspect(self.generation, error.message))
             try:
                 self._attempt(self._member, rank)
                 return
@@ -353,7 +365,7 @@ class Session:
             rank=self.identity.rank,
             world_size=self.identity.world_size,
             backend=self._need_backend(),
-            ask=lambda who: member.where_are(generation, who),
+            ask=lambda who: member.say(WhereAre(generation, who)),
             reaper=self._reaper,
         )
         member.attach(group)

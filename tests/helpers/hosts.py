@@ -34,7 +34,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
@@ -57,6 +57,9 @@ from holdfast.launcher.chaos.namespaces import (
 
 Found = TypeVar("Found")
 TAIL: Final = 3000
+# What a host's hosts file knows: nothing; its own name as 127.0.1.1 (Debian's way); its own name as its own address;
+# the names of all. Where this machine allows no mount namespaces, hosts have its name and file, whatever was asked for.
+Names = Literal["none", "loopback", "own", "all"]
 
 
 # ---- small things ------------------------------------------------------------------------------------------
@@ -115,6 +118,8 @@ class Host(EmulatedHost):
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
+        self.folder = self._hosts.folder / f"host{self.index}"
+        self.folder.mkdir(parents=True, exist_ok=True)
         self._processes: list[Process] = []
 
     def popen(
@@ -185,6 +190,16 @@ class Host(EmulatedHost):
         for process in self._processes:
             _reap(process)
 
+    def cut(self) -> None:
+        """Silently lose all packets between this host and all others."""
+        self._hosts.cut_off.add(self.index)
+        self._hosts.wire()
+
+    def join(self) -> None:
+        """Undo cut(). A partition stays."""
+        self._hosts.cut_off.discard(self.index)
+        self._hosts.wire()
+
     def shape(self, *, delay_ms: float = 0.0, loss_pct: float = 0.0, rate_mbit: float = 0.0) -> None:
         """Delay, lose and slow down what this host sends and receives, each way by as much; connections stay.
 
@@ -206,8 +221,13 @@ class Hosts(EmulatedHosts):
 
     host_class = Host
 
-    def __init__(self, count: int, *, netem: bool | None = None, **options: Any) -> None:
+    def __init__(
+        self, count: int, *, netem: bool | None = None, folder: Path | None = None, names: Names = "own", **options: Any
+    ) -> None:
         super().__init__(count, **options)
+        self.folder = folder or self._root / "logs"
+        self.cut_off: set[int] = set()
+        self._names = names
         self._shapes: dict[int, Shape] = {}
         self._relays: dict[int, subprocess.Popen[bytes]] = {}
         self._netem = netem  # None: found out by the first shape()
@@ -253,6 +273,26 @@ class Hosts(EmulatedHosts):
             for relay in self._relays.values():
                 stack.callback(_reap, relay)
                 stack.callback(relay.kill)
+
+    def names_of(self, index: int) -> list[str]:
+        """Lines for the hosts file of host `index`."""
+        match self._names:
+            case "none":
+                return []
+            case "loopback":
+                return [f"127.0.1.1 host{index}"]
+            case "own":
+                return super().names_of(index)
+            case "all":
+                return [f"{self.address_of(other)} host{other}" for other in range(self.count)]
+
+    def heal(self) -> None:
+        """Undo partition() and every cut()."""
+        self.cut_off.clear()
+        super().heal()
+
+    def _is_wired(self, host: EmulatedHost) -> bool:
+        return host.is_on and host.index not in self.cut_off
 
     def _port(self, index: int) -> str:
         return f"q{index}" if index in self._relays else super()._port(index)

@@ -84,7 +84,7 @@ from holdfast.runtime.trainer import Trainer
 if sys.argv[1] == "mid":
     link = AgentLink(identity_from_environment())
     link._socket.recv(1)  # its end
-    link.done()
+    link.say({"done": True})
 else:
     Trainer()
 print("goes on")
