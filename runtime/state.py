@@ -244,10 +244,6 @@ class ModelState:
         wanted = set(units)
         return [key for key in self.parameters if key[0] in wanted]
 
-    def names(self) -> list[str]:
-        """Names of the trained parameters hosted here, in order."""
-        return [f"{unit}.{name}" for unit, name in self.parameters]
-
     @property
     def learning_rate(self) -> float:
         """Of the first group; nan without parameters."""

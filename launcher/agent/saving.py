@@ -2,15 +2,18 @@
 
     plan_saving(arguments) ──▶ Saving        one clear line, before anything starts, for what cannot be done
 
-Not here: what is saved when (ckpt/saver); the saver's process (services.py); whether hosts share the folder
-(sharing.py). Invariants: a folder holds the checkpoints of one history, so "newest" is never of another; of several
-hosts the first one decides what the job starts from.
+Not here: what is saved when (ckpt/saver); the saver's process (services.py). Invariants: a folder holds the
+checkpoints of one history, so "newest" is never of another; of several hosts the first one decides what the job starts
+from.
 """
 
 from __future__ import annotations
 
 import argparse
+import hmac
 import os
+import threading
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -23,6 +26,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 
 from ..processes import tell
+from .bootstrap import Bootstrap
 
 LATEST: Final = "latest"
 NONE: Final = "none"
@@ -31,6 +35,10 @@ OWN: Final = "memory"
 NEVER: Final = 1 << 40
 END_S: Final = 600.0
 """A job that ended well waits so long for its last checkpoint; one that was stopped has its scheduler's grace only."""
+PROOFS: Final = ".savers"
+SEEN_S: Final = 5.0
+"""A network file system may show another host's new file as late as this."""
+_POLL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -217,3 +225,60 @@ def _check_folder(folder: Path) -> None:
         probe.unlink()
     except OSError as error:
         raise ConfigError(f"--checkpoint-dir {folder} cannot be written: {error.strerror}") from None
+
+
+# ---- whether all hosts see the same folder -----------------------------------------------------------------
+
+
+def mark(folder: Path, job: str, token: str) -> None:
+    """The first host leaves a proof there that takes the job's token to make. Raises ConfigError if it cannot.
+
+    Hosts that each wrote into a folder of their own would never have a checkpoint, and would say so at the first due
+    step only, hours later.
+    """
+    path = _proof_path(folder, job)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        for old in path.parent.glob("*.job"):
+            old.unlink(missing_ok=True)
+        path.write_text(_proof(job, token))
+    except OSError as error:
+        raise ConfigError(f"--checkpoint-dir {folder} cannot be written: {error.strerror}") from None
+
+
+def refusal(folder: Path | None, job: str, token: str, bootstrap: Bootstrap | None) -> str:
+    """Why this host cannot take part in the job's checkpoints; empty: it can. `bootstrap` None: it is the first."""
+    if bootstrap is None or bootstrap.checkpoints is None:
+        return ""
+    if bootstrap.checkpoints != (folder is not None):
+        there, here = ("with", "without") if bootstrap.checkpoints else ("without", "with")
+        return (
+            f"{bootstrap.host} was started {there} --checkpoint-dir, this host {here}: give it on all hosts, or on none"
+        )
+    if folder is None or _sees(folder, job, token):
+        return ""
+    return (
+        f"--checkpoint-dir {folder} is not the folder that {bootstrap.host} has there: hosts write a checkpoint "
+        "together, so it must be on a file system that all of them share"
+    )
+
+
+def _sees(folder: Path, job: str, token: str) -> bool:
+    deadline, turn = time.monotonic() + SEEN_S, threading.Event()
+    while True:
+        try:
+            if hmac.compare_digest(_proof_path(folder, job).read_text(), _proof(job, token)):
+                return True
+        except (OSError, UnicodeDecodeError):
+            pass
+        if time.monotonic() > deadline:
+            return False
+        turn.wait(_POLL_S)
+
+
+def _proof_path(folder: Path, job: str) -> Path:
+    return folder / PROOFS / f"{job}.job"
+
+
+def _proof(job: str, token: str) -> str:
+    return hmac.new(token.encode(), f"checkpoint folder of {job}".encode(), "sha256").hexdigest()

@@ -41,10 +41,9 @@ from .loop import Loop
 from .memory_folder import KEPT, MemoryFolder
 from .preemption import Preemption
 from .recorder import Recorder
-from .saving import END_S, LATEST, OWN, Saving
+from .saving import END_S, LATEST, OWN, Saving, mark, refusal
 from .services import Coordinator, Protection, SaverProcess, SnapshotManager
 from .session import CoordinatorSession, Hooks
-from .sharing import mark, refusal
 from .standby import StandbyPool
 from .supervisor import Supervisor
 

@@ -104,7 +104,7 @@ def test_names_say_unit_path_and_kind() -> None:
     named = {(entry.name, entry.state) for entry in state.entries()}
     assert {("2.0.weight", "weight"), ("2.0.weight", "exp_avg"), ("4.1.running_mean", "buffer")} <= named
     assert {entry.state for entry in state.entries() if entry.early} == {"buffer"}
-    assert state.names()[0] == "2.0.weight", "in the order of the units, whatever the dict's was"
+    assert next(iter(state.parameters)) == (2, "0.weight"), "in the order of the units, whatever the dict's was"
 
 
 def test_a_unit_is_built_the_same_whatever_was_built_before_and_touches_no_generator() -> None:
@@ -136,7 +136,7 @@ def test_an_optimizer_made_for_the_whole_model_updates_what_is_trained_here() ->
 def test_frozen_parameters_are_kept_but_not_trained_and_a_rank_may_have_nothing_to_train() -> None:
     frozen = nn.Linear(2, 2).requires_grad_(False)
     state = ModelState({0: frozen, 1: nn.ReLU()}, OPTIMIZERS["adamw"], SCHEDULERS["step"], {})
-    assert state.names() == []
+    assert state.parameters == {}
     assert state.optimizer is state.scheduler is None
     assert state.learning_rate != state.learning_rate
     tensors, metadata = captured(state)
