@@ -161,7 +161,11 @@ class Crowd:
         for host in self._hosts:
             self._agents[host] = agent = Stream(self._address, "AgentSession", pb.AgentMessage, self.traffic)
             own = range(host * ON_HOST, (host + 1) * ON_HOST)
-            where = {"address": "127.0.0.1", "door": f"127.0.0.1:{host + 1}", "coordinator": f"127.0.0.1:{host + 1}"}
+            where = {
+                "address": "127.0.0.1",
+                "liveness_port": f"127.0.0.1:{host + 1}",
+                "coordinator": f"127.0.0.1:{host + 1}",
+            }
             told = Host(host, f"host-{host}", capacity=2 * ON_HOST, **where)
             ranks = tuple(RankStarted(rank, 0, 1, "fresh") for rank in own)
             await agent.say(AgentHello(told, ranks, self._world_size))

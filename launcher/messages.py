@@ -60,7 +60,7 @@ class Host:
     index: int
     name: str = ""
     address: str = ""
-    door: str = ""
+    liveness_port: str = ""
     coordinator: str = ""
     protector: str = ""
     capacity: int = 1

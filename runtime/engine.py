@@ -34,8 +34,8 @@ from .config import TrainerConfig
 from .device import choose_device, numerics_identity
 from .feed import Feed
 from .gate import check_position, check_settings, settings
+from .identity import Identity
 from .inject import Injector
-from .joining import Identity
 from .layout import Layout
 from .lease import Lease
 from .norm import squared_norms

@@ -48,7 +48,7 @@ from holdfast.proto.messages import (
 )
 
 from .comm.group import Group
-from .joining import Identity
+from .identity import Identity
 from .lease import Lease
 from .rank_protocol import RankProtocol
 from .witness import offer_stack

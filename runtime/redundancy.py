@@ -23,7 +23,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import STEP_MAX
 
-from .joining import Identity
+from .identity import Identity
 
 log = logging.getLogger(__name__)
 

@@ -52,8 +52,8 @@ ties: two places have one gradient in one memory, which is then scaled twice
 undo: what a user's object hands out is not copied, and goes on changing
     runtime/undo.py ─▶ unit/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
-telling: a rank is not told who takes state from it
-    launcher/coordinator/telling.py ─▶ unit/test_telling.py
+fanout: a rank is not told who takes state from it
+    launcher/coordinator/fanout.py ─▶ unit/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
 barrier: what rounding leaves out of a sum is lost
     runtime/barrier.py ─▶ unit/test_barrier.py

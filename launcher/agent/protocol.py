@@ -158,8 +158,8 @@ class AgentProtocol:
                 asked, turn, failing_ns = "", 0, now_ns
                 continue
             if asked == self.address and now_ns - failing_ns <= LEADER_RETRY_NS:
-                doors = [host.door for host in self.cluster.hosts if host.coordinator == asked]
-                if not doors or (yield Knock(doors[0]))[1]:
+                ports = [host.liveness_port for host in self.cluster.hosts if host.coordinator == asked]
+                if not ports or (yield Knock(ports[0]))[1]:
                     continue  # its agent lives, and restarts it
             turn = 0 if reached and self._chance() < RESTART_WALK_PROBABILITY else turn + 1
             asked = "" if turn % len(choices) else choices[0]  # a pause before each walk

@@ -7,8 +7,8 @@
     over                 ends as the job did, if it has the same --rdzv-id: it was still queued then
 
 Seated hosts go through torchrun's static rendezvous. After that the host whose coordinator is in charge keeps the file
-current. A round is stale when all its doors refuse, or when nobody has written for several leases. Not here: the file
-itself (rendezvous_file.py), spares (spare.py).
+current. A round is stale when all its liveness ports refuse, or when nobody has written for several leases. Not here:
+the file itself (rendezvous_file.py), spares (spare.py).
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class FileRendezvous:
 
     def _is_stale(self, found: Round) -> bool:
         silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s
-        # The lobby closes once the file names the next door: refusals count only if it still says the same.
+        # The lobby closes once the file names the next port: refusals count only if it still says the same.
         return silent or (all(map(_refuses, found.doors)) and self._read() == found)
 
     def _check_time(self, what: str) -> None:
@@ -157,8 +157,8 @@ class FileRendezvous:
         from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
         address = own_address(self._options.local_address, "")
-        listener, door = listen(address, backlog=socket.SOMAXCONN)
-        new = Round(name=secrets.token_hex(16), run_id=self._run_id, lobby=door, doors=[door])
+        listener, where = listen(address, backlog=socket.SOMAXCONN)
+        new = Round(name=secrets.token_hex(16), run_id=self._run_id, lobby=where, doors=[where])
         with contextlib.closing(Lobby(listener, new.name)) as lobby:
             if not self._file.begin(new, stale) or not self._gather(lobby, new, least, most, last_call_s):
                 return None
@@ -260,10 +260,10 @@ class Lobby:
             one.close()
 
 
-def _refuses(door: str) -> bool:
+def _refuses(address: str) -> bool:
     """Whether that process is certainly gone: silence proves nothing."""
     try:
-        socket.create_connection(split(door), CONNECT_S / 4).close()
+        socket.create_connection(split(address), CONNECT_S / 4).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return False

@@ -34,7 +34,7 @@ class Round:
     bootstrap: str = ""
     """Bootstrap.encoded() with the coordinator in charge, once the job runs."""
     doors: list[str] = field(default_factory=list)
-    """HOST:PORT of a socket that each host keeps open as long as it lives."""
+    """Liveness ports: HOST:PORT of a socket that each host keeps open as long as it lives."""
     beat: int = 0
     """Changes every few seconds as long as some host is in charge."""
     exit_code: int | None = None

@@ -92,9 +92,11 @@ class CoordinatorSession:
         return self._protocol.me.address
 
     @property
-    def doors(self) -> list[str]:
+    def liveness_ports(self) -> list[str]:
         """Of this host, and of all others that are not given up."""
-        return sorted({host.door for host in (self._protocol.me, *self._protocol.cluster.hosts) if not host.lost})
+        return sorted(
+            {host.liveness_port for host in (self._protocol.me, *self._protocol.cluster.hosts) if not host.lost}
+        )
 
     @property
     def silence_s(self) -> float:

@@ -1,7 +1,7 @@
 """A host of the job: everything that runs beside its ranks, from the first start to the end of the job.
 
     HostServices ── coordinator (one leads, the others stand by) ── snapshot manager ── saver ── protector
-              └── loop thread: supervisor, standbys, the stream to the coordinator in charge, the door
+              └── loop thread: supervisor, standbys, the stream to the coordinator in charge, the liveness port
 
 A spare has the same, only no ranks yet. Not here: how torchrun starts ranks (torch_agent.py), supervision
 (supervisor.py). Invariant: after close() nothing of it is left, whatever had been started.
@@ -118,7 +118,7 @@ class HostServices:
         self._loop = Loop(lambda error: self.supervisor.on_crash(error))
         self._session: CoordinatorSession | None = None
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
-        self._door: socket.socket | None = None
+        self._liveness_port: socket.socket | None = None
         self.memory: MemoryFolder | None = None
         self._closed = self._handed_over = self._idle = False
         self._deadline: float | None = None  # of a run that is stopped
@@ -174,11 +174,11 @@ class HostServices:
         return self._cut_off
 
     def leading(self) -> tuple[Bootstrap, list[str]] | None:
-        """How to join the job, and its hosts' doors, if this host's coordinator is in charge (any thread)."""
+        """How to join the job, and its hosts' liveness ports, if this host's coordinator is in charge (any thread)."""
         session, own = self._session, self._coordinator
         if session is None or session.address != own.address or self.is_cut_off():
             return None
-        return replace(self.bootstrap(), coordinator=own.address), session.doors
+        return replace(self.bootstrap(), coordinator=own.address), session.liveness_ports
 
     def status(self) -> dict[str, Any] | None:
         """What this host's coordinator knows of the job, if it is in charge and answers (any thread)."""
@@ -273,17 +273,17 @@ class HostServices:
             self._saver.child.start()
             self._saver.child.watch(self._loop)
 
-    def _open_door(self) -> str:
+    def _open_liveness_port(self) -> str:
         """A socket that takes connections as long as this process lives."""
-        self._door, address = listen(self.site.address)
-        self._door.setblocking(False)
-        self._loop.watch(self._door.fileno(), self._at_the_door)
+        self._liveness_port, address = listen(self.site.address)
+        self._liveness_port.setblocking(False)
+        self._loop.watch(self._liveness_port.fileno(), self._accept_probe)
         return address
 
-    def _at_the_door(self) -> None:
-        assert self._door is not None
+    def _accept_probe(self) -> None:
+        assert self._liveness_port is not None
         with contextlib.suppress(OSError):
-            self._door.accept()[0].close()
+            self._liveness_port.accept()[0].close()
 
     def _make_session(self) -> CoordinatorSession:
         options, site = self.run.options, self.site
@@ -291,7 +291,7 @@ class HostServices:
             index=site.index,
             name=self.name,
             address=site.address,
-            door=self._open_door() if site.several else "",
+            liveness_port=self._open_liveness_port() if site.several else "",
             coordinator=self._coordinator.address,
             protector=self._protection.address if self._protection is not None else "",
             capacity=site.capacity,
@@ -474,7 +474,7 @@ class HostServices:
             stopped = self._deadline is not None
             if not stopped:
                 stack.callback(self._save, finished)
-            for part in (self._protection, self._coordinator, self._door, self._preemption, self._session):
+            for part in (self._protection, self._coordinator, self._liveness_port, self._preemption, self._session):
                 if part is not None:
                     stack.callback(part.close)
             if stopped:

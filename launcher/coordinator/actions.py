@@ -26,10 +26,10 @@ class WelcomeAgent:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Try the door of a host."""
+    """Try the liveness port of a host."""
 
     host: int
-    door: str
+    liveness_port: str
 
 
 @dataclass(frozen=True, slots=True)

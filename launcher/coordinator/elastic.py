@@ -4,7 +4,7 @@
        └───── its host or its device is lost ────────────────┘
 
 The job goes on without ranks that are waiting or coming if at least --min-ranks others are left. Not here: when a host
-counts as lost, quorum and parity (job.py); who trains which layers (dividing.py). Invariant: there is always a rank 0.
+counts as lost, quorum and parity (job.py); who trains which layers (partitioner.py). Invariant: rank 0 always exists.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class ElasticMembership(Membership, ABC):
     def _may_go_on(self, without: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
         left = self.world_size - len(without)
-        return bool(self._min_ranks) and (self.together or self.dividing.home != ()) and left >= self._min_ranks
+        return bool(self._min_ranks) and (self.together or self.partitioner.home != ()) and left >= self._min_ranks
 
     def _homeless(self) -> list[tuple[int, int]]:
         """Ranks without which the job cannot go on and for which there is no host, and how long one is waited for."""
@@ -180,7 +180,7 @@ class ElasticMembership(Membership, ABC):
         self._waiting[rank] = now_ns + self._wait_ns
         self._coming.discard(rank)
         self._leaving.discard(rank)
-        self.dividing.stragglers.forget(rank)
+        self.partitioner.stragglers.forget(rank)
 
     def _retire(self, now_ns: int, rank: int) -> list[Action]:
         """Have a rank's process end, and nobody take its place but on another host, or when there is room again."""
@@ -283,12 +283,12 @@ class ElasticMembership(Membership, ABC):
 
     def _late(self, ranks: Collection[int]) -> set[int]:
         """Those of them that would come back when there is nothing left to do, and no state of their own."""
-        return {*ranks} - self.dividing.members(self.dividing.now) if self._is_done() else set()
+        return {*ranks} - self.partitioner.members(self.partitioner.now) if self._is_done() else set()
 
     def on_join(self, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
         """See Membership."""
         if rank == 0:
-            self.dividing.home = joined.stages  # who is absent depends on it
+            self.partitioner.home = joined.stages  # who is absent depends on it
         if rank in self._coming and (self.state is State.RUNNING or self._late([rank])):
             return self.on_ready(now_ns, rank)  # the others did not wait for it
         self._coming.discard(rank)
@@ -298,7 +298,7 @@ class ElasticMembership(Membership, ABC):
         """See Membership. Whoever leaves does so once all have joined: what it has is kept then."""
         if self.together:
             return super()._form_if_complete(now_ns)
-        if self.dividing.home == ():
+        if self.partitioner.home == ():
             self._leaving = set()  # when they were to, that was not known
         if not self._all_joined():
             return super()._form_if_complete(now_ns)
@@ -319,8 +319,8 @@ class ElasticMembership(Membership, ABC):
 
     def _costs_steps(self) -> bool:
         """Whether a planned change would go back to an older step: while parity lags, ranks leave snapshots out."""
-        now = self.dividing.now
-        members = self.dividing.members(now)
+        now = self.partitioner.now
+        members = self.partitioner.members(now)
         if not members <= self._joins.keys() or not (self._leaving or self._better or len(members) < len(self._joins)):
             return False
         live = {self._joins[rank].live_step for rank in members}
@@ -329,7 +329,7 @@ class ElasticMembership(Membership, ABC):
 
     def _flush(self, now_ns: int) -> list[Action]:
         """Put the change off by one generation of the ranks as they were, which begins with a snapshot."""
-        self._flushes, self._flushing = self._flushes + 1, {*self.dividing.members(self.dividing.now)}
+        self._flushes, self._flushing = self._flushes + 1, {*self.partitioner.members(self.partitioner.now)}
         self._ready = self._joins.keys() - self._flushing
         self._coming |= self._ready
         self._joins = {rank: self._joins[rank] for rank in self._flushing}
@@ -355,7 +355,7 @@ class ElasticMembership(Membership, ABC):
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         """See Membership. Now is the time for what makes later steps faster, or safer."""
-        if step is not None and self.dividing.home:
+        if step is not None and self.partitioner.home:
             if self._unplaced:
                 self._planned.reason = "parity is placed anew"
             self._rebalance("layers are divided anew")
@@ -363,13 +363,13 @@ class ElasticMembership(Membership, ABC):
 
     def _rebalance(self, reason: str) -> None:
         """Plan another partition of the same ranks, if the job is elastic and that makes steps shorter."""
-        self._better = self.dividing.better() if self._min_ranks and self.dividing.home else None
+        self._better = self.partitioner.better() if self._min_ranks and self.partitioner.home else None
         if self._better is not None:
             self._planned.reason = reason
 
     def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:
         """A rank says how fast it computes. A straggler is named, and in an elastic job it is given less."""
-        stragglers = self.dividing.stragglers
+        stragglers = self.partitioner.stragglers
         if pace.generation != self.generation or not stragglers.heard(rank, pace):
             return []
         row = self._straggler_row(rank)
@@ -380,7 +380,7 @@ class ElasticMembership(Membership, ABC):
         return [Record({"event": "straggler", **row}), Announce(line), *self._go_over(now_ns)]
 
     def _straggler_row(self, rank: int) -> dict[str, object]:
-        host, slowdown = self.book.all.get(self.ranks[rank].host), self.dividing.stragglers.slow.get(rank, 1.0)
+        host, slowdown = self.book.all.get(self.ranks[rank].host), self.partitioner.stragglers.slow.get(rank, 1.0)
         return {"rank": rank, "host": host.name if host is not None else "", "slowdown": slowdown}
 
     def on_committed(

@@ -1,15 +1,15 @@
 """Hosts of a job: who is reachable, who is given up, who takes over the ranks of a lost one. Pure.
 
-    hello, beat ──▶ heard          stream ends or falls silent ──▶ Probe its door ──▶ refused: its agent is dead
+    hello, beat ──▶ heard          stream ends or falls silent ──▶ Probe its port ──▶ refused: its agent is dead
                                                                                  └──▶ else: lost when its lease ends
 
-A *door* is a listening socket that the agent keeps open as long as it lives. If the kernel of a host refuses a
+A *liveness port* is a listening socket that the agent keeps open as long as it lives. If the kernel of a host refuses a
 connection to it, the agent is dead, and its ranks with it (they hold its lifeline): that is proof. Silence is
 none: the host may be cut off and still computing. It is given up when its lease has run out, which it counts
 itself from the last word of a coordinator, and ends its ranks by then. Invariants:
 
 * a number is never given to a second host, and a host that was given up has no ranks under it any more;
-* a door is an agent's own as long as it lives: by it an agent is known again, whatever number it has now;
+* a liveness port is an agent's own as long as it lives: by it an agent is known again, whatever number it has now;
 * of two sides that cannot hear each other at most one has a quorum.
 """
 
@@ -82,8 +82,8 @@ class HostBook:
 
     def same(self, indices: Collection[int]) -> set[int]:
         """These numbers, and all that their agents had before or have now."""
-        doors = {self.all[index].door for index in indices if index in self.all} - {""}
-        return {*indices, *(index for index, host in self.all.items() if host.door in doors)}
+        ports = {self.all[index].liveness_port for index in indices if index in self.all} - {""}
+        return {*indices, *(index for index, host in self.all.items() if host.liveness_port in ports)}
 
     def heard(self, now_ns: int, part: int = 2) -> set[int]:
         """Numbers of agents that are connected and spoke in the last `part`th of a lease."""
@@ -96,25 +96,33 @@ class HostBook:
 
     def gone(self) -> dict[int, str]:
         """Hosts that can be given up at once, and why: their ranks have ended for certain."""
-        newest = {host.door: index for index, host in sorted(self.all.items()) if host.connected and host.door}
+        newest = {
+            host.liveness_port: index
+            for index, host in sorted(self.all.items())
+            if host.connected and host.liveness_port
+        }
         found = {index: "its agent is gone" for index, host in self.live().items() if host.proven}
         for index, host in self.live().items():
-            if index < newest.get(host.door, -1):
+            if index < newest.get(host.liveness_port, -1):
                 found[index] = "it ended its ranks itself"
         return found
 
     def protectors(self) -> dict[int, str]:
         """Where to ask for what a host keeps, by every number that it is known under."""
-        doors = {host.door: host.protector for host in self.live().values() if host.door and host.protector}
+        ports = {
+            host.liveness_port: host.protector for host in self.live().values() if host.liveness_port and host.protector
+        }
         now = {index: host.protector for index, host in self.live().items() if host.protector}
-        return {index: doors[host.door] for index, host in self.all.items() if host.door in doors} | now
+        return {
+            index: ports[host.liveness_port] for index, host in self.all.items() if host.liveness_port in ports
+        } | now
 
     def hello(self, now_ns: int, told: Host) -> Host | None:
         """An agent introduces itself; None if that number was given up, or is another's. A new one gets the next."""
         index = told.index if told.index >= 0 else max([self.reserved - 1, *self.all]) + 1
         known = self.all.get(index)
-        if known is not None and (known.lost or known.door != told.door):
-            return None  # a door is an agent's own as long as it lives
+        if known is not None and (known.lost or known.liveness_port != told.liveness_port):
+            return None  # a liveness port is an agent's own as long as it lives
         told.index, told.connected, told.heard_ns = index, True, now_ns
         if known is not None:
             told.drained, told.held, told.notice = known.drained, known.held, known.notice
@@ -127,7 +135,7 @@ class HostBook:
             self.all[index].heard_ns = now_ns
 
     def to_ask(self, now_ns: int) -> list[Host]:
-        """Hosts whose door should be tried now."""
+        """Hosts whose liveness port should be tried now."""
         due = []
         for host in self.live().values():
             silent = not host.connected or now_ns - host.heard_ns > SILENT_NS

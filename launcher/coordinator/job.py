@@ -1,6 +1,6 @@
 """The job over all its hosts: membership, plus hosts that are lost, and the parity that makes up for them. Pure.
 
-    ElasticMembership (ranks on hosts)  +  HostBook (leases, doors)  +  placements (who keeps whose parity)
+    ElasticMembership (ranks on hosts)  +  HostBook (leases, liveness ports)  +  placements (who keeps whose parity)
 
     a host is lost ──▶ quorum? ──▶ no:  StepDown, its side of the network stops by itself
                                └─▶ yes: its ranks get other hosts (Adopt), next generation,
@@ -33,8 +33,8 @@ from holdfast.proto.recovery.ladder import stages
 
 from ..messages import FIRST, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
-from .dividing import Division
 from .elastic import ElasticMembership
+from .partitioner import Division
 from .quorum import JointQuorum, configurations
 from .status import host_rows, redundancy_row, stage_rows
 from .stragglers import Stragglers
@@ -97,7 +97,7 @@ class Job(ElasticMembership):
             elif cluster.members and rank not in cluster.members and rank:
                 self._coming.add(rank)
         self.quorum.standing = self.quorum.standing or configurations(cluster)  # ranks may have come first, and formed
-        self.dividing.recall(cluster.partitions)
+        self.partitioner.recall(cluster.partitions)
 
     # ---- agents -------------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class Job(ElasticMembership):
         return self._settle()
 
     def on_agent_gone(self, now_ns: int, index: int) -> list[Action]:
-        """An agent's stream ended; its door says whether it lives."""
+        """An agent's stream ended; its liveness port says whether it lives."""
         host = self.book.all.get(index)
         if host is None or host.lost:
             return []
@@ -142,7 +142,7 @@ class Job(ElasticMembership):
         return self._ask(now_ns)
 
     def on_probe(self, now_ns: int, index: int, *, refused: bool) -> list[Action]:
-        """Its door was tried. Only a refusal is proof; an agent that lives connects again."""
+        """Its liveness port was tried. Only a refusal is proof; an agent that lives connects again."""
         host = self.book.all.get(index)
         if host is None or host.connected or not refused:
             return []
@@ -194,7 +194,7 @@ class Job(ElasticMembership):
     def _ask(self, now_ns: int) -> list[Action]:
         if len(self.book.live()) < 2:
             return []
-        return [Probe(host.index, host.door) for host in self.book.to_ask(now_ns)]
+        return [Probe(host.index, host.liveness_port) for host in self.book.to_ask(now_ns)]
 
     def _host_lost(self, now_ns: int, host: Host, reason: str) -> list[Action]:
         if not self._has_quorum(now_ns):
@@ -230,15 +230,15 @@ class Job(ElasticMembership):
     def _begin_trainer(self, now_ns: int, trainer: int) -> list[Action]:
         self._current, self._placements = None, []  # steps begin anew: parity of the same numbers is of other states
         self._protected, self._rebuilding = (-1, -1), (-1, 0)
-        self.dividing.stragglers = Stragglers()  # of other layers
+        self.partitioner.stragglers = Stragglers()  # of other layers
         return super()._begin_trainer(now_ns, trainer)
 
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
         reachable = partial(self._reachable, joins)
         if self.together and self._min_ranks:
-            division = self.dividing.resize(joins, self.generation, reachable)
+            division = self.partitioner.resize(joins, self.generation, reachable)
         else:
-            division = self.dividing.decide(joins, self.generation, reachable, solo=solo, better=self._better)
+            division = self.partitioner.decide(joins, self.generation, reachable, solo=solo, better=self._better)
         decision = division.decision
         if isinstance(decision, Impossible):
             return division
@@ -261,7 +261,7 @@ class Job(ElasticMembership):
                 held, where = parity.setdefault(chunk.placement, {}), (chunk.stripe, chunk.index)
                 held[where] = held.get(where, frozenset()) | chunk.steps
         found = dict(data)
-        last = partition == self.dividing.now.number
+        last = partition == self.partitioner.now.number
         if last and self._current is not None and any(record.finished for record in self.ranks.values()):
             # Nobody leaves before the last state is kept everywhere, and hosts whose ranks have left report nothing.
             until = max(joined.until for joined in joins.values())
@@ -389,7 +389,7 @@ class Job(ElasticMembership):
             before=self.quorum.before,
             term=self.term,
             together=self.together,
-            partitions=tuple(self.dividing.known.values()),
+            partitions=tuple(self.partitioner.known.values()),
         )
         settled = placement_message(self._settled) if self._settled is not None else None
         return Tell(cluster, Topology(self._number, self.book.protectors(), settled), tuple(self.book.live()))
@@ -404,8 +404,8 @@ class Job(ElasticMembership):
 
         lost = [index for index, host in self.book.all.items() if host.lost]
         found["redundancy"] = redundancy_row(self._current, self._protected, lost)
-        found["stages"] = stage_rows(() if self.together else self.dividing.now.stages)
-        found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.dividing.stragglers.slow)]
+        found["stages"] = stage_rows(() if self.together else self.partitioner.now.stages)
+        found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.partitioner.stragglers.slow)]
         return found
 
 

@@ -45,14 +45,14 @@ from holdfast.proto.recovery.decide import Impossible
 from holdfast.proto.recovery.ladder import stages
 
 from .actions import Action, Record
-from .dividing import Dividing, Division
 from .exactness import Exactness
+from .fanout import AddressBook, links
 from .join_checks import mismatch, why_lost, why_not
-from .keeping import Keeping
+from .partitioner import Division, Partitioner
 from .ranks import RankRecord
 from .recovery import Recovery, formed_event
+from .retention import Retention
 from .status import rank_rows
-from .telling import AddressBook, links
 from .trainers import catch_up, left_behind
 
 SUSPECT_GRACE_NS = 500_000_000
@@ -84,7 +84,7 @@ class Membership:
             self.ranks[rank].incarnation = incarnation
             self.ranks[rank].alive = True
         self._joins: dict[int, Join] = {}
-        self.dividing = Dividing(world_size)
+        self.partitioner = Partitioner(world_size)
         self._better: tuple[Stage, ...] | None = None  # stages that the next generation is begun for
         self._awaited = NO_RANK  # one that had not joined when this was asked last: to ask for all takes a while
         self._began_ns = 0  # to form the next generation
@@ -95,7 +95,7 @@ class Membership:
         self.exactness = Exactness()
         self.placement = 0  # number of the placement of parity; 0: none
         self.together = False  # the ranks are of a script with a loop of its own: if one is lost, all start anew
-        self._keeping: Keeping | None = None  # which of their snapshots they need
+        self._retention: Retention | None = None  # which of their snapshots they need
         self.trainer = 1  # the newest that a rank has joined
         self._trained = 0  # the newest with which a generation stood
         self.step = NO_STEP
@@ -255,9 +255,9 @@ class Membership:
         """A member without a barrier of ours says what it holds."""
         if holds.generation != self.generation or self.state is not State.RUNNING:
             return []
-        if self._keeping is None:  # the coordinator before this one may have decided on older ones
-            self._keeping = Keeping(self.generation, len(self.members), self.placement)
-        keep = self._keeping.heard(rank, holds)
+        if self._retention is None:  # the coordinator before this one may have decided on older ones
+            self._retention = Retention(self.generation, len(self.members), self.placement)
+        keep = self._retention.heard(rank, holds)
         return [replace(keep, ranks=tuple(sorted(self.members)))] if keep is not None else []
 
     def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
@@ -317,7 +317,7 @@ class Membership:
         self._joins = {}
         self._suspected = None
         self._recovering(now_ns, cause)
-        self.members, self._keeping = {}, None
+        self.members, self._retention = {}, None
         connected = tuple(rank for rank, record in self.ranks.items() if record.connected and not record.finished)
         return [
             Record({"event": "fence", "generation": self.generation, "reason": reason}),
@@ -409,7 +409,7 @@ class Membership:
 
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
         """Who trains what, the step to resume from, and everybody's source."""
-        return self.dividing.decide(joins, self.generation, solo=solo, better=self._better)
+        return self.partitioner.decide(joins, self.generation, solo=solo, better=self._better)
 
     def _why_lost(self, decision: Impossible) -> str:
         """One line for a job that has nothing to resume from."""

@@ -133,7 +133,7 @@ class CoordinatorProtocol:
         self._callers: dict[Any, RankCaller | AgentCaller] = {}
         self._asking: list[RankCaller | AgentCaller] = []  # while nobody is in charge here
         self._election = Election()
-        self._doors: dict[int, float] = {}  # host -> when its door may be tried again; never before it has answered
+        self._probed: dict[int, float] = {}  # host -> when it may be probed again; never before it has answered
         self._beat_ns = 0
         self._topology = Topology(-1, {})
         self._untold: Tell | None = None
@@ -170,8 +170,8 @@ class CoordinatorProtocol:
         return self._taken()
 
     def on_probe(self, now_ns: int, host: int, *, refused: bool) -> list[Output]:
-        """A host's door was tried; only a refusal says something."""
-        self._doors[host] = now_ns + PROBE_NS  # each answer would ask all the others again
+        """A host's liveness port was tried; only a refusal says something."""
+        self._probed[host] = now_ns + PROBE_NS  # each answer would ask all the others again
         if self.job is not None:
             self._do(self.job.on_probe(now_ns, host, refused=refused))
         elif refused:
@@ -201,7 +201,7 @@ class CoordinatorProtocol:
         for caller in [caller for caller in self._asking if caller.until_ns <= now_ns]:
             self._asking.remove(caller)
             self._end(caller.stream)
-        self._doors = {host: again_ns for host, again_ns in self._doors.items() if again_ns > now_ns}
+        self._probed = {host: again_ns for host, again_ns in self._probed.items() if again_ns > now_ns}
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
             self._beat_ns = now_ns + BEAT_NS
@@ -215,7 +215,7 @@ class CoordinatorProtocol:
         """When on_tick wants to be called."""
         if self.job is not None:
             return min(self._beat_ns, self.job.next_tick_ns() or inf)
-        return min([*self._doors.values(), *(caller.until_ns for caller in self._asking)], default=inf)
+        return min([*self._probed.values(), *(caller.until_ns for caller in self._asking)], default=inf)
 
     def _taken(self) -> list[Output]:
         out, self._out = self._out, []
@@ -315,9 +315,9 @@ class CoordinatorProtocol:
                 self._send(Promise(term), [agents[index] for index in indices])
             case Try(hosts):
                 for host in hosts:
-                    if host.index not in self._doors:
-                        self._doors[host.index] = inf
-                        self._out.append(Probe(host.index, host.door))
+                    if host.index not in self._probed:
+                        self._probed[host.index] = inf
+                        self._out.append(Probe(host.index, host.liveness_port))
 
     def _take_over(self, now_ns: int, term: Term, cluster: ClusterState) -> None:
         self.job = Job.from_cluster(self._world_size, cluster, now_ns, term=term, **self._options)

@@ -116,7 +116,7 @@ class Asking(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Try:
-    """Somebody is missing: the doors of these hosts may refuse."""
+    """Somebody is missing: the liveness ports of these hosts may refuse."""
 
     hosts: tuple[Host, ...] = ()
 
@@ -143,7 +143,7 @@ class Election:
     def __init__(self, leader: str = "") -> None:
         self.leader = leader
         self.term: Term | None = None  # what is asked for
-        self.dead: set[int] = set()  # numbers whose door refused
+        self.dead: set[int] = set()  # numbers whose liveness port refused
 
     def next(self, asking: Sequence[Asking]) -> Try | Ask | Elected:
         """What to do with those who ask now."""
@@ -170,14 +170,14 @@ class Election:
         return here | former | self._dead(cluster)
 
     def _dead(self, cluster: ClusterState) -> set[int]:
-        doors = {host.door for host in cluster.hosts if host.proven or host.index in self.dead} - {""}
-        return self.dead | {host.index for host in cluster.hosts if host.proven or host.door in doors}
+        ports = {host.liveness_port for host in cluster.hosts if host.proven or host.index in self.dead} - {""}
+        return self.dead | {host.index for host in cluster.hosts if host.proven or host.liveness_port in ports}
 
 
 def _numbers(cluster: ClusterState, asking: Iterable[Asking]) -> tuple[set[int], set[int]]:
-    """Numbers that these agents have, and those that they had before, as far as the cluster state knows their doors."""
+    """Numbers that these agents have, and those that they had before, as far as the cluster state knows them."""
     asking = list(asking)
-    now = {(one.told.index, one.told.door) for one in asking}
-    doors = {one.told.door for one in asking} - {""}
-    here = {host.index for host in cluster.hosts if (host.index, host.door) in now}
-    return here, {host.index for host in cluster.hosts if host.door in doors} - here
+    now = {(one.told.index, one.told.liveness_port) for one in asking}
+    ports = {one.told.liveness_port for one in asking} - {""}
+    here = {host.index for host in cluster.hosts if (host.index, host.liveness_port) in now}
+    return here, {host.index for host in cluster.hosts if host.liveness_port in ports} - here

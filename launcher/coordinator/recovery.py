@@ -15,8 +15,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Restored
 from holdfast.proto.recovery.decide import Resume
 
-from .dividing import Division
 from .exactness import Formation, InexactRank
+from .partitioner import Division
 
 
 def span_ms(start_ns: int, end_ns: int) -> float:

@@ -1,8 +1,8 @@
 """The coordinator's gRPC service: carries what CoordinatorProtocol hears and says. One event loop owns it all.
 
     RankSession, AgentSession ══ messages ══▶ on_message, on_end ─┐
-    doors of other hosts      ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
-    the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a door            Record ▸ the event log
+    liveness ports            ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
+    the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a port            Record ▸ the event log
 
 Not here: any rule of the protocol (protocol.py), the process (__main__.py).
 """
@@ -29,11 +29,11 @@ from holdfast.proto.messages import Form, RankMessage, RankOrder
 from ..eventlog import EventLog
 from ..messages import AgentMessage
 from .actions import Probe, Record
+from .fanout import told
 from .protocol import CoordinatorProtocol, End, Output, Send
 from .relay import Lines, Relay, read_stream
-from .telling import told
 
-DOOR_S: Final = 1.0
+PROBE_S: Final = 1.0
 TICK_S: Final = 0.005
 """How much later than it wants to be called on_tick may be: all that it waits for takes much longer."""
 
@@ -148,8 +148,8 @@ class Control(control_pb2_grpc.ControlServicer):
                     queue.put_nowait(output)
                 case Record(event):
                     self._log.write(event)
-                case Probe(host, door):
-                    task = asyncio.create_task(self._try_door(host, door))
+                case Probe(host, liveness_port):
+                    task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
                     task.add_done_callback(self._probes.discard)
         if not self._retimes:  # once for all that comes at one time: it goes over all hosts
@@ -168,12 +168,12 @@ class Control(control_pb2_grpc.ControlServicer):
     def _tick(self) -> None:
         self._carry(self.protocol.on_tick(time.monotonic_ns()))
 
-    async def _try_door(self, host: int, door: str) -> None:
-        """Connect to a host's door; only a refusal says something."""
+    async def _probe(self, host: int, liveness_port: str) -> None:
+        """Connect to a host's liveness port; only a refusal says something."""
         refused = False
         try:
-            async with asyncio.timeout(DOOR_S):
-                _, writer = await asyncio.open_connection(*split(door))
+            async with asyncio.timeout(PROBE_S):
+                _, writer = await asyncio.open_connection(*split(liveness_port))
             writer.close()
         except ConnectionRefusedError:
             refused = True

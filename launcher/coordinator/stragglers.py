@@ -4,7 +4,7 @@
 
 A report holds the best step of a window (runtime/pace.py), so a hiccup does not show in it, and the median takes out
 whatever slows all ranks alike. A verdict changes only after several reports in a row, and each change doubles how many
-that rank needs for the next: of n reports at most log2(n) change it. Not here: who gets less work (dividing.py).
+that rank needs for the next: of n reports at most log2(n) change it. Not here: who gets less work (partitioner.py).
 """
 
 from __future__ import annotations

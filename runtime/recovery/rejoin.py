@@ -47,8 +47,8 @@ from .. import uncaught
 from ..comm.group import GlooBackend, Group
 from ..comm.reaper import Reaper
 from ..forked import part_from_children
+from ..identity import Identity
 from ..inject import Injector
-from ..joining import Identity
 from ..lease import Lease
 from ..member import AgentLink, Member
 from ..stopping import Stopping

@@ -27,7 +27,7 @@ from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
-from ..joining import Identity
+from ..identity import Identity
 
 END_S: Final = 600.0
 

@@ -5,7 +5,7 @@
     optimizer.step of s+2 ▸ fence(): copied whole; or not begun for a while, then s+1 is left out
 
 A rank may be steps ahead of another, so it never decides by itself what to overwrite: the newest step that all hold
-might be one that only it has dropped. Not here: the decision (launcher/coordinator/keeping.py). Invariant: a half is
+might be one that only it has dropped. Not here: the decision (launcher/coordinator/retention.py). Invariant: a half is
 overwritten only if its step was decided on, and is not among those that are kept.
 """
 

@@ -32,7 +32,7 @@ from holdfast.proto.recovery.decide import Impossible, Resume
 from holdfast.proto.recovery.ladder import Mode, decide, stages
 from holdfast.runtime.config import TrainerConfig
 from holdfast.runtime.engine import Engine
-from holdfast.runtime.joining import Identity
+from holdfast.runtime.identity import Identity
 from holdfast.runtime.lease import Lease
 from holdfast.runtime.worker import Worker
 

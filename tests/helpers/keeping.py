@@ -18,7 +18,7 @@ from holdfast.ckpt.saver.copy import free, take
 from holdfast.ckpt.universal.write.save import save_universal
 from holdfast.proto.messages import Fetched, Form, Participant, Source
 from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.joining import Identity
+from holdfast.runtime.identity import Identity
 from holdfast.runtime.owner import StateOwner
 from holdfast.runtime.recovery.disk import Checkpoints
 from holdfast.runtime.recovery.memory import Memory

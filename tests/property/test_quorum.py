@@ -1,6 +1,6 @@
 """Two sides that cannot hear each other never both decide; a majority that lives and hears itself always can.
 
-`dead` is what a side has proof of. Proof is always true (a kernel refused a connection to a door), so each side's
+`dead` is what a side has proof of. Proof is always true (a kernel refused a connection to its port), so each side's
 set is drawn from those who really are dead; silence proves nothing, so those who are only cut off are in neither.
 """
 

@@ -22,8 +22,8 @@ from simhosts.network import MS, S
 from simhosts.play import simulate, when
 from simhosts.scenario import Fault, Scenario
 
-from holdfast.launcher.coordinator.dividing import Dividing
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.partitioner import Partitioner
 
 PHASES = ("fence", "join", "form", "follow", "restore", "rebuild", "encode", "adopt", "retire", "takeover", "commit")
 SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))
@@ -137,7 +137,7 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
 
 
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
-    "layers that move count as live": (Dividing, "_stays", lambda *_, **named: True),
+    "layers that move count as live": (Partitioner, "_stays", lambda *_, **named: True),
     "the next coordinator recalls nothing": (Job, "recall", lambda *_: None),
     "a job shrinks below --min-ranks": (Job, "_may_go_on", lambda self, without: True),
     "nobody makes way for rank 0": (Job, "_makes_way", lambda *_: None),

@@ -35,7 +35,7 @@ S = 1_000_000_000
 
 
 def known(*addresses: str, lost: int = -1, term: int = 0) -> ClusterState:
-    hosts = [Host(index, door=f"{address}'s", coordinator=address) for index, address in enumerate(addresses)]
+    hosts = [Host(index, liveness_port=f"{address}'s", coordinator=address) for index, address in enumerate(addresses)]
     if lost >= 0:
         hosts[lost].lost = "gone"
     return ClusterState(1, hosts=tuple(hosts), term=Term(term))

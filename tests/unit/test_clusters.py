@@ -117,10 +117,10 @@ def test_of_four_hosts_three_get_seats_and_the_other_ends_as_the_job_does(comer:
         comer("another", host_wait_s=0.0).meet(2, 2, 0.0, spare=False)
 
 
-def test_a_round_whose_door_is_open_is_replaced_only_once_nobody_writes(comer: Any, tmp_path: Path) -> None:
-    listener, door = listen("127.0.0.1")
+def test_a_round_whose_port_is_open_is_replaced_only_once_nobody_writes(comer: Any, tmp_path: Path) -> None:
+    listener, liveness_port = listen("127.0.0.1")
     with listener:
-        RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[door]), None)
+        RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[liveness_port]), None)
         with pytest.raises(JobFailed, match="no job that this host can join"):
             comer(host_wait_s=0.2).meet(1, 2, 0.0, spare=False)
         assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
@@ -135,9 +135,12 @@ def test_somebody_elses_file_is_left_alone(comer: Any, tmp_path: Path, text: str
 
 
 def test_a_lobby_counts_neither_strangers_nor_hosts_that_have_left() -> None:
-    listener, door = listen("127.0.0.1")
+    listener, liveness_port = listen("127.0.0.1")
     with contextlib.closing(Lobby(listener, "secret")) as lobby:
-        with socket.create_connection(split(door)) as host, socket.create_connection(split(door)) as stranger:
+        with (
+            socket.create_connection(split(liveness_port)) as host,
+            socket.create_connection(split(liveness_port)) as stranger,
+        ):
             stranger.sendall(b"GET /")
             host.sendall(b"secret")
             assert next(filter(None, (lobby.count(0.05) for _ in range(200)))) == 1
@@ -147,7 +150,7 @@ def test_a_lobby_counts_neither_strangers_nor_hosts_that_have_left() -> None:
 def test_a_spare_that_says_hello_first_takes_no_starting_hosts_number() -> None:
     book = HostBook(1)
     book.reserved = 3
-    known = [book.hello(0, Host(index, door=f"door{index}")) for index in (0, -1, 1, 2)]
+    known = [book.hello(0, Host(index, liveness_port=f"door{index}")) for index in (0, -1, 1, 2)]
     assert [host and host.index for host in known] == [0, 3, 1, 2]
 
 

@@ -1,4 +1,4 @@
-"""How a coordinator comes to be in charge, and how it ends: election, promises, doors, stepping down.
+"""How a coordinator comes to be in charge, and how it ends: election, promises, liveness ports, stepping down.
 
 The protocol alone, under a clock of our own. The wire is in test_takeover.py, whole histories are in sim/test_hosts.py.
 """
@@ -35,7 +35,7 @@ class Stage:
     """Agents with streams to one coordinator; `cluster` is what all were told by a leader that is gone."""
 
     def __init__(self, hosts: int) -> None:
-        listed = tuple(Host(i, f"host{i}", door=f"door{i}", coordinator=f"c{i}") for i in range(hosts))
+        listed = tuple(Host(i, f"host{i}", liveness_port=f"door{i}", coordinator=f"c{i}") for i in range(hosts))
         each = {index: index for index in range(hosts)}
         self.cluster = ClusterState(3, 2, 5, each, dict.fromkeys(each, 0), each, listed)
         self.protocol = CoordinatorProtocol(hosts, None, {"lease_ns": 3 * S})
@@ -49,7 +49,7 @@ class Stage:
 
     def hello(self, index: int, **changes: Any) -> AgentHello:
         ranks = (RankStarted(index, 0, 1),) if 0 <= index < len(self.cluster.hosts) else ()
-        host = Host(index, f"host{index}", door=f"door{index}")
+        host = Host(index, f"host{index}", liveness_port=f"door{index}")
         return replace(AgentHello(host, ranks, len(self.cluster.hosts), self.cluster), **changes)
 
     def call(self, index: int, **changes: Any) -> str:
@@ -149,7 +149,7 @@ def test_a_leader_that_hears_of_a_later_promise_gives_way_and_ends_no_rank() -> 
 def test_a_host_under_a_number_that_is_anothers_is_fenced_and_the_other_goes_on() -> None:
     stage = Stage(3)
     _, second = stage.call(1), stage.call(2)
-    stage.say("stranger", stage.hello(2, host=Host(2, "stranger", door="elsewhere"), ranks=()))
+    stage.say("stranger", stage.hello(2, host=Host(2, "stranger", liveness_port="elsewhere"), ranks=()))
     assert [welcome.fenced for welcome in stage.heard("stranger", AgentWelcome)] == [True]
     assert [welcome.fenced for welcome in stage.heard(second, AgentWelcome)] == [False]
     stage.carry(stage.protocol.on_end(stage.now_ns, "stranger"))
@@ -167,12 +167,12 @@ def test_a_minority_is_sent_away_within_its_deadline() -> None:
     assert stage.orders[agent] == []
 
 
-def test_a_half_without_the_lowest_rank_waits_until_the_other_halfs_doors_refuse() -> None:
+def test_a_half_without_the_lowest_rank_waits_until_the_other_halfs_ports_refuse() -> None:
     stage = Stage(2)
     agent = stage.call(1)
     stage.run(1)
     assert stage.visits[0] > 1
-    assert stage.orders[agent] == [], "who answers at its door lives"
+    assert stage.orders[agent] == [], "who answers at its liveness port lives"
     stage.dead = {0}
     stage.run(1)
     assert stage.heard(agent, Adopt) == [Adopt(1, 0, 1)]
@@ -212,7 +212,7 @@ def test_the_newest_of_the_cluster_states_that_are_brought_counts() -> None:
     assert stage.protocol.job.generation == 4
 
 
-def test_doors_of_missing_hosts_are_tried_one_at_a_time_however_long_it_takes() -> None:
+def test_ports_of_missing_hosts_are_tried_one_at_a_time_however_long_it_takes() -> None:
     """Each answer would otherwise ask all others again, twice as many each time."""
     stage = Stage(5)
     stage.call(4)

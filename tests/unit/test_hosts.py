@@ -1,4 +1,4 @@
-"""Hosts by themselves: who takes over ranks, leases and doors by a clock that the test moves."""
+"""Hosts by themselves: who takes over ranks, leases and liveness ports by a clock that the test moves."""
 
 from __future__ import annotations
 
@@ -74,20 +74,20 @@ def test_the_order_in_which_hosts_and_ranks_are_named_does_not_matter(
     assert assign(lost, {}, able, spread=True) == assign(sorted(lost, reverse=True), {}, dict(shuffled), spread=True)
 
 
-# ---- leases and doors -------------------------------------------------------------------------------------------
+# ---- leases and liveness ports ----------------------------------------------------------------------------------
 
 
 def book(count: int = 2) -> HostBook:
     found = HostBook(LEASE_NS)
     for index in range(count):
-        assert found.hello(0, Host(index, door=f"door-{index}")) is not None
+        assert found.hello(0, Host(index, liveness_port=f"door-{index}")) is not None
     return found
 
 
 def test_a_new_host_gets_a_number_that_nobody_ever_had() -> None:
     found = book()
     found.all[1].lost = "silent"
-    new = found.hello(1, Host(-1, door="new"))
+    new = found.hello(1, Host(-1, liveness_port="new"))
     assert new is not None
     assert new.index == 2
 
@@ -95,16 +95,16 @@ def test_a_new_host_gets_a_number_that_nobody_ever_had() -> None:
 def test_a_host_that_was_given_up_is_refused_under_its_number() -> None:
     found = book()
     found.all[1].lost = "silent"
-    assert found.hello(1, Host(1, door="door-1")) is None
+    assert found.hello(1, Host(1, liveness_port="door-1")) is None
     assert found.all[1].lost == "silent"
 
 
 def test_a_number_that_another_host_has_is_refused() -> None:
     """Two coordinators, one of them cut off, may have given the same number to two hosts."""
     found = book()
-    assert found.hello(1, Host(1, door="another")) is None
-    assert found.all[1].door == "door-1"
-    assert found.hello(1, Host(1, door="door-1", coordinator="restarted elsewhere")) is not None
+    assert found.hello(1, Host(1, liveness_port="another")) is None
+    assert found.all[1].liveness_port == "door-1"
+    assert found.hello(1, Host(1, liveness_port="door-1", coordinator="restarted elsewhere")) is not None
 
 
 def test_a_host_counts_as_heard_while_it_is_connected_and_speaks() -> None:

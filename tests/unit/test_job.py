@@ -42,7 +42,9 @@ def event(actions: list[Action], name: str) -> dict[str, object]:
 
 def host(index: int, *, capacity: int = 1, name: str = "") -> Host:
     name = name or f"host{index}"
-    return Host(index, name, door=f"{name}:1", coordinator=f"{name}:2", protector=f"{name}:3", capacity=capacity)
+    return Host(
+        index, name, liveness_port=f"{name}:1", coordinator=f"{name}:2", protector=f"{name}:3", capacity=capacity
+    )
 
 
 def state_told(actions: list[Action]) -> ClusterState:
@@ -132,7 +134,7 @@ class Cluster:
         return actions
 
     def kill(self, index: int) -> list[Action]:
-        """Its stream ends, and the kernel refuses its door."""
+        """Its stream ends, and the kernel refuses its liveness port."""
         actions = self.job.on_agent_gone(self.now_ns, index)
         return [*actions, *self.job.on_probe(self.now_ns, index, refused=True)]
 
@@ -153,7 +155,7 @@ class Cluster:
 # ---- losing a host ----------------------------------------------------------------------------------------------
 
 
-def test_a_host_whose_door_refuses_is_lost_at_once_and_its_rank_moves_with_a_new_incarnation() -> None:
+def test_a_host_whose_port_refuses_is_lost_at_once_and_its_rank_moves_with_a_new_incarnation() -> None:
     cluster = Cluster()
     (probe,) = of(Probe, cluster.job.on_agent_gone(cluster.now_ns + S, 2))
     assert probe == Probe(2, "host2:1")
@@ -167,7 +169,7 @@ def test_a_host_whose_door_refuses_is_lost_at_once_and_its_rank_moves_with_a_new
     assert state_told(actions).holders == {0: 0, 1: 1, 2: 0}
 
 
-def test_a_host_that_answers_at_its_door_is_not_lost() -> None:
+def test_a_host_that_answers_at_its_port_is_not_lost() -> None:
     cluster = Cluster()
     cluster.job.on_agent_gone(cluster.now_ns, 2)
     assert cluster.job.on_probe(cluster.now_ns, 2, refused=False) == []
@@ -225,7 +227,7 @@ def test_hosts_that_are_all_proven_dead_are_given_up_together() -> None:
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
 
 
-def test_a_host_given_up_for_its_silence_counts_as_dead_once_its_door_refuses() -> None:
+def test_a_host_given_up_for_its_silence_counts_as_dead_once_its_port_refuses() -> None:
     """It was without power, and is on again: what keeps the others from deciding is gone."""
     cluster = Cluster(3)
     cluster.pass_time(7, 0, 1)

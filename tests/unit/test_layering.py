@@ -39,8 +39,8 @@ UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # which lets it mak
 SEAM: Final = frozenset({"holdfast.runtime.device", "holdfast.runtime.comm.group"})  # who knows accelerators
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
-DOOR: Final = "holdfast.runtime"
-"""Every import of a module of ranks opens their door first, and with it torch: that is no impurity of the module."""
+RUNTIME: Final = "holdfast.runtime"
+"""Every import of a module of ranks runs its __init__ first, and with it torch: that is no impurity of the module."""
 PURE: Final = (
     *sorted(f"holdfast.proto.{path.stem}" for path in (ROOT / "proto").glob("[!_]*.py")),
     *sorted(f"holdfast.proto.recovery.{path.stem}" for path in (ROOT / "proto" / "recovery").glob("[!_]*.py")),
@@ -230,7 +230,7 @@ def reached_impurities(start: Module, known: dict[str, Module]) -> list[str]:
         if name in seen:
             continue
         seen.add(name)
-        waiting += [parent for parent in [name.rpartition(".")[0]] if parent in known and parent != DOOR]
+        waiting += [parent for parent in [name.rpartition(".")[0]] if parent in known and parent != RUNTIME]
         for target, node in imported(known[name], at_import(known[name])):
             if target.split(".")[0] in IMPURE:
                 found.append(known[name].at(node, f"{start.name} reaches {target} through {name}"))

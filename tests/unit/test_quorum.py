@@ -26,7 +26,7 @@ class Agent:
 
 
 def hosts(count: int, *, proven: tuple[int, ...] = ()) -> tuple[Host, ...]:
-    return tuple(Host(index, door=f"door-{index}", proven=index in proven) for index in range(count))
+    return tuple(Host(index, liveness_port=f"door-{index}", proven=index in proven) for index in range(count))
 
 
 def cluster(count: int = 3, **more: object) -> ClusterState:
@@ -38,7 +38,7 @@ def cluster(count: int = 3, **more: object) -> ClusterState:
 def agents(*indices: int, known: ClusterState | None = None, fenced: tuple[int, ...] = ()) -> list[Agent]:
     """`fenced`: they ended their ranks, and have no number any more."""
     known = known or cluster()
-    return [Agent(Host(-1 if index in fenced else index, door=f"door-{index}"), known) for index in indices]
+    return [Agent(Host(-1 if index in fenced else index, liveness_port=f"door-{index}"), known) for index in indices]
 
 
 # ---- who may be put in charge -----------------------------------------------------------------------------------
@@ -83,7 +83,7 @@ def test_before_the_first_generation_nobody_is_elected() -> None:
     assert configurations(ClusterState()) == ()
 
 
-def test_who_is_missing_is_asked_for_at_its_door_and_refusal_makes_up_for_it() -> None:
+def test_who_is_missing_is_asked_for_at_its_port_and_refusal_makes_up_for_it() -> None:
     election = Election("c")
     wanted = election.next(agents(2))
     assert isinstance(wanted, Try)
@@ -130,9 +130,9 @@ def test_while_new_members_may_not_stand_yet_those_before_them_must_agree_too() 
     assert isinstance(Election("c").next(agents(0, 1, 2, 6, known=new)), Ask)
 
 
-def test_an_agent_is_known_by_its_door_whatever_number_another_coordinator_gave_it() -> None:
+def test_an_agent_is_known_by_its_port_whatever_number_another_coordinator_gave_it() -> None:
     """Two coordinators gave the number 1 to two hosts: who stands behind it here says the cluster state."""
-    stranger = Agent(Host(1, door="another"), cluster())
+    stranger = Agent(Host(1, liveness_port="another"), cluster())
     assert isinstance(Election("c").next([*agents(0), stranger]), Try)
     assert isinstance(Election("c").next([*agents(0), *agents(1, fenced=(1,))]), Ask)
 

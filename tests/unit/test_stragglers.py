@@ -36,7 +36,7 @@ class Paced(Cluster):
         self.report([1, 1, 1, 1])
 
     def joined(self, rank: int, live: int) -> Join:
-        now = self.job.dividing.now
+        now = self.job.partitioner.now
         return replace(super().joined(rank, live), stages=self.home, partitions=(now,), held_under=now.number)
 
     def train(self) -> None:
@@ -48,7 +48,7 @@ class Paced(Cluster):
         job, actions = self.job, list[Action]()
         for _ in range(times):
             begin, generation = 0, job.generation
-            for stage in job.dividing.stages(job.dividing.now):
+            for stage in job.partitioner.stages(job.partitioner.now):
                 units, begin = range(begin, begin + stage.units), begin + stage.units
                 for rank in stage.ranks:
                     actions += job.on_pace(
@@ -65,10 +65,10 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
     paced = Paced(REPLICAS)
     actions = paced.report([1, 1, 3, 1], 50)
     assert event(actions, "straggler") == {"event": "straggler", "rank": 2, "host": "host2", "slowdown": 3.0}
-    assert paced.job.dividing.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
+    assert paced.job.partitioner.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
     assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", paced.job.status())
     assert event(paced.report([1, 1, 1, 1], 50), "straggler")["slowdown"] == 1.0
-    assert paced.job.dividing.now.stages == ()
+    assert paced.job.partitioner.now.stages == ()
     assert paced.job.status()["stragglers"] == []
 
 
@@ -76,7 +76,7 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
 def test_a_slow_stage_gets_less_to_compute(slowdown: int) -> None:
     paced = Paced(CHAIN)
     assert len(of(Fence, paced.report([1, slowdown, 1, 1], 50))) == 1
-    (stage,) = [stage for stage in paced.job.dividing.now.stages if 1 in stage.ranks]
+    (stage,) = [stage for stage in paced.job.partitioner.now.stages if 1 in stage.ranks]
     assert stage.units * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
 
 

@@ -50,7 +50,7 @@ class Cluster:
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()
-        self.doors = [socket.create_server(("127.0.0.1", 0)) for _ in range(HOSTS)]
+        self.ports = [socket.create_server(("127.0.0.1", 0)) for _ in range(HOSTS)]
         self.controls: list[Noting] = []
         self.servers: list[Any] = []
         self.sessions: list[CoordinatorSession] = []
@@ -58,14 +58,19 @@ class Cluster:
         for index in range(HOSTS):
             self.on_loop(self._serve(index))
         for index in range(HOSTS):
-            me = Host(index, f"host{index}", door=self.door(index), coordinator=self.controls[index].protocol.address)
+            me = Host(
+                index,
+                f"host{index}",
+                liveness_port=self.liveness_port(index),
+                coordinator=self.controls[index].protocol.address,
+            )
             session = CoordinatorSession(me=me, token="t", world_size=HOSTS, hooks=Hooks(on_order=lambda order: None))
             session.say(RankStarted(index, 0, 1))
             session.start(self.controls[0].protocol.address)
             self.sessions.append(session)
 
-    def door(self, index: int) -> str:
-        return f"127.0.0.1:{self.doors[index].getsockname()[1]}"
+    def liveness_port(self, index: int) -> str:
+        return f"127.0.0.1:{self.ports[index].getsockname()[1]}"
 
     async def _serve(self, index: int) -> None:
         control = Noting(Job(HOSTS, lease_ns=LEASE_NS) if index == 0 else None)
@@ -89,7 +94,7 @@ class Cluster:
 
     def lose(self, index: int) -> None:
         self.sessions[index].close()
-        self.doors[index].close()
+        self.ports[index].close()
         self.on_loop(self._stop(index))
 
     async def _stop(self, index: int) -> None:
@@ -103,8 +108,8 @@ class Cluster:
             self.on_loop(server.stop(0))
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join(DEADLINE_S)
-        for door in self.doors:
-            door.close()
+        for liveness_port in self.ports:
+            liveness_port.close()
 
 
 def until(ready: Callable[[], Any], what: str) -> None:

@@ -55,7 +55,7 @@ class Machine:
         return f"{self.number}:{self.boot}"
 
     @property
-    def door(self) -> str:
+    def liveness_port(self) -> str:
         """Takes connections as long as its agent lives."""
         return f"{self.address}:door"
 

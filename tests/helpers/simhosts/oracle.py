@@ -293,14 +293,14 @@ class Oracle:
             if m.agent is not None and self.reach(m, machine)
             for one in [m.agent.protocol]
         ]
-        doors = {h.index: h.door for caller in asking for h in caller.cluster.hosts}
-        election.dead = {index for index, door in doors.items() if self.refuses(machine, door)}
+        ports = {h.index: h.liveness_port for caller in asking for h in caller.cluster.hosts}
+        election.dead = {index for index, liveness_port in ports.items() if self.refuses(machine, liveness_port)}
         return not isinstance(election.next(asking), Try)
 
-    def refuses(self, machine: Machine, door: str) -> bool:
+    def refuses(self, machine: Machine, liveness_port: str) -> bool:
         """Whether an agent's death is certain there."""
-        other = self.machine_at(door)
-        return self.reach(machine, other) and (other.agent is None or other.door != door)
+        other = self.machine_at(liveness_port)
+        return self.reach(machine, other) and (other.agent is None or other.liveness_port != liveness_port)
 
     def quorum_is_left(self) -> bool:
         """Whether those of the newest membership who live, and can hear each other, could decide."""

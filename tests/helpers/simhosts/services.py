@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 FENCE_NS = 4_800 * MS
 CONNECT_NS = 400 * MS
-DOOR_NS = 1 * S
+KNOCK_NS = 1 * S
 
 
 class Agent(Client):
@@ -48,7 +48,7 @@ class Agent(Client):
         me = Host(
             index,
             name=f"m{machine.number}",
-            door=machine.door,
+            liveness_port=machine.liveness_port,
             coordinator=machine.address,
             protector=machine.address,
             capacity=capacity,
@@ -82,7 +82,7 @@ class Agent(Client):
                 elif isinstance(step, Dial) and coordinator is not None:
                     self.open(coordinator, self.protocol.opened(self.world.now_ns, self.unsent))
                 else:
-                    there = coordinator is not None or (machine.agent is not None and machine.door == address)
+                    there = coordinator is not None or (machine.agent is not None and machine.liveness_port == address)
                     self.world.soon(lambda: self.go_on(there))
 
     def disconnected(self) -> None:
@@ -234,8 +234,8 @@ class Coordinator:
                         pipe.send(SERVER, order)
                 case End(pipe):
                     pipe.close(SERVER)
-                case Probe(host, door):
-                    self.knock(host, door)
+                case Probe(host, liveness_port):
+                    self.knock(host, liveness_port)
                 case Record(event):
                     self.world.recorded(self, event)
         due_ns = max(self.protocol.next_tick_ns(), self.world.now_ns + MS)
@@ -249,17 +249,17 @@ class Coordinator:
             self.world.ticks += 1
             self.carry(self.protocol.on_tick(self.world.now_ns))
 
-    def knock(self, host: int, door: str) -> None:
-        refused = self.world.refuses(self.machine, door)
+    def knock(self, host: int, liveness_port: str) -> None:
+        refused = self.world.refuses(self.machine, liveness_port)
 
         def answered() -> None:
             if self.alive:
                 self.carry(self.protocol.on_probe(self.world.now_ns, host, refused=refused))
 
-        if self.world.reach(self.machine, self.world.machine_at(door)):
+        if self.world.reach(self.machine, self.world.machine_at(liveness_port)):
             self.world.soon(answered)
         else:
-            self.world.after(DOOR_NS, answered)
+            self.world.after(KNOCK_NS, answered)
 
     def drain(self, target: str, *, undo: bool) -> tuple[str, str]:
         outputs, refused, told = self.protocol.on_drain(self.world.now_ns, target, undo=undo)

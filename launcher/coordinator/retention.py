@@ -15,7 +15,7 @@ from holdfast.proto.messages import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings, needed, reserved
 
 
-class Keeping:
+class Retention:
     """Of one generation."""
 
     def __init__(self, generation: int, ranks: int, placement: int) -> None:

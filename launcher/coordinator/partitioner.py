@@ -50,7 +50,7 @@ class Division:
 
 
 @dataclass(slots=True)
-class Dividing:
+class Partitioner:
     """Of one job. What it knows it has from the ranks' reports, so that a coordinator that takes over knows it too; and
     partitions from agents, who outlive them."""
 

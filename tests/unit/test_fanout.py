@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.launcher.coordinator.telling import AddressBook, links, spans, told
+from holdfast.launcher.coordinator.fanout import AddressBook, links, spans, told
 from holdfast.proto.codec import body_of
 from holdfast.proto.messages import Addresses, Form, Participant, RankOrder, Source
 

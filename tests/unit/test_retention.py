@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.launcher.coordinator.keeping import Keeping
+from holdfast.launcher.coordinator.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
 from holdfast.runtime.script.snapshots import free_half
@@ -19,7 +19,7 @@ def held(step: int, *steps: int) -> Holds:
 
 
 def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
-    keeping = Keeping(1, 2, 0)
+    keeping = Retention(1, 2, 0)
     assert keeping.heard(0, held(5, 4, 5)) is None
     keep = keeping.heard(1, held(5, 4, 5))
     assert keep is not None
@@ -28,7 +28,7 @@ def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
 
 
 def test_a_step_that_one_rank_left_out_is_nobodys_and_the_one_before_stays() -> None:
-    keeping = Keeping(1, 2, 0)
+    keeping = Retention(1, 2, 0)
     keeping.heard(0, held(6, 5, 6))
     keep = keeping.heard(1, held(6, 4, 5))
     assert keep is not None
@@ -43,7 +43,7 @@ def test_a_rank_that_is_ahead_drops_nothing_that_was_not_decided_on() -> None:
 
 
 def test_the_step_that_the_saver_copies_stays() -> None:
-    keeping = Keeping(1, 1, 0)
+    keeping = Retention(1, 1, 0)
     keep = keeping.heard(0, Holds(1, 9, frozenset({8, 9}), due=7))
     assert keep is not None
     assert keep.steps == {8, 9}
@@ -51,7 +51,7 @@ def test_the_step_that_the_saver_copies_stays() -> None:
 
 def test_the_last_step_is_decided_on_when_all_have_asked_again_what_it_waits_for() -> None:
     """Here for parity of step 8, while the saver copies 9."""
-    keeping = Keeping(1, 2, 1)
+    keeping = Retention(1, 2, 1)
     waiting = Holds(1, 9, frozenset({8, 9}), 1, 8, NO_STEP, 8)
     assert keeping.heard(0, waiting) is None
     keep = keeping.heard(1, waiting)
@@ -89,7 +89,7 @@ def test_at_every_moment_some_step_is_held_by_all(lockstep: bool) -> None:
     for seed in range(60):
         chance = random.Random(seed)
         ranks = [Rank() for _ in range(chance.randint(2, 5))]
-        keeping = Keeping(1, len(ranks), 0)
+        keeping = Retention(1, len(ranks), 0)
         said: list[deque[Holds]] = [deque() for _ in ranks]
         heard: list[deque[Keep]] = [deque() for _ in ranks]
         for _ in range(600):
