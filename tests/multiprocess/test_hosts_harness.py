@@ -167,7 +167,7 @@ def test_abstract_sockets_and_shared_memory_of_one_host_are_not_seen_by_another(
         ("all", ["address 0", "address 1"]),
     ],
 )
-def test_a_host_resolves_the_names_that_it_should_and_no_other(names: namespaces.Names, expected: list[str]) -> None:
+def test_a_host_resolves_the_names_that_it_should_and_no_other(names: harness.Names, expected: list[str]) -> None:
     resolve = (
         "import socket\n"
         "for name in (socket.gethostname(), 'host1'):\n"
