@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 from collections import Counter
@@ -13,13 +12,14 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import registry
 from ..client import ControlClient
+from .values import OneLineParser
 
 ANSWER_S: Final = 5.0
 
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
-    parser = argparse.ArgumentParser(prog="holdfast status", description="What a running job does now.")
+    parser = OneLineParser("holdfast status", "What a running job does now.")
     parser.add_argument("--job", help="which job; needed if several run")
     parser.add_argument(
         "--json", action="store_true", help="all there is, for programs; docs/OBSERVE.md has the fields"
@@ -43,6 +43,8 @@ def as_json(events: str, state: dict[str, Any]) -> str:
 
 def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
     """A status reply for people: what the job does, then one line per rank."""
+    if state.get("standby"):
+        return [f"{job}: its coordinator is not in charge any more, and no other one is known here yet"]
     step = "no step yet" if state["step"] < 0 else f"step {state['step']}"
     step = f"trainer {state['trainer']}, {step}" if state.get("trainer", 1) > 1 else step
     loss = f", loss {state['loss']:.4f}" if math.isfinite(state["loss"]) else ""

@@ -4,7 +4,7 @@
        └───── its host or its device is lost ────────────────┘
 
 The job goes on without ranks that are waiting or coming if at least --min-ranks others are left. Not here: when a host
-counts as lost, quorum and parity (job.py); who trains which layers (dividing.py). Invariant: there is always a rank 0.
+counts as lost, quorum and parity (job.py); who trains which layers (partitioner.py). Invariant: rank 0 always exists.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Final
 
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Adopt, Announce, HeldBefore, JobDone, Join, Pace, Restored, Retire, StopJob
 
-from ..messages import Host, Notice
+from ..messages import LEASE_NS, Host, Notice
 from .actions import Action, Record, Tell
 from .hosts import HostBook, assign
 from .membership import Membership, State
-from .planned import Planned
 from .recovery import Recovery
 
 GATHER_NS: Final = 500_000_000
@@ -29,23 +30,59 @@ FLUSHES: Final = 3
 """Generations that may be spent on a snapshot of the newest step before a planned change."""
 
 
+@dataclass(slots=True)
+class Planned:
+    """When a generation begins that nothing forces: ranks are back, or leave; layers or parity are divided anew.
+
+        wanted ─┬─ every rank holds a step of the generation that stands ──▶ now
+                └─ not yet: only the memory of ranks has its state       ──▶ once rank 0 tells of a further step
+
+    A rank that is cut off between two steps goes on from a snapshot. Invariant: what is planned costs no step that was
+    kept, and no job.
+    """
+
+    reason: str = ""
+    """Of the generation that is wanted; empty: none is."""
+    is_kept: bool = False
+    _first: int = NO_STEP
+
+    def begun(self) -> None:
+        """Another generation begins, whatever for: it does what was wanted."""
+        self.reason, self.is_kept = "", False
+
+    def committed(self, step: int, *, first: bool) -> None:
+        """`first`: of its generation, which some rank may not have seen yet."""
+        if first:
+            self._first = step
+        elif step > self._first:
+            self.is_kept = True
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the generation that is wanted may begin."""
+        return self.is_kept and bool(self.reason)
+
+
 class ElasticMembership(Membership, ABC):
     """See the module's docstring."""
 
     def __init__(
         self,
         world_size: int,
-        book: HostBook,
         *,
-        generation: int,
-        members: Mapping[int, int] | None,
-        spread: bool,
-        wait_ns: int,
-        min_ranks: int,
+        generation: int = 0,
+        members: Mapping[int, int] | None = None,
+        lease_ns: int = LEASE_NS,
+        spread: bool = True,
+        wait_ns: int = 600_000_000_000,
+        min_ranks: int = 0,
     ) -> None:
-        """See Job."""
+        """`spread`: ranks of a lost host go to the others if no host has room; else a host is waited for, `wait_ns`.
+
+        `min_ranks`: the job goes on without them as long as so many are left, until a host comes; 0: never.
+        """
         super().__init__(world_size, generation=generation, members=members)
-        self.book = book
+        self.book = HostBook(lease_ns)
         self._spread = spread
         self._wait_ns = wait_ns
         self._waiting: dict[int, int] = {}  # rank without a host -> until when one is waited for
@@ -116,7 +153,7 @@ class ElasticMembership(Membership, ABC):
     def _may_go_on(self, without: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
         left = self.world_size - len(without)
-        return bool(self._min_ranks) and (self.together or self.dividing.home != ()) and left >= self._min_ranks
+        return bool(self._min_ranks) and (self.together or self.partitioner.home != ()) and left >= self._min_ranks
 
     def _homeless(self) -> list[tuple[int, int]]:
         """Ranks without which the job cannot go on and for which there is no host, and how long one is waited for."""
@@ -143,7 +180,7 @@ class ElasticMembership(Membership, ABC):
         self._waiting[rank] = now_ns + self._wait_ns
         self._coming.discard(rank)
         self._leaving.discard(rank)
-        self.dividing.stragglers.forget(rank)
+        self.partitioner.stragglers.forget(rank)
 
     def _retire(self, now_ns: int, rank: int) -> list[Action]:
         """Have a rank's process end, and nobody take its place but on another host, or when there is room again."""
@@ -246,12 +283,12 @@ class ElasticMembership(Membership, ABC):
 
     def _late(self, ranks: Collection[int]) -> set[int]:
         """Those of them that would come back when there is nothing left to do, and no state of their own."""
-        return {*ranks} - self.dividing.members(self.dividing.now) if self._is_done() else set()
+        return {*ranks} - self.partitioner.members(self.partitioner.now) if self._is_done() else set()
 
     def on_join(self, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
         """See Membership."""
         if rank == 0:
-            self.dividing.home = joined.stages  # who is absent depends on it
+            self.partitioner.home = joined.stages  # who is absent depends on it
         if rank in self._coming and (self.state is State.RUNNING or self._late([rank])):
             return self.on_ready(now_ns, rank)  # the others did not wait for it
         self._coming.discard(rank)
@@ -261,7 +298,7 @@ class ElasticMembership(Membership, ABC):
         """See Membership. Whoever leaves does so once all have joined: what it has is kept then."""
         if self.together:
             return super()._form_if_complete(now_ns)
-        if self.dividing.home == ():
+        if self.partitioner.home == ():
             self._leaving = set()  # when they were to, that was not known
         if not self._all_joined():
             return super()._form_if_complete(now_ns)
@@ -282,8 +319,8 @@ class ElasticMembership(Membership, ABC):
 
     def _costs_steps(self) -> bool:
         """Whether a planned change would go back to an older step: while parity lags, ranks leave snapshots out."""
-        now = self.dividing.now
-        members = self.dividing.members(now)
+        now = self.partitioner.now
+        members = self.partitioner.members(now)
         if not members <= self._joins.keys() or not (self._leaving or self._better or len(members) < len(self._joins)):
             return False
         live = {self._joins[rank].live_step for rank in members}
@@ -292,7 +329,7 @@ class ElasticMembership(Membership, ABC):
 
     def _flush(self, now_ns: int) -> list[Action]:
         """Put the change off by one generation of the ranks as they were, which begins with a snapshot."""
-        self._flushes, self._flushing = self._flushes + 1, {*self.dividing.members(self.dividing.now)}
+        self._flushes, self._flushing = self._flushes + 1, {*self.partitioner.members(self.partitioner.now)}
         self._ready = self._joins.keys() - self._flushing
         self._coming |= self._ready
         self._joins = {rank: self._joins[rank] for rank in self._flushing}
@@ -318,7 +355,7 @@ class ElasticMembership(Membership, ABC):
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         """See Membership. Now is the time for what makes later steps faster, or safer."""
-        if step is not None and self.dividing.home:
+        if step is not None and self.partitioner.home:
             if self._unplaced:
                 self._planned.reason = "parity is placed anew"
             self._rebalance("layers are divided anew")
@@ -326,13 +363,13 @@ class ElasticMembership(Membership, ABC):
 
     def _rebalance(self, reason: str) -> None:
         """Plan another partition of the same ranks, if the job is elastic and that makes steps shorter."""
-        self._better = self.dividing.better() if self._min_ranks and self.dividing.home else None
+        self._better = self.partitioner.better() if self._min_ranks and self.partitioner.home else None
         if self._better is not None:
             self._planned.reason = reason
 
     def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:
         """A rank says how fast it computes. A straggler is named, and in an elastic job it is given less."""
-        stragglers = self.dividing.stragglers
+        stragglers = self.partitioner.stragglers
         if pace.generation != self.generation or not stragglers.heard(rank, pace):
             return []
         row = self._straggler_row(rank)
@@ -343,7 +380,7 @@ class ElasticMembership(Membership, ABC):
         return [Record({"event": "straggler", **row}), Announce(line), *self._go_over(now_ns)]
 
     def _straggler_row(self, rank: int) -> dict[str, object]:
-        host, slowdown = self.book.all.get(self.ranks[rank].host), self.dividing.stragglers.slow.get(rank, 1.0)
+        host, slowdown = self.book.all.get(self.ranks[rank].host), self.partitioner.stragglers.slow.get(rank, 1.0)
         return {"rank": rank, "host": host.name if host is not None else "", "slowdown": slowdown}
 
     def on_committed(

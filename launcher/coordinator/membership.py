@@ -17,7 +17,7 @@ No socket, clock or thread: time is passed in, actions go to protocol.py. Invari
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum
 from itertools import chain
@@ -30,10 +30,12 @@ from holdfast.proto.messages import (
     Announce,
     Fence,
     Form,
+    Hello,
     Holds,
     JobDone,
     Join,
     Participant,
+    RankExited,
     Restored,
     StopJob,
     WhereAre,
@@ -43,15 +45,14 @@ from holdfast.proto.recovery.decide import Impossible
 from holdfast.proto.recovery.ladder import stages
 
 from .actions import Action, Record
-from .addresses import AddressBook
-from .dividing import Dividing, Division
 from .exactness import Exactness
+from .fanout import AddressBook, links
 from .join_checks import mismatch, why_lost, why_not
-from .keeping import Keeping
+from .partitioner import Division, Partitioner
 from .ranks import RankRecord
 from .recovery import Recovery, formed_event
+from .retention import Retention
 from .status import rank_rows
-from .telling import links
 from .trainers import catch_up, left_behind
 
 SUSPECT_GRACE_NS = 500_000_000
@@ -83,7 +84,7 @@ class Membership:
             self.ranks[rank].incarnation = incarnation
             self.ranks[rank].alive = True
         self._joins: dict[int, Join] = {}
-        self.dividing = Dividing(world_size)
+        self.partitioner = Partitioner(world_size)
         self._better: tuple[Stage, ...] | None = None  # stages that the next generation is begun for
         self._awaited = NO_RANK  # one that had not joined when this was asked last: to ask for all takes a while
         self._began_ns = 0  # to form the next generation
@@ -94,20 +95,13 @@ class Membership:
         self.exactness = Exactness()
         self.placement = 0  # number of the placement of parity; 0: none
         self.together = False  # the ranks are of a script with a loop of its own: if one is lost, all start anew
-        self._keeping: Keeping | None = None  # which of their snapshots they need
+        self._retention: Retention | None = None  # which of their snapshots they need
         self.trainer = 1  # the newest that a rank has joined
         self._trained = 0  # the newest with which a generation stood
         self.step = NO_STEP
         self.loss = float("nan")
 
     # ---- agents -------------------------------------------------------------------------------------
-
-    def on_host_ranks(self, now_ns: int, host: int, ranks: Iterable[tuple[int, int, int]]) -> list[Action]:
-        """An agent (re)connected and says which process holds each of its ranks: (rank, incarnation, pid)."""
-        actions: list[Action] = []
-        for rank, incarnation, pid in ranks:
-            actions += self.on_rank_started(now_ns, rank, incarnation, pid, host, "")
-        return actions
 
     def on_rank_started(
         self, now_ns: int, rank: int, incarnation: int, pid: int, host: int, source: str
@@ -122,43 +116,22 @@ class Membership:
         record.incarnation, record.pid, record.host, record.alive = incarnation, pid, host, True
         actions: list[Action] = []
         if source:
-            actions.append(
-                Record(
-                    {
-                        "event": "rank_started",
-                        "rank": rank,
-                        "incarnation": incarnation,
-                        "pid": pid,
-                        "host": host,
-                        "source": source,
-                    }
-                )
-            )
+            who = {"rank": rank, "incarnation": incarnation, "pid": pid, "host": host}
+            actions.append(Record({"event": "rank_started", **who, "source": source}))
         if replaced:
             # Perhaps the death itself was never heard of: the coordinator was away when the agent told it.
             cause: dict[str, object] | None = {"rank": rank, "reason": "unknown"} if unheard else None
             actions += self._begin(now_ns, f"rank {rank} was replaced", cause=cause)
         return actions
 
-    def on_rank_exited(
-        self,
-        now_ns: int,
-        rank: int,
-        incarnation: int,
-        reason: str,
-        *,
-        detected_ns: int,
-        last_progress_ns: int,
-        finished: bool = False,
-        phase: str = "",
-        proof: Mapping[str, object] | None = None,
-    ) -> list[Action]:
-        """An agent saw the end of a process (or ended it because it hung; `proof` says why, for the record)."""
+    def on_rank_exited(self, now_ns: int, exited: RankExited) -> list[Action]:
+        """An agent saw the end of a process, or ended it because it hung."""
+        rank, incarnation, reason = exited.rank, exited.incarnation, exited.reason
         record = self.ranks[rank]
         if incarnation < record.incarnation:
             return []
         record.alive = record.connected = False
-        if finished:
+        if exited.finished:
             record.finished = record.ended = True
             left: Action = Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})
             recovered = self._recovered_at_last(now_ns)
@@ -169,11 +142,12 @@ class Membership:
             "rank": rank,
             "incarnation": incarnation,
             "reason": reason,
-            "phase": phase,
-            "detected_ns": detected_ns,
-            "last_progress_ns": last_progress_ns,
+            "phase": exited.phase,
+            "detected_ns": exited.detected_ns,
+            "last_progress_ns": exited.last_progress_ns,
         }
-        actions: list[Action] = [Record({"event": "rank_lost", **cause, **(proof or {})})]
+        proof = {"proof": exited.proof, "stack": exited.stack.splitlines()} if exited.proof else {}
+        actions: list[Action] = [Record({"event": "rank_lost", **cause, **proof})]
         if record.finished:  # it had left the last barrier; its replacement will restore alone
             self._recovering(now_ns, cause)
             return actions
@@ -183,28 +157,16 @@ class Membership:
 
     # ---- ranks --------------------------------------------------------------------------------------
 
-    def on_rank_hello(
-        self,
-        now_ns: int,
-        rank: int,
-        incarnation: int,
-        pid: int,
-        host: int,
-        generation: int,
-        live_step: int,
-        since: int = 0,
-        trainer: int = 1,
-        together: bool = False,
-    ) -> list[Action]:
-        """A rank opened its session, perhaps again (this coordinator was restarted); `since`: as for on_restored."""
-        self.exactness.heard(since)
-        self.together = self.together or together
+    def on_rank_hello(self, now_ns: int, hello: Hello) -> list[Action]:
+        """A rank opened its session, perhaps again (this coordinator was restarted)."""
+        rank, incarnation, generation, trainer = hello.rank, hello.incarnation, hello.generation, hello.trainer
+        self.exactness.heard(hello.inexact_since)
+        self.together = self.together or hello.together
         record = self.ranks[rank]
         if incarnation < record.incarnation:
             return []  # a fenced process that does not know it yet
-        del host
         record.connected = record.alive = True
-        record.pid = pid  # where it runs its agent says, whose number may be newer than the rank's
+        record.pid = hello.pid  # where it runs its agent says, whose number may be newer than the rank's
         newer = incarnation > record.incarnation
         if newer:
             record.begin_anew()
@@ -293,9 +255,9 @@ class Membership:
         """A member without a barrier of ours says what it holds."""
         if holds.generation != self.generation or self.state is not State.RUNNING:
             return []
-        if self._keeping is None:  # the coordinator before this one may have decided on older ones
-            self._keeping = Keeping(self.generation, len(self.members), self.placement)
-        keep = self._keeping.heard(rank, holds)
+        if self._retention is None:  # the coordinator before this one may have decided on older ones
+            self._retention = Retention(self.generation, len(self.members), self.placement)
+        keep = self._retention.heard(rank, holds)
         return [replace(keep, ranks=tuple(sorted(self.members)))] if keep is not None else []
 
     def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
@@ -355,7 +317,7 @@ class Membership:
         self._joins = {}
         self._suspected = None
         self._recovering(now_ns, cause)
-        self.members, self._keeping = {}, None
+        self.members, self._retention = {}, None
         connected = tuple(rank for rank, record in self.ranks.items() if record.connected and not record.finished)
         return [
             Record({"event": "fence", "generation": self.generation, "reason": reason}),
@@ -447,7 +409,7 @@ class Membership:
 
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
         """Who trains what, the step to resume from, and everybody's source."""
-        return self.dividing.decide(joins, self.generation, solo=solo, better=self._better)
+        return self.partitioner.decide(joins, self.generation, solo=solo, better=self._better)
 
     def _why_lost(self, decision: Impossible) -> str:
         """One line for a job that has nothing to resume from."""

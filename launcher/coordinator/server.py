@@ -1,8 +1,8 @@
 """The coordinator's gRPC service: carries what CoordinatorProtocol hears and says. One event loop owns it all.
 
     RankSession, AgentSession ══ messages ══▶ on_message, on_end ─┐
-    doors of other hosts      ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
-    the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a door            Record ▸ the event log
+    liveness ports            ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
+    the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a port            Record ▸ the event log
 
 Not here: any rule of the protocol (protocol.py), the process (__main__.py).
 """
@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-import traceback
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -29,11 +29,11 @@ from holdfast.proto.messages import Form, RankMessage, RankOrder
 from ..eventlog import EventLog
 from ..messages import AgentMessage
 from .actions import Probe, Record
+from .fanout import told
 from .protocol import CoordinatorProtocol, End, Output, Send
-from .relay import Lines, Relay
-from .telling import told
+from .relay import Lines, Relay, read_stream
 
-DOOR_S: Final = 1.0
+PROBE_S: Final = 1.0
 TICK_S: Final = 0.005
 """How much later than it wants to be called on_tick may be: all that it waits for takes much longer."""
 
@@ -67,31 +67,13 @@ class Control(control_pb2_grpc.ControlServicer):
     async def HostSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
         """The streams of all ranks of a host."""
         del context
-        lines = Lines(
-            lambda line, said: self._carry(
-                self.protocol.on_message(time.monotonic_ns(), line, body_of(RankMessage, said))
-            ),
-            lambda line: self._carry(self.protocol.on_end(time.monotonic_ns(), line)),
-        )
-        reader = asyncio.create_task(self._read_lines(lines, request_iterator))
+        lines = Lines(partial(self._hear, RankMessage), self._ended)
+        reader = asyncio.create_task(read_stream(request_iterator, lines.on_said, lines.close))
         try:
             async for batch in lines.told():
                 yield batch
         finally:
             reader.cancel()
-            lines.close()
-
-    @staticmethod
-    async def _read_lines(lines: Lines, batches: Any) -> None:
-        try:
-            async for batch in batches:
-                lines.on_said(batch)
-        except grpc.RpcError:
-            pass  # the stream broke: same as its end
-        except Exception:
-            traceback.print_exc()  # a bug of ours: for the coordinator's log
-            raise
-        finally:
             lines.close()
 
     async def AgentSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
@@ -103,7 +85,8 @@ class Control(control_pb2_grpc.ControlServicer):
         """Orders for whoever says these messages, until either side ends it."""
         queue: asyncio.Queue[Any] = asyncio.Queue()
         self._queues.add(queue)
-        reader = asyncio.create_task(self._read(kinds, messages, queue))
+        hear, end = partial(self._hear, kinds, queue), partial(queue.put_nowait, End(queue))
+        reader = asyncio.create_task(read_stream(messages, hear, end))
         try:
             while not isinstance(order := await queue.get(), End):
                 yield order
@@ -112,22 +95,13 @@ class Control(control_pb2_grpc.ControlServicer):
         finally:
             reader.cancel()
             self._queues.remove(queue)
-            self._carry(self.protocol.on_end(time.monotonic_ns(), queue))
+            self._ended(queue)
+
+    def _ended(self, stream: Any) -> None:
+        self._carry(self.protocol.on_end(time.monotonic_ns(), stream))
 
     def _hear(self, kinds: Any, stream: Any, message: Any) -> None:
         self._carry(self.protocol.on_message(time.monotonic_ns(), stream, body_of(kinds, message)))
-
-    async def _read(self, kinds: Any, messages: Any, queue: asyncio.Queue[Any]) -> None:
-        try:
-            async for message in messages:
-                self._hear(kinds, queue, message)
-        except grpc.RpcError:
-            pass  # the stream broke: same as its end
-        except Exception:
-            traceback.print_exc()  # a bug of ours: for the coordinator's log
-            raise
-        finally:
-            queue.put_nowait(End(queue))
 
     def end_sessions(self) -> None:
         """End every stream in an orderly way."""
@@ -174,8 +148,8 @@ class Control(control_pb2_grpc.ControlServicer):
                     queue.put_nowait(output)
                 case Record(event):
                     self._log.write(event)
-                case Probe(host, door):
-                    task = asyncio.create_task(self._try_door(host, door))
+                case Probe(host, liveness_port):
+                    task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
                     task.add_done_callback(self._probes.discard)
         if not self._retimes:  # once for all that comes at one time: it goes over all hosts
@@ -194,12 +168,12 @@ class Control(control_pb2_grpc.ControlServicer):
     def _tick(self) -> None:
         self._carry(self.protocol.on_tick(time.monotonic_ns()))
 
-    async def _try_door(self, host: int, door: str) -> None:
-        """Connect to a host's door; only a refusal says something."""
+    async def _probe(self, host: int, liveness_port: str) -> None:
+        """Connect to a host's liveness port; only a refusal says something."""
         refused = False
         try:
-            async with asyncio.timeout(DOOR_S):
-                _, writer = await asyncio.open_connection(*split(door))
+            async with asyncio.timeout(PROBE_S):
+                _, writer = await asyncio.open_connection(*split(liveness_port))
             writer.close()
         except ConnectionRefusedError:
             refused = True

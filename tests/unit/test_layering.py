@@ -4,8 +4,8 @@
     runtime  ─┘                                 launcher to runtime: it starts ranks, it does not load them
     launcher: cli ─▶ agent, coordinator         a folder is a process; what lies beside them is for all
     pure modules                                reach no torch, grpc, socket, time, os, threading, subprocess
-    the runtime                                 has no circle of imports, also not for types
-    every module                                opens with a docstring; 600 lines, functions 60 (else Long:)
+    all but ckpt                                have no circle of imports, also not for types
+    every module                                opens with a docstring; 600 lines, functions 60
     where a tensor lies                         is known to two modules
     the packages                                no time.sleep, no handler that hides any error; pickle in one module;
                                                 no class name for two things
@@ -39,8 +39,8 @@ UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # which lets it mak
 SEAM: Final = frozenset({"holdfast.runtime.device", "holdfast.runtime.comm.group"})  # who knows accelerators
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
-DOOR: Final = "holdfast.runtime"
-"""Every import of a module of ranks opens their door first, and with it torch: that is no impurity of the module."""
+RUNTIME: Final = "holdfast.runtime"
+"""Every import of a module of ranks runs its __init__ first, and with it torch: that is no impurity of the module."""
 PURE: Final = (
     *sorted(f"holdfast.proto.{path.stem}" for path in (ROOT / "proto").glob("[!_]*.py")),
     *sorted(f"holdfast.proto.recovery.{path.stem}" for path in (ROOT / "proto" / "recovery").glob("[!_]*.py")),
@@ -74,7 +74,6 @@ PURE: Final = (
     "holdfast.launcher.coordinator.job",
     "holdfast.launcher.coordinator.join_checks",
     "holdfast.launcher.coordinator.membership",
-    "holdfast.launcher.coordinator.placing",
     "holdfast.launcher.coordinator.protocol",
     "holdfast.launcher.coordinator.quorum",
     "holdfast.launcher.coordinator.ranks",
@@ -231,7 +230,7 @@ def reached_impurities(start: Module, known: dict[str, Module]) -> list[str]:
         if name in seen:
             continue
         seen.add(name)
-        waiting += [parent for parent in [name.rpartition(".")[0]] if parent in known and parent != DOOR]
+        waiting += [parent for parent in [name.rpartition(".")[0]] if parent in known and parent != RUNTIME]
         for target, node in imported(known[name], at_import(known[name])):
             if target.split(".")[0] in IMPURE:
                 found.append(known[name].at(node, f"{start.name} reaches {target} through {name}"))
@@ -266,9 +265,7 @@ def undocumented(module: Module) -> list[str]:
 
 
 def too_long(module: Module) -> list[str]:
-    """Files and functions beyond the limit, unless the module's docstring argues for it after `Long:`."""
-    if "Long:" in (ast.get_docstring(module.tree) or ""):
-        return []
+    """Files and functions beyond the limit."""
     lines = len(module.text.splitlines())
     found = [module.at(module.tree, f"{lines} lines, at most {LINES_MAX}")] if lines > LINES_MAX else []
     for node in ast.walk(module.tree):
@@ -405,7 +402,7 @@ def test_a_module_that_breaks_a_rule_is_found(rule: Rule, text: str) -> None:
         (points_left, "from holdfast.proto.plan import Plan\nfrom ..pieces import Box\nimport torch"),
         (spelt_wrong, "from holdfast.proto.plan import Plan\nfrom ..pieces import Box\nfrom . import digest"),
         (impurities, "import math\nfrom holdfast.proto.ids import Rank"),
-        (too_long, '"""A table. Long: one line per name."""\n' + "x = 1\n" * LINES_MAX),
+        (too_long, "x = 1\n" * LINES_MAX),
         (too_long, "def f():\n" + "    x = 1\n" * (FUNCTION_LINES_MAX - 1)),
         (hidden_errors, "try:\n    f()\nexcept FileNotFoundError:\n    pass"),
         (hidden_errors, "try:\n    f()\nexcept Exception as error:\n    report(error)"),
@@ -446,8 +443,8 @@ def test_a_class_name_for_two_things_is_found() -> None:
 # ---- the house keeps them ---------------------------------------------------------------------------------
 
 
-def test_in_the_runtime_no_modules_need_each_other() -> None:
-    _nothing(circles(module for module in packages() if module.root == "runtime"))
+def test_outside_ckpt_no_modules_need_each_other() -> None:
+    _nothing(circles(module for module in packages() if module.root != "ckpt"))
 
 
 def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:
