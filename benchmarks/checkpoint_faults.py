@@ -39,12 +39,12 @@ from spoil import KINDS, bomb, mutated, small_disk, spoil, zipped
 from holdfast.ckpt.cli import main as ckpt
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import CheckpointError, StorageError
+from holdfast.ckpt.universal.files import BLOCK_BYTES
 from holdfast.ckpt.universal.manifest import commit_bytes
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import FileFault, verify
 from holdfast.ckpt.universal.write import writer as write
-from holdfast.ckpt.universal.write.staging import BLOCK_BYTES
 from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
 
 SECTIONS = {"damage": 1000, "kill": 200, "full": 100, "hostile": 600}

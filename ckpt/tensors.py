@@ -24,7 +24,7 @@ from .dtypes import ITEM_BYTES, TORCH_NAMES
 from .formats.registry import open_any
 from .universal.account import notes_of, strange
 from .universal.errors import IncompleteError, UsageError
-from .universal.geometry import intersect, share, volume
+from .universal.geometry import intersect, lengths_of, share, volume
 from .universal.model import Box, Checkpoint, TensorState
 from .universal.read import Reader
 
@@ -118,7 +118,7 @@ def _room(tensor: TensorState, box: Box, given: torch.Tensor | None) -> torch.Te
     import torch
 
     dtype = getattr(torch, TORCH_NAMES[tensor.dtype])
-    part = tuple(stop - start for start, stop in box)
+    part = lengths_of(box)
     if given is None:
         nbytes = volume(box) * ITEM_BYTES[tensor.dtype]
         # numpy asks for huge pages where an array is large, torch does not.

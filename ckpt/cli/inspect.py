@@ -63,7 +63,7 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
         "digests": digested(checkpoint),
         "parameters": parameters(checkpoint),
         "bytes": checkpoint.nbytes,
-        "files": len(files_of(checkpoint)),
+        "files": len({*checkpoint.by_file(), *checkpoint.files, *checkpoint.own_files}),
         "states": [
             {"state": state, "dtype": dtype, "tensors": counts[state, dtype], "bytes": nbytes}
             for (state, dtype), nbytes in sorted(kinds.items())
@@ -79,12 +79,6 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
     if tensors:
         value["tensors"] = [_tensor(tensor) for tensor in checkpoint.states.values()]
     return value
-
-
-def files_of(checkpoint: Checkpoint) -> set[str]:
-    """Files that the checkpoint's bytes are in."""
-    spans = {slab.span.file for tensor in checkpoint.states.values() for slab in tensor.slabs}
-    return spans | set(checkpoint.files) | set(checkpoint.own_files)
 
 
 def _tensor(tensor: TensorState) -> dict[str, Any]:

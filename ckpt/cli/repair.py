@@ -18,13 +18,12 @@ from typing import Final
 
 from ..dtypes import ITEM_BYTES
 from ..universal.chunks import digest
-from ..universal.convert import NUMPY, convert
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError, UsageError
 from ..universal.files import Files
 from ..universal.geometry import boxes_of_flat
 from ..universal.manifest import COMMIT, MANIFEST
-from ..universal.model import Box, Checkpoint, Region, Slab, TensorState
+from ..universal.model import Checkpoint, Region, Slab
 from ..universal.open import load
 from ..universal.read import Reader
 from ..universal.tools.scan import gaps
@@ -64,8 +63,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     with ExitStack() as stack:
         copies = [stack.enter_context(Reader(open_path(copy))) for copy in arguments.copies]
         made = _small_files(path, copies, dry_run=arguments.dry_run)
-        problems: list[CheckpointError] = []
-        checkpoint = load(path, problems.append)
+        checkpoint = load(path, lambda error: None)
         with closing(Files(checkpoint.root, links=checkpoint.home is not None)) as files:
             damages = [chunk for chunk in chunks_of(checkpoint) if chunk.fault(files)]
         mine = stack.enter_context(Reader(checkpoint))
@@ -76,7 +74,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
                 lost.append(damage)
                 continue
             if not arguments.dry_run:
-                put(checkpoint, damage, data)
+                _fill(checkpoint.root / damage.slab.span.file, [damage.in_file], data)
             rebuilt += 1
         if not arguments.dry_run:
             made += _rests(checkpoint, copies)
@@ -107,11 +105,9 @@ def _lines(
     word = "could be rebuilt" if dry_run else "rebuilt"
     lines = [f"{name}: put back from a copy" for name in made]
     for damage in lost:
-        start = damage.slab.span.offset
-        where = f"{damage.slab.span.file} bytes {start + damage.low}-{start + damage.high}"
-        lines.append(
-            f"lost: {damage.tensor.name}:{damage.tensor.state}, {where}: no copy has it; next: --from another one"
-        )
+        low, high = damage.in_file
+        where = f"{damage.tensor.name}:{damage.tensor.state}, {damage.slab.span.file} bytes {low}-{high}"
+        lines.append(f"lost: {where}: no copy has it; next: --from another one")
     lines += [describe(finding) for finding in left]
     state = "" if dry_run else "; now whole" if not left else f"; {len(left)} faults left"
     return [*lines, f"{path}: {len(damages)} damaged chunks, {rebuilt} {word}{state}"]
@@ -136,8 +132,7 @@ def candidate(damage: DigestedChunk, mine: Reader, copies: list[Reader]) -> byte
 
 def _from_file(damage: DigestedChunk, reader: Reader) -> bytes | None:
     """The same place of the same file, if the copy has one."""
-    start = damage.slab.span.offset
-    data = _at(reader.checkpoint.root / damage.slab.span.file, [(start + damage.low, start + damage.high)])
+    data = _at(reader.checkpoint.root / damage.slab.span.file, [damage.in_file])
     return data if digest(data) == damage.digest else None
 
 
@@ -151,22 +146,11 @@ def _from_tensor(damage: DigestedChunk, reader: Reader, state: str, dtype: str) 
         if other.shape != tensor.shape or (not dtype and other.dtype != tensor.dtype):
             return None
         item = ITEM_BYTES[tensor.dtype]
-        parts = [
-            bytes(_read(reader, other, part, dtype)) for part in regions(slab, damage.low // item, damage.high // item)
-        ]
-    except CheckpointError:  # the copy is damaged here, too
+        wanted = regions(slab, damage.low // item, damage.high // item)
+        data = b"".join(reader.read(*other.key, part, dtype=dtype) for part in wanted)
+    except CheckpointError:  # the copy is damaged here, too, or its dtype is not converted
         return None
-    data = b"".join(parts)
     return data if digest(data) == damage.digest else None
-
-
-def _read(reader: Reader, tensor: TensorState, region: Region, dtype: str) -> memoryview:
-    data = memoryview(reader.read(*tensor.key, region))
-    if not dtype or dtype == tensor.dtype:
-        return data
-    if tensor.dtype not in NUMPY or dtype not in NUMPY:
-        return memoryview(b"")
-    return memoryview(convert(data, tensor.dtype, dtype).data.cast("B"))
 
 
 def regions(slab: Slab, low: int, high: int) -> Iterator[Region]:
@@ -176,14 +160,7 @@ def regions(slab: Slab, low: int, high: int) -> Iterator[Region]:
         return
     assert slab.box is not None
     for box in boxes_of_flat((low, high), slab.shape):
-        moved: Box = tuple((start + a, start + b) for (start, _), (a, b) in zip(slab.box, box, strict=True))
-        yield moved
-
-
-def put(checkpoint: Checkpoint, damage: DigestedChunk, data: bytes) -> None:
-    """Write proven bytes in their place, durably."""
-    start = damage.slab.span.offset
-    _fill(checkpoint.root / damage.slab.span.file, [(start + damage.low, start + damage.high)], data)
+        yield tuple((start + a, start + b) for (start, _), (a, b) in zip(slab.box, box, strict=True))
 
 
 # ---- what is not in chunks ----------------------------------------------------------------------------------
@@ -220,12 +197,9 @@ def _rests(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
     own = checkpoint.home is not None
     listed = [(checkpoint.root, name, facts) for name, facts in checkpoint.files.items()]
     listed += [(checkpoint.home or checkpoint.root, name, facts) for name, facts in checkpoint.own_files.items()]
-    slabs: dict[str, list[Slab]] = {}
-    for tensor in checkpoint.states.values():
-        for slab in tensor.slabs:
-            slabs.setdefault(slab.span.file, []).append(slab)
+    slabs = checkpoint.by_file()
     for base, name, facts in listed:
-        held = slabs.get(name, []) if base == checkpoint.root else []
+        held = [slab for _, slab in slabs.get(name, [])] if base == checkpoint.root else []
         ranges = gaps(held, facts.nbytes)
         if not facts.rest or sum(high - low for low, high in ranges) > REST_BYTES_MAX:
             continue
@@ -269,14 +243,10 @@ def _fill(path: Path, ranges: list[tuple[int, int]], data: bytes, nbytes: int = 
     disk = Disk()
     with explained(path, "repairing a checkpoint"):
         disk.mkdir(path.parent)
-        fd = disk.open(path)
-        try:
+        with disk.writing(path) as fd:
             if nbytes >= 0:
                 os.ftruncate(fd, nbytes)
             at = 0
             for low, high in ranges:
                 disk.pwrite(fd, memoryview(data)[at : at + high - low], low)
                 at += high - low
-            disk.fsync(fd)
-        finally:
-            os.close(fd)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,9 +18,10 @@ from typing import Final
 
 from ..dtypes import ITEM_BYTES
 from ..formats.source import box_stream
+from ..universal.account import is_private
 from ..universal.disk import explained
 from ..universal.errors import UsageError
-from ..universal.geometry import share, volume
+from ..universal.geometry import lengths_of, share, volume
 from ..universal.model import Box, Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.stheader import build_header
@@ -46,10 +46,6 @@ class Shard:
     tensor: TensorState
     name: str
     box: Box
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return tuple(high - low for low, high in self.box)
 
     @property
     def nbytes(self) -> int:
@@ -103,7 +99,7 @@ def shards_of(checkpoint: Checkpoint, wanted: str, rank: int, world: int, dim: i
     found = []
     for tensor in checkpoint.states.values():
         kind = "optimizer" if is_optimizer(tensor) or tensor.state == "fp32" else "values"
-        if tensor.role == "opaque" or tensor.state == "rng" or not {tensor.state, kind, "all"} & set(states):
+        if is_private(tensor) or not {tensor.state, kind, "all"} & set(states):
             continue
         name = tensor.name if tensor.state in VALUES else f"{tensor.name}::{tensor.state}"
         found.append(Shard(tensor, name, share(tensor.shape, dim, rank, world)))
@@ -114,7 +110,7 @@ def shards_of(checkpoint: Checkpoint, wanted: str, rank: int, world: int, dim: i
 
 def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
     """A safetensors file: its header, and its tensors in pieces of a few MiB."""
-    rows = [(shard.name, shard.tensor.dtype, shard.shape, shard.nbytes) for shard in shards]
+    rows = [(shard.name, shard.tensor.dtype, lengths_of(shard.box), shard.nbytes) for shard in shards]
     places = {shard.name: {"saved_offsets": [low for low, _ in shard.box]} for shard in shards}
     yield build_header(rows, {"format": "pt", "DCP_VERSION": "1.0", "DCP_SHARDING_INFO": json.dumps(places)})
     for shard in shards:
@@ -123,13 +119,9 @@ def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
 
 def write(target: Path, pieces: Iterator[bytes | memoryview]) -> None:
     """A file that appears whole, durable, or not at all."""
-    with Folder(target, single="slice") as folder, explained(target, "writing a slice"):
-        fd = folder.disk.open(folder.path / "slice")
-        try:
-            at = 0
-            for piece in pieces:
-                folder.disk.pwrite(fd, memoryview(piece), at)
-                at += memoryview(piece).nbytes
-            folder.disk.fsync(fd)
-        finally:
-            os.close(fd)
+    folder = Folder(target, single="slice")
+    with folder, explained(target, "writing a slice"), folder.disk.writing(folder.path / "slice") as fd:
+        at = 0
+        for piece in pieces:
+            folder.disk.pwrite(fd, memoryview(piece), at)
+            at += memoryview(piece).nbytes

@@ -22,10 +22,10 @@ from ..universal.convert import float_dtype
 from ..universal.copies import agree
 from ..universal.disk import Disk, Unsynced
 from ..universal.errors import UsageError
-from ..universal.files import block
+from ..universal.files import scratch
 from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
-from ..universal.read import BLOCK_BYTES, Reader
+from ..universal.read import Reader
 from ..universal.tools.plan import Estimate, Wanted, check, estimate, jobs_within
 from ..universal.view import blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
@@ -154,17 +154,13 @@ def details_of(checkpoint: Checkpoint, parents: tuple[str, ...] = ()) -> Details
 def _copy_all(reader: Reader, writer: Writer, tensors: Iterable[TensorState], jobs: int) -> None:
     """Several tensors at a time: one is read while another is digested and written. The first error ends all."""
     local = threading.local()
+
+    def copy(tensor: TensorState) -> None:
+        for first, last in writer.missing(*tensor.key):
+            for low, high in blocks(tensor, first, last):
+                data = scratch(local, (high - low) * ITEM_BYTES[tensor.dtype])
+                reader.read(*tensor.key, (low, high), data)
+                writer.put(*tensor.key, data, (low, high))
+
     with ThreadPoolExecutor(jobs, thread_name_prefix="checkpoint-convert") as pool:
-        list(pool.map(lambda tensor: _copy(reader, writer, tensor, local), tensors))
-
-
-def _copy(reader: Reader, writer: Writer, tensor: TensorState, local: threading.local) -> None:
-    """`local`: this thread's block, used again: fresh pages for each would cost more than the copy."""
-    if not hasattr(local, "block"):
-        local.block = block(BLOCK_BYTES)
-    item = ITEM_BYTES[tensor.dtype]
-    for first, last in writer.missing(*tensor.key):
-        for low, high in blocks(tensor, first, last):
-            data = local.block[: (high - low) * item]
-            reader.read(*tensor.key, (low, high), data)
-            writer.put(*tensor.key, data, (low, high))
+        list(pool.map(copy, tensors))

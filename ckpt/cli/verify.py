@@ -24,7 +24,7 @@ from ..universal.errors import CheckpointError
 from ..universal.files import Files
 from ..universal.model import Checkpoint, Slab, TensorState
 from ..universal.open import open_checkpoint
-from ..universal.tools.verify import FileFault, digested
+from ..universal.tools.verify import FileFault, digested, stored_bytes
 from ..universal.tools.verify import verify as verify_checkpoint
 from .arguments import Parser, share
 from .console import Console, human
@@ -90,23 +90,15 @@ def _verify(
     return found, reached, digested(checkpoint)
 
 
-def stored_bytes(checkpoint: Checkpoint) -> int:
-    """Payload bytes that have digests."""
-    return sum(s.span.nbytes for tensor in checkpoint.states.values() for s in tensor.slabs if s.digests)
-
-
 def sample(checkpoint: Checkpoint, part: float, seed: int) -> tuple[list[FileFault], int]:
     """Check about `part` of all chunks, chosen by the seed alone; the faults, and the bytes that were read."""
     chance = random.Random(seed)
-    links = checkpoint.format != "holdfast" or checkpoint.home is not None
     found = []
-    with contextlib.closing(Files(checkpoint.root, links=links)) as files:
+    with contextlib.closing(Files(checkpoint.root, links=checkpoint.foreign)) as files:
         for chunk in chunks_of(checkpoint):
             fault = chunk.fault(files) if chance.random() < part else None
             if fault is not None:
-                start = chunk.slab.span.offset
-                where = (chunk.slab.span.file, start + chunk.low, start + chunk.high)
-                found.append(FileFault(*where, *chunk.tensor.key, *fault))
+                found.append(FileFault(chunk.slab.span.file, *chunk.in_file, *chunk.tensor.key, *fault))
         return found, files.bytes_read
 
 
@@ -116,14 +108,14 @@ class DigestedChunk:
 
     tensor: TensorState
     slab: Slab
-    index: int
+    digest: str
     low: int
     high: int
     """Bytes of the span."""
 
     @property
-    def digest(self) -> str:
-        return self.slab.digests[self.index]
+    def in_file(self) -> tuple[int, int]:
+        return self.slab.span.offset + self.low, self.slab.span.offset + self.high
 
     def fault(self, files: Files) -> tuple[str, str] | None:
         """What is wrong with its bytes, if anything is: a kind of FileFault, and a message."""
@@ -141,7 +133,7 @@ def chunks_of(checkpoint: Checkpoint) -> Iterator[DigestedChunk]:
         for slab in tensor.slabs:
             offsets = stored_offsets(slab) if slab.digests else [0]
             for index, (low, high) in enumerate(itertools.pairwise(offsets)):
-                yield DigestedChunk(tensor, slab, index, low, high)
+                yield DigestedChunk(tensor, slab, slab.digests[index], low, high)
 
 
 def code_of(found: list[FileFault]) -> int:

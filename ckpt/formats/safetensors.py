@@ -17,19 +17,20 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ..dtypes import ITEM_BYTES
 from ..universal.account import some, texts_of
 from ..universal.convert import FLOATS, float_dtype
 from ..universal.disk import Disk, explained
 from ..universal.errors import CorruptError, IncompleteError, UsageError
+from ..universal.geometry import box_of, full_box
 from ..universal.jsonio import parse
+from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
 from ..universal.read import Reader
 from ..universal.stheader import Header, HeaderEntry, build_header, read_header
@@ -72,7 +73,7 @@ def open(path: Path) -> Checkpoint:
         headers = _sharded(builder, root, [name for name in names if SHARD.fullmatch(name)])
     else:
         if path.is_dir():
-            _check_numbered(root, names)
+            _check_numbered(names)
         headers = _every(builder, root, names)
     unread = [name for name in names if name not in headers]
     said = [f"not read, since the model is whole without: {some(unread)}"] if unread else []
@@ -129,8 +130,7 @@ def _every(builder: Builder, root: Path, names: list[str]) -> Headers:
 
 
 def _whole(builder: Builder, file: str, entry: HeaderEntry) -> None:
-    box = tuple((0, length) for length in entry.shape)
-    slab = Slab(Span(file, entry.offset, entry.nbytes), entry.dtype, box=box)
+    slab = Slab(Span(file, entry.offset, entry.nbytes), entry.dtype, box=full_box(entry.shape))
     builder.add(entry.name, "weight", entry.dtype, entry.shape, slab)
 
 
@@ -158,7 +158,7 @@ def _indexed(builder: Builder, root: Path, index: Path) -> Headers:
     return headers
 
 
-def _check_numbered(root: Path, names: list[str]) -> None:
+def _check_numbered(names: list[str]) -> None:
     """Files numbered "X-of-Y" without an index: all Y must be there."""
     for name in names:
         if match := NUMBERED.fullmatch(name):
@@ -190,8 +190,7 @@ def _sharded(builder: Builder, root: Path, names: list[str]) -> Headers:
         known = shapes.setdefault(entry.name, stops)
         shapes[entry.name] = tuple(max(a, b) for a, b in zip(known, stops, strict=True))
     for name, entry, offsets in found:
-        box = tuple((start, start + length) for start, length in zip(offsets, entry.shape, strict=True))
-        slab = Slab(Span(name, entry.offset, entry.nbytes), entry.dtype, box=box)
+        slab = Slab(Span(name, entry.offset, entry.nbytes), entry.dtype, box=box_of(offsets, entry.shape))
         builder.add(entry.name, "weight", entry.dtype, shapes[entry.name], slab)
     return headers
 
@@ -218,8 +217,8 @@ def write(
     tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
     if not tensors:
         raise UsageError("a checkpoint without weights", format=checkpoint.format)
-    dtypes = {t.name: dtype if dtype and t.role != "buffer" and t.dtype in FLOATS else t.dtype for t in tensors}
-    parts = list(_split(tensors, dtypes, file_bytes))
+    tensors = [replace(t, dtype=dtype) if dtype and t.role != "buffer" and t.dtype in FLOATS else t for t in tensors]
+    parts = binned(tensors, file_bytes)
     names = (
         [SINGLE]
         if len(parts) == 1
@@ -228,10 +227,10 @@ def write(
     about = {**texts_of(checkpoint), **checkpoint.aliases, "format": "pt"}
     with Folder(target, disk=disk) as folder:
         for name, part in zip(names, parts, strict=True):
-            write_file(reader, folder.path / name, part, dtypes, about, folder.disk)
+            write_file(reader, folder.path / name, part, about, folder.disk)
         if len(parts) > 1:
             places = {t.name: name for name, part in zip(names, parts, strict=True) for t in part}
-            total = sum(t.elements * ITEM_BYTES[dtypes[t.name]] for t in tensors)
+            total = sum(t.nbytes for t in tensors)
             index = {"metadata": {"total_size": total}, "weight_map": dict(sorted(places.items()))}
             folder.text(INDEX, json.dumps(index, indent=2) + "\n")
         config = checkpoint.metadata.get("model_config")
@@ -239,41 +238,15 @@ def write(
             folder.text("config.json", json.dumps(config, indent=2) + "\n")
 
 
-def _split(tensors: Iterable[TensorState], dtypes: Mapping[str, str], limit: int) -> Iterable[list[TensorState]]:
-    part: list[TensorState] = []
-    size = 0
-    for tensor in tensors:
-        nbytes = tensor.elements * ITEM_BYTES[dtypes[tensor.name]]
-        if part and size + nbytes > limit:
-            yield part
-            part, size = [], 0
-        part.append(tensor)
-        size += nbytes
-    yield part
-
-
-def write_file(
-    reader: Reader,
-    path: Path,
-    tensors: list[TensorState],
-    dtypes: Mapping[str, str],
-    about: Mapping[str, str],
-    disk: Disk,
-) -> None:
-    """One safetensors file, durable on return."""
-    facts = [(t.name, dtypes[t.name], t.shape, t.elements * ITEM_BYTES[dtypes[t.name]]) for t in tensors]
-    with explained(path, "writing weights"):
-        fd = disk.open(path)
-        try:
-            header = build_header(facts, about)
-            disk.allocate(fd, len(header) + sum(nbytes for *_, nbytes in facts))
-            disk.pwrite(fd, memoryview(header), 0)
-            with contextlib.closing(DirectFile(disk, path, fd, threading.local())) as file:
-                at = len(header)
-                for tensor in tensors:
-                    for piece in stream(reader, tensor.name, tensor.state, dtype=dtypes[tensor.name]):
-                        file.pwrite(piece, at)
-                        at += piece.nbytes
-            disk.fsync(fd)
-        finally:
-            os.close(fd)
+def write_file(reader: Reader, path: Path, tensors: list[TensorState], about: Mapping[str, str], disk: Disk) -> None:
+    """One safetensors file, durable on return; `tensors` have the dtypes that they are written as."""
+    header = build_header([(t.name, t.dtype, t.shape, t.nbytes) for t in tensors], about)
+    with explained(path, "writing weights"), disk.writing(path) as fd:
+        disk.allocate(fd, len(header) + sum(tensor.nbytes for tensor in tensors))
+        disk.pwrite(fd, memoryview(header), 0)
+        with contextlib.closing(DirectFile(disk, path, fd, threading.local())) as file:
+            at = len(header)
+            for tensor in tensors:
+                for piece in stream(reader, tensor.name, tensor.state, dtype=tensor.dtype):
+                    file.pwrite(piece, at)
+                    at += piece.nbytes

@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
@@ -19,7 +18,7 @@ from ..dtypes import ITEM_BYTES
 from ..universal.account import Keeps, evened
 from ..universal.convert import FLOATS
 from ..universal.errors import IncompleteError
-from ..universal.geometry import pieces_of
+from ..universal.geometry import pieces_of, volume
 from ..universal.model import Box, Checkpoint, Region, Role, TensorState
 from ..universal.read import Reader
 from ..universal.view import View, is_optimizer
@@ -51,8 +50,7 @@ def box_stream(reader: Reader, tensor: TensorState, box: Box) -> Iterator[memory
     """Bytes of a box of a tensor in its dtype, row-major, in boxes of at most a piece (or of one row)."""
     item = ITEM_BYTES[tensor.dtype]
     for part in pieces_of(box, PIECE_BYTES // item):
-        size = math.prod(stop - start for start, stop in part)
-        piece = memoryview(bytearray(size * item))
+        piece = memoryview(bytearray(volume(part) * item))
         reader.read(tensor.name, tensor.state, part, piece, dtype=tensor.dtype)
         yield piece
 

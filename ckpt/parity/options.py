@@ -33,4 +33,3 @@ class ProtectorOptions:
     """How long a parity holder waits for its encoder without progress before it fetches the data itself."""
     survey_s: float = 2.0
     """How long a rebuild waits for a host to say what it has."""
-    placements_kept: int = 4

@@ -68,7 +68,6 @@ class Protector:
         self._lock = threading.Lock()
         self._number, self._me = -1, -1
         self._placement: Placement | None = None
-        self._texts: dict[int, str] = {}
         self._changes = ChangeCounter()
         self._local_changes = ChangeCounter(self._changes)
         self._page = ProtectedPageWriter()
@@ -195,13 +194,9 @@ class Protector:
 
     def _lay(self, placement: Placement | None, me: int) -> None:
         self._placement = placement
-        if placement is not None:
-            self._texts[placement.number] = placement.to_json()
-            for old in sorted(self._texts)[: -self._options.placements_kept]:
-                del self._texts[old]
         duty = Duty.of(placement, me) if placement is not None else None
         self._local.placement = placement
-        self._store.set_placement(placement, me, self._texts)
+        self._store.set_placement(placement, me)
         self._replicas.lay(placement, me)
         if duty is not None and duty.stripes:
             self._peers.watch(duty.hosts - {me}, duty.slots, duty.placement.number)

@@ -34,6 +34,7 @@ from .placement.redundancy import Placement
 from .record import SealRecord
 
 _TAIL_BYTES = 64 << 10
+_PLACEMENTS_KEPT = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,10 +115,11 @@ class ParityStore:
 
     # ---- what there is ----------------------------------------------------------------------------------
 
-    def set_placement(self, placement: Placement | None, me: int, texts: Mapping[int, str]) -> None:
+    def set_placement(self, placement: Placement | None, me: int) -> None:
         """The layout from now on. What was filled under another one is given up."""
+        told = {} if placement is None else {placement.number: placement.to_json()}
         with self._lock:
-            self._texts = dict(texts)
+            self._texts = dict(sorted((self._texts | told).items())[-_PLACEMENTS_KEPT:])
             if placement != self._placement or me != self._me:
                 self._fill = None
             self._placement, self._me = placement, me

@@ -17,8 +17,9 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotIncomplete
@@ -42,6 +43,7 @@ class Extra:
 
     name: str
     state: str
+    entry: ArenaEntry
 
 
 @dataclass(slots=True)
@@ -109,7 +111,8 @@ def _share(taken: Taken | Description) -> Share:
     extras = []
     for entry in taken.entries:
         if entry.state == "extra":
-            extras.append(Extra(f"slot{taken.slot}.{entry.name}", "rng" if entry.name.startswith("rng.") else "extra"))
+            state = "rng" if entry.name.startswith("rng.") else "extra"
+            extras.append(Extra(f"slot{taken.slot}.{entry.name}", state, entry))
     return Share(taken, extras, blob.decode(taken.metadata, extras))
 
 
@@ -212,8 +215,8 @@ def _role(name: str, state: str, trained: set[str]) -> Role:
 
 def _extra_parts(shares: Sequence[Share]) -> Iterator[Part]:
     for share in shares:
-        entries = [entry for entry in share.taken.entries if entry.state == "extra"]
-        for extra, e in zip(share.extras, entries, strict=True):
+        for extra in share.extras:
+            e = extra.entry
             yield Part(extra.name, extra.state, e.dtype, e.shape, e.start, e.stop, share.taken.data(e), "opaque")
 
 
@@ -224,7 +227,7 @@ def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamG
     """The ranks' parameter groups, those with the same index and settings as one."""
     merged: dict[tuple[int, str], tuple[dict[str, Any], list[str]]] = {}
     for share in shares:
-        small = _settings(share)
+        small = partial(_setting, share)
         for index, group in enumerate(share.meta.get("groups", ())):
             hyper = spelt({key: value for key, value in group.items() if key != "names"}, small, plain)
             _, names = merged.setdefault((index, repr(hyper)), (hyper, []))
@@ -239,16 +242,11 @@ def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamG
     return tuple(groups)
 
 
-def _settings(share: Share) -> Callable[[Any], Small | None]:
-    """Gives the hyper-parameters that are tensors, with their bytes."""
-    entries = [entry for entry in share.taken.entries if entry.state == "extra"]
-    found = {extra: entry for extra, entry in zip(share.extras, entries, strict=True) if is_setting(entry)}
-
-    def small(value: Any) -> Small | None:
-        entry = found.get(value) if isinstance(value, Extra) else None
-        return None if entry is None else Small(entry.dtype, entry.shape, bytes(share.taken.view(entry)))
-
-    return small
+def _setting(share: Share, value: Any) -> Small | None:
+    """A hyper-parameter that is a tensor, with its bytes."""
+    if not isinstance(value, Extra) or not is_setting(value.entry):
+        return None
+    return Small(value.entry.dtype, value.entry.shape, bytes(share.taken.view(value.entry)))
 
 
 def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | None, step_dtype: str) -> dict[str, Any]:

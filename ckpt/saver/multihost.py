@@ -218,8 +218,7 @@ class MultiHostSaver(Saver):
             return self._failed(step, error)
         finally:
             self._remove(folder)
-        nbytes = sum(facts.nbytes for facts in checkpoint.files.values())
-        self._written(step, checkpoint.root, nbytes, started=started, copied=copied)
+        self._written(step, checkpoint, started=started, copied=copied)
         return True
 
     def _choose(self, attempt: Attempt, step: int, *, last: bool) -> tuple[int, dict[int, str]]:

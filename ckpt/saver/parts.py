@@ -45,7 +45,7 @@ def assign(parts: Sequence[Part], hosts: Mapping[int, str]) -> Work:
 def written_as(part: Part, start: int, stop: int) -> TensorState:
     """As what a host writes elements [start, stop) of the tensor that `part` is of."""
     if (start, stop) == (0, math.prod(part.shape)):
-        return TensorState(part.name, part.state, part.dtype, part.shape, role=part.role)
+        return part.tensor
     return TensorState(f"{part.name}[{start}:{stop}]", part.state, part.dtype, (stop - start,), role=part.role)
 
 
@@ -72,7 +72,7 @@ def merge(work: Work, parts: Mapping[str, Checkpoint], names: Mapping[tuple[str,
         if sorted(plan.key for plan in plans) != sorted(states):
             raise IncompleteError("a host's part is not what it was to write", host=host)
         for (part, start, _), plan in zip(chosen, plans, strict=True):
-            tensor = TensorState(part.name, part.state, part.dtype, part.shape, role=part.role)
+            tensor = part.tensor
             for slab in states[plan.name, plan.state].slabs:
                 placed = replace(slab, span=replace(slab.span, file=names[host, slab.span.file]))
                 slabs.setdefault(tensor, []).append(placed if plan == tensor else _flat(placed, start))

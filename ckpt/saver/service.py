@@ -33,6 +33,7 @@ from ..memory.client import HalfInfo, SmpClient
 from ..universal.disk import Disk
 from ..universal.errors import CheckpointError
 from ..universal.latest import Candidate, leftovers, plan_prune, prune, write_latest
+from ..universal.model import Checkpoint
 from ..universal.write.save import save_universal
 from .choose import committed_steps, name_of, next_due, pick, pick_last
 from .compose import Composed, compose
@@ -205,32 +206,32 @@ class Saver:
         copied = time.monotonic()
         self._page.due = NO_STEP
         try:
-            path, nbytes = self._write(step, taken, last=last)
+            checkpoint = self._write(step, taken, last=last)
         except HoldfastError as error:
             return self._failed(step, error)
         finally:
             free(taken)
-        self._written(step, path, nbytes, started=started, copied=copied)
+        self._written(step, checkpoint, started=started, copied=copied)
         return True
 
-    def _written(self, step: int, path: Path, nbytes: int, *, started: float, copied: float) -> None:
+    def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
         self._saved = max(self._saved, step)
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
         self._told = ""
+        path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
         seconds = {"seconds": round(time.monotonic() - started, 3), "copy_seconds": round(copied - started, 3)}
         self._tell({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
         self._tidy(step)
 
-    def _write(self, step: int, taken: list[Taken], *, last: bool) -> tuple[Path, int]:
+    def _write(self, step: int, taken: list[Taken], *, last: bool) -> Checkpoint:
         options = self._options
         path = options.folder / name_of(step)
         composed = compose(taken, job=options.job, time_s=time.time())
         try:
             details = composed.rated(self._metric(composed, step, last=last))
-            checkpoint = save_universal(path, composed.parts, details, disk=self._disk)
+            return save_universal(path, composed.parts, details, disk=self._disk)
         finally:
             composed.parts.clear()  # views of memory that is about to be freed
-        return path, sum(facts.nbytes for facts in checkpoint.files.values())
 
     def _metric(self, composed: Composed, step: int, *, last: bool) -> float | None:
         """By what it is rated: the validation loss if the job validates, else the loss of its step."""

@@ -15,10 +15,10 @@ from itertools import groupby
 
 from ..dtypes import ITEM_BYTES
 from .errors import LossyError
-from .files import Files
-from .geometry import full_box, pieces_of
+from .files import BLOCK_BYTES, Files
+from .geometry import full_box, lengths_of, pieces_of
 from .model import Box, Checkpoint, Slab, TensorState
-from .read import BLOCK_BYTES, Reader
+from .read import Reader
 from .view import View
 
 
@@ -77,7 +77,7 @@ def _box(slab: Slab) -> Box:
 
 def _others(ours: Reader, tensor: TensorState, box: Box, slabs: list[Slab]) -> list[Slab]:
     """Those of several copies of one box that have other bytes than the tensor there."""
-    shape = tuple(stop - start for start, stop in box)
+    shape = lengths_of(box)
     alone = {
         (str(at), tensor.state): TensorState(
             str(at), tensor.state, slab.dtype, shape, (replace(slab, box=full_box(shape)),)

@@ -70,6 +70,17 @@ class Disk:
     def open(self, path: Path) -> int:
         return os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_CREAT, 0o666)
 
+    @contextlib.contextmanager
+    def writing(self, path: Path, *, sync: bool = True) -> Iterator[int]:
+        """The file, open during the block; with `sync`, durable after a block that raised nothing."""
+        fd = self.open(path)
+        try:
+            yield fd
+            if sync:
+                self.fsync(fd)
+        finally:
+            os.close(fd)
+
     def allocate(self, fd: int, nbytes: int) -> None:
         """Give the file its size, with its blocks where the file system can: a full disk is found here."""
         if nbytes:
@@ -130,14 +141,9 @@ class Disk:
 
     def write_file(self, path: Path, data: bytes, *, sync: bool = True) -> None:
         """A whole file at once; with `sync`, durable on return."""
-        fd = self.open(path)
-        try:
+        with self.writing(path, sync=sync) as fd:
             os.ftruncate(fd, 0)
             self.pwrite(fd, memoryview(data), 0)
-            if sync:
-                self.fsync(fd)
-        finally:
-            os.close(fd)
 
 
 class Unsynced(Disk):
@@ -169,9 +175,6 @@ def _sync_file_range() -> Callable[[int, int, int, int], Any] | None:
     import ctypes
 
     call = getattr(ctypes.CDLL(None), "sync_file_range", None)
-    if call is None:
-        return None
-    call.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
-    call.restype = ctypes.c_int
-    found: Callable[[int, int, int, int], Any] = call
-    return found
+    if call is not None:
+        call.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
+    return call

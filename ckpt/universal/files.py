@@ -22,13 +22,22 @@ from .chunks import digest
 from .disk import explained
 from .errors import CorruptError, IncompleteError
 
+BLOCK_BYTES: Final = 4 << 20
+"""Read, digested or written in one go: large for the disk, small enough to stay in the cache in between."""
 OPEN_MAX: Final = 128
 PROBE_BYTES: Final = 4096
 
 
-def block(nbytes: int) -> memoryview:
-    """Memory to read into again and again: private, page-aligned, and touched only where it is used."""
-    return memoryview(mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+def scratch(local: threading.local, nbytes: int, use: str = "memory") -> memoryview:
+    """Memory of this thread, kept in `local` and used again: fresh pages would cost more than to fill them.
+
+    Private, page-aligned, and touched only where it is used.
+    """
+    held: memoryview | None = getattr(local, use, None)
+    if held is None or held.nbytes < nbytes:
+        held = memoryview(mmap.mmap(-1, max(nbytes, BLOCK_BYTES), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+        setattr(local, use, held)
+    return held[:nbytes]
 
 
 class _Open:
@@ -43,7 +52,6 @@ class Files:
     def __init__(self, root: Path, *, links: bool) -> None:
         self.root: Final = root
         self.bytes_read = 0
-        self.reads = 0
         self._links = links
         self._lock = threading.Lock()
         self._open: OrderedDict[str, _Open] = OrderedDict()
@@ -81,12 +89,11 @@ class Files:
     def read_into(self, path: str, offset: int, out: Any) -> None:
         """Fill `out`, a writable byte buffer, from byte `offset` of the file."""
         view = memoryview(out)
-        done = reads = 0
+        done = 0
         # Text, not a Path: to put one together takes as long as to read 100 KiB.
         with self.lease(path) as fd, explained(f"{self.root}/{path}", "reading a checkpoint"):
             while done < view.nbytes:
                 got = os.preadv(fd, [view[done:]], offset + done)
-                reads += 1
                 if not got:
                     raise IncompleteError(
                         "the file ends too early", file=path, bytes=offset + done, wanted=offset + view.nbytes
@@ -94,7 +101,6 @@ class Files:
                 done += got
         with self._lock:
             self.bytes_read += done
-            self.reads += reads
 
     def close(self) -> None:
         with self._lock:

@@ -39,6 +39,15 @@ def full_box(shape: Sequence[int]) -> Box:
     return tuple((0, length) for length in shape)
 
 
+def box_of(offsets: tuple[int, ...], sizes: tuple[int, ...]) -> Box:
+    """The box that begins at `offsets`."""
+    return tuple((start, start + length) for start, length in zip(offsets, sizes, strict=True))
+
+
+def lengths_of(box: Box) -> tuple[int, ...]:
+    return tuple(stop - start for start, stop in box)
+
+
 def share(shape: Sequence[int], dim: int, rank: int, world: int) -> Box:
     """What a rank has of a tensor that is cut along `dim` in parts of ceil(n / world), as DTensor's Shard(dim) cuts it.
 
@@ -87,11 +96,11 @@ def pieces_of(box: Box, elements_max: int) -> Iterator[Box]:
     """The box cut, in row-major order, into boxes of at most `elements_max` where its last dimension allows it."""
     if any(start >= stop for start, stop in box):
         return
-    if not box or math.prod(stop - start for start, stop in box) <= elements_max:
+    if not box or volume(box) <= elements_max:
         yield box
         return
     (first, last), rest = box[0], box[1:]
-    row = math.prod(stop - start for start, stop in rest)
+    row = volume(rest)
     if row > elements_max:
         for index in range(first, last):
             for part in pieces_of(rest, elements_max):
@@ -125,6 +134,11 @@ class Tile:
     box: Box
     offset: int
     strides: tuple[int, ...]
+
+    def at(self, box: Box) -> int:
+        """Where the first element of a box inside of this one lies."""
+        lows = zip(box, self.box, self.strides, strict=True)
+        return self.offset + sum((low - first) * step for (low, _), (first, _), step in lows)
 
 
 def flat_tiles(flat: Flat, shape: Sequence[int]) -> list[Tile]:
@@ -164,8 +178,7 @@ def region_tiles(region: Region | None, shape: Sequence[int]) -> tuple[list[Tile
     if region is not None and is_flat(region):
         return flat_tiles(region, shape), size
     box = full_box(shape) if region is None else region
-    lengths = tuple(stop - start for start, stop in box)
-    return ([Tile(box, 0, row_major(lengths))] if size else []), size
+    return ([Tile(box, 0, row_major(lengths_of(box)))] if size else []), size
 
 
 def flat_of(region: Region | None, shape: Sequence[int]) -> Flat | None:
@@ -207,9 +220,6 @@ class StridedCopy:
 
 
 def _copy(source: Tile, target: Tile, box: Box) -> StridedCopy:
-    def at(tile: Tile) -> int:
-        lows = zip(box, tile.box, tile.strides, strict=True)
-        return tile.offset + sum((low - first) * step for (low, _), (first, _), step in lows)
 
     counts = zip(box, source.strides, target.strides, strict=True)
     walked = [(stop - start, ours, theirs) for (start, stop), ours, theirs in counts if stop - start > 1]
@@ -219,7 +229,7 @@ def _copy(source: Tile, target: Tile, box: Box) -> StridedCopy:
         if merged and merged[-1][1:] == (count * ours, count * theirs):
             count *= merged.pop()[0]
         merged.append((count, ours, theirs))
-    return StridedCopy(at(source), at(target), tuple(merged))
+    return StridedCopy(source.at(box), target.at(box), tuple(merged))
 
 
 def copies(sources: Sequence[Tile], targets: Sequence[Tile]) -> Iterator[StridedCopy]:

@@ -20,7 +20,7 @@ from typing import Final
 from ..dtypes import ITEM_BYTES
 from .chunks import chunk_bytes_for, digest
 from .errors import UsageError
-from .geometry import full_box
+from .geometry import full_box, lengths_of
 from .jsonio import canonical
 from .model import Box, Slab, Span, TensorState
 from .stheader import HEADER_BYTES_MAX, build_header
@@ -37,8 +37,6 @@ class PlannedFile:
     path: str
     header: bytes
     nbytes: int
-    keys: tuple[tuple[str, str], ...]
-    """Tensors in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +44,6 @@ class FileLayout:
     files: tuple[PlannedFile, ...]
     states: Mapping[tuple[str, str], TensorState]
     """With slabs that have no digests yet."""
-
-    @property
-    def nbytes(self) -> int:
-        return sum(file.nbytes for file in self.files)
 
 
 def plan_digest(states: Sequence[TensorState], *, tile: bool, archive: bool, file_bytes_max: int) -> str:
@@ -72,7 +66,7 @@ def make_layout(states: Iterable[TensorState], *, tile: bool, file_bytes_max: in
     files: list[PlannedFile] = []
     placed: dict[tuple[str, str], TensorState] = {}
     for family, members in sorted(families.items()):
-        bins = _bins(members, file_bytes_max)
+        bins = binned(members, file_bytes_max)
         for number, content in enumerate(bins, 1):
             single = family == "state/rng" and len(bins) == 1
             path = f"{family}.safetensors" if single else f"{family}-{number:05}-of-{len(bins):05}.safetensors"
@@ -89,7 +83,7 @@ def _family(state: str) -> str:
     return "state/rng" if state == "rng" else f"optim/{state}"
 
 
-def _bins(plans: list[TensorState], file_bytes_max: int) -> list[list[TensorState]]:
+def binned(plans: list[TensorState], file_bytes_max: int) -> list[list[TensorState]]:
     """In the order given, so that a layer's tensors stay together; a tensor is never split over files."""
     bins: list[list[TensorState]] = []
     size = file_bytes_max + 1
@@ -128,7 +122,7 @@ def _place(
     boxes: list[tuple[TensorState, Box]] = []
     for plan in plans:
         for box in _tiles(plan, tile):
-            shape = tuple(stop - start for start, stop in box)
+            shape = lengths_of(box)
             part = "" if shape == plan.shape else f"[:,{box[1][0]}:{box[1][1]}]"
             twice = plan.state == "buffer" and plan.name in names
             name = f"{plan.name}{'::buffer' if twice else ''}{part}"
@@ -146,7 +140,7 @@ def _place(
         slabs.setdefault(plan.key, []).append(Slab(span, dtype, box=box, chunk_bytes=chunk_bytes_for(nbytes)))
         reached += nbytes
     found = {plan.key: replace(plan, slabs=tuple(slabs[plan.key])) for plan in plans}
-    return PlannedFile(path, header, reached, tuple(found)), found
+    return PlannedFile(path, header, reached), found
 
 
 def weight_index(layout: FileLayout) -> bytes:

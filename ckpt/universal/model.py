@@ -294,6 +294,19 @@ class Checkpoint:
         """Bytes of all logical tensors."""
         return sum(tensor.nbytes for tensor in self.states.values())
 
+    @property
+    def foreign(self) -> bool:
+        """Whether the files below `root` are somebody else's, adopted or not."""
+        return self.format != "holdfast" or self.home is not None
+
+    def by_file(self) -> dict[str, list[tuple[TensorState, Slab]]]:
+        """The slabs in each file that has any, with their tensors."""
+        found: dict[str, list[tuple[TensorState, Slab]]] = {}
+        for tensor in self.states.values():
+            for slab in tensor.slabs:
+                found.setdefault(slab.span.file, []).append((tensor, slab))
+        return found
+
 
 def validate(checkpoint: Checkpoint) -> None:
     """Raise unless every tensor is covered exactly once and every reference leads somewhere.

@@ -23,12 +23,11 @@ from ..threads import threads
 from .chunks import Codec, digest, stored_offsets
 from .convert import convert
 from .errors import CorruptError, IncompleteError, UsageError
-from .files import Files, block
+from .files import BLOCK_BYTES, Files, scratch
 from .geometry import StridedCopy, is_flat, pieces_of, region_size, taken, united
 from .model import Checkpoint, Region, Slab, TensorState
 from .strided import copy as strided_copy
 
-BLOCK_BYTES: Final = 4 << 20
 GAP_BYTES: Final = 16 << 10
 """Bytes nobody asked for that are read along, where a second call would cost as much. Unverified reads only."""
 
@@ -90,7 +89,7 @@ class Reader:
         """Bytes that callers asked for."""
         self._count = threading.Lock()
         self._verify = verify
-        self._files = Files(checkpoint.root, links=checkpoint.format != "holdfast" or checkpoint.home is not None)
+        self._files = Files(checkpoint.root, links=checkpoint.foreign)
         self._local = threading.local()
         self._pool = threads(jobs, "checkpoint-read") if jobs > 1 else None
 
@@ -196,7 +195,7 @@ class Reader:
             data = self._decoded(tensor, slab, low, high)
         else:
             direct = self._direct(found, low, high, item, out)
-            data = direct if direct is not None else self._scratch("raw", high - low)
+            data = direct if direct is not None else scratch(self._local, high - low)
             self._files.read_into(slab.span.file, slab.span.offset + low, data)
             if slab.digests and self._verify:
                 size = slab.chunk_bytes
@@ -226,9 +225,9 @@ class Reader:
         offsets = stored_offsets(slab)
         size = slab.chunk_bytes
         first, last = low // size, -(-high // size)
-        stored = self._scratch("stored", offsets[last] - offsets[first])
+        stored = scratch(self._local, offsets[last] - offsets[first], "stored")
         self._files.read_into(slab.span.file, slab.span.offset + offsets[first], stored)
-        data = self._scratch("raw", high - low)
+        data = scratch(self._local, high - low)
         if not hasattr(self._local, "codec"):
             self._local.codec = Codec()
         for chunk in range(first, last):
@@ -252,15 +251,6 @@ class Reader:
                 expected=slab.digests[chunk],
                 found=found,
             )
-
-    def _scratch(self, use: str, nbytes: int) -> memoryview:
-        """Memory of this thread, used again: fresh pages would cost more than the read."""
-        held = getattr(self._local, use, None)
-        if held is None or held.nbytes < nbytes:
-            held = block(max(nbytes, BLOCK_BYTES))
-            setattr(self._local, use, held)
-        part: memoryview = held[:nbytes]
-        return part
 
     def _converted(self, tensor: TensorState, region: Region | None, out: Any, dtype: str) -> memoryview:
         """A read with conversion, by parts along the flat range or dim 0: memory of a few blocks."""

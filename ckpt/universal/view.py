@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from ..dtypes import ITEM_BYTES
+from .files import BLOCK_BYTES
 from .model import Checkpoint, Region, TensorState
-from .read import BLOCK_BYTES, Reader
+from .read import Reader
 
 
 class View(Reader):

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from ...universal.model import Role
+from ..torch_files.optimizer import unwrapped
 from ..torch_files.read import plain
 
 ROOTS: Final = ("app", "model", "state_dict", "module", "model_state_dict")
@@ -66,7 +67,8 @@ def where(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, Meaning]
     for name, at in owned.items():
         if at is not None:
             found[name] = _optimizer(full[name][:at], full[name][at:], model) or client(name)
-    return _named(unique({name: found[name] for name in full}), model)
+    known, meanings = names_in(model), unique({name: found[name] for name in full})
+    return {key: replace(m, name=known(m.name)) if m.owner is not None else m for key, m in meanings.items()}
 
 
 def unique(meanings: Mapping[str, Meaning]) -> dict[str, Meaning]:
@@ -158,23 +160,11 @@ def state_of(name: str, state: str) -> Meaning:
     return Meaning("optim", name, "fp32" if state in MASTERS else state, "param" if state in MASTERS else "optim")
 
 
-def _named(meanings: dict[str, Meaning], model: Collection[str]) -> dict[str, Meaning]:
-    known = names_in(model)
-    return {key: replace(m, name=known(m.name)) if m.owner is not None else m for key, m in meanings.items()}
-
-
 def names_in(model: Collection[str]) -> Callable[[str], str]:
     """Gives the model's own name for an optimizer's, where only torch's wrappers make the difference."""
-    bare = {unwrapped(name): name for name in model}
+    bare = {unwrapped(name, WRAPPERS): name for name in model}
     clear = len(bare) == len(model)
-    return lambda name: bare.get(unwrapped(name), name) if clear and name not in model else name
-
-
-def unwrapped(name: str) -> str:
-    """A parameter's name without what torch.compile and others put into it."""
-    for word in WRAPPERS:
-        name = name.replace(word, "")
-    return name
+    return lambda name: bare.get(unwrapped(name, WRAPPERS), name) if clear and name not in model else name
 
 
 def settled(meanings: Mapping[str, Meaning], trained: Collection[str], chunks: Mapping[str, int]) -> dict[str, Meaning]:

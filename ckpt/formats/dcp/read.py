@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ...dtypes import ITEM_BYTES
 from ...universal.errors import CorruptError, IncompleteError, MappingError
-from ...universal.geometry import row_major
+from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyper import Small, numbers
 from ...universal.model import Box, Checkpoint, Kept, Slab, Span
 from ..building import CLIENT, Builder, small_in
@@ -285,17 +285,11 @@ class StoredChunk:
             yield Slab(Span(self.place.file, offset, nbytes), self.dtype, box=box_of(self.offsets, self.sizes))
             return
         for box, first, steps in self.parts(strides):
-            lengths = tuple(stop - start for start, stop in box)
-            yield Stored(self.place.file, offset + first * item, self.dtype, lengths, steps).slab(box)
+            yield Stored(self.place.file, offset + first * item, self.dtype, lengths_of(box), steps).slab(box)
 
     def add(self, builder: Builder, offset: int, strides: tuple[int, ...]) -> None:
         for slab in self.slabs(offset, strides):
             builder.add(self.meant.name, self.meant.state, self.dtype, self.shape, slab, role=self.meant.role)
-
-
-def box_of(offsets: tuple[int, ...], sizes: tuple[int, ...]) -> Box:
-    """The box that begins at `offsets`."""
-    return tuple((start, start + length) for start, length in zip(offsets, sizes, strict=True))
 
 
 def _add_tensors(found: DcpContents, choose: Wanted | None) -> dict[tuple[str, str], set[Box | None]]:

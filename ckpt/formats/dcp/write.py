@@ -11,7 +11,6 @@ Invariant: .metadata names every byte that was written, and is written last into
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +20,7 @@ from typing import Any, Final
 from ...dtypes import TORCH_NAMES
 from ...universal.disk import Disk, explained
 from ...universal.errors import UsageError
-from ...universal.geometry import full_box, share, volume
+from ...universal.geometry import full_box, lengths_of, share, volume
 from ...universal.model import Box, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder
@@ -139,7 +138,7 @@ def _chunks(reader: Reader, path: Path_, tensor: TensorState, dp: int, dim: int)
     for rank in ranks:
         box = share(shape, dim if dim < len(shape) else 0, rank, len(ranks))
         if volume(box) or len(ranks) == 1:
-            lengths = tuple(stop - start for start, stop in box)
+            lengths = lengths_of(box)
             yield Item(path, rank, Tensor(tensor.dtype, lengths, partial(box_stream, reader, tensor, box)), shape, box)
 
 
@@ -149,20 +148,14 @@ def _write_rank(folder: Folder, rank: int, items: list[Item]) -> list[tuple[Item
     mine = [item for item in items if item.rank == rank]
     if not mine:
         return []
-    found = []
+    found, at = [], 0
     path = folder.path / file
-    with explained(path, "writing a checkpoint"):
-        fd = folder.disk.open(path)
-        try:
-            at = 0
-            for item in mine:
-                length = archive_into(folder.disk, fd, path, at, item.value)
-                found.append((item, file, at, length))
-                # The next archive begins at a multiple of 64 bytes, so that its data does.
-                at += -(-length // 64) * 64
-            folder.disk.fsync(fd)
-        finally:
-            os.close(fd)
+    with explained(path, "writing a checkpoint"), folder.disk.writing(path) as fd:
+        for item in mine:
+            length = archive_into(folder.disk, fd, path, at, item.value)
+            found.append((item, file, at, length))
+            # The next archive begins at a multiple of 64 bytes, so that its data does.
+            at += -(-length // 64) * 64
     return found
 
 
@@ -181,7 +174,7 @@ def _metadata(items: list[Item], stored: list[tuple[Item, str, int, int]]) -> by
             listed[item.key] = _object("BytesStorageMetadata", {})
             continue
         offsets = size(tuple(start for start, _ in item.box))
-        sizes = size(tuple(stop - start for start, stop in item.box))
+        sizes = size(lengths_of(item.box))
         if item.key not in chunks:
             chunks[item.key] = []
             shape = {"size": size(item.shape), "chunks": chunks[item.key]}

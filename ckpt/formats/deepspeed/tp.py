@@ -15,9 +15,10 @@ from typing import Any
 
 from ...dtypes import ITEM_BYTES
 from ...universal.errors import CorruptError, IncompleteError, MappingError
-from ...universal.geometry import full_box, intersect, region_tiles, slab_tiles
-from ...universal.model import Box, Checkpoint, Region, Role, Slab, TensorState
+from ...universal.geometry import copies, full_box, intersect, lengths_of, region_tiles, slab_tiles
+from ...universal.model import Checkpoint, Region, Role, Slab, TensorState
 from ...universal.read import Reader
+from ...universal.strided import copy as strided_copy
 from ...universal.view import View
 from ..building import Builder
 from ..torch_files.objects import unplain
@@ -38,9 +39,7 @@ class Sharded(Builder):
     """Parameters that an earlier pipeline stage has given already: tied ones. Theirs are copies, to be compared."""
 
     @classmethod
-    def of(
-        cls, builder: Builder, rank: int, splits: Mapping[str, Split], given: frozenset[str] = frozenset()
-    ) -> Sharded:
+    def of(cls, builder: Builder, rank: int, splits: Mapping[str, Split], given: frozenset[str]) -> Sharded:
         """Adds to `builder` itself."""
         made = cls(rank=rank, splits=splits, given=given)
         for shared in fields(Builder):
@@ -61,14 +60,13 @@ class Sharded(Builder):
         Builder.add(self, name, state, dtype, split.shape, None, role=role)
         if slab is None:
             return
-        copies = list(split.copies[self.rank])
-        for piece in split.pieces[self.rank]:
-            if name in self.given:
-                copies.append(piece)
-                continue
+        own, repeats = split.pieces[self.rank], split.copies[self.rank]
+        if name in self.given:
+            own, repeats = (), repeats + own
+        for piece in own:
             for moved in _moved(slab, shape, piece):
                 Builder.add(self, name, state, dtype, split.shape, moved, role=role)
-        for piece in copies:
+        for piece in repeats:
             self.repeated.setdefault((name, state), []).extend(_moved(slab, shape, piece))
 
 
@@ -84,15 +82,8 @@ def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
         if intersect(tile.box, piece.local) is None:
             continue
         shared = within(piece, tile.box, piece.local)
-        lengths = tuple(high - low for low, high in shared.local)
-        at = tile.offset + _offset(shared.local, tile.box, tile.strides)
-        part = Stored(slab.span.file, slab.span.offset + at * item, slab.dtype, lengths, tile.strides)
-        yield part.slab(shared.whole)
-
-
-def _offset(box: Box, outer: Box, strides: tuple[int, ...]) -> int:
-    """Elements from the start of a box to that of one inside of it."""
-    return sum((low - start) * step for (low, _), (start, _), step in zip(box, outer, strides, strict=True))
+        offset = slab.span.offset + tile.at(shared.local) * item
+        yield Stored(slab.span.file, offset, slab.dtype, lengths_of(shared.local), tile.strides).slab(shared.whole)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,22 +181,17 @@ class RankView(View):
         """The reader is shared by all ranks' parts, and not closed."""
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
-        import numpy
 
         reader, split = self.sources[0], self._splits.get(tensor.name)
         if split is None:
             super().fill(tensor, region, out)
             return
         item = ITEM_BYTES[tensor.dtype]
-        flat = numpy.frombuffer(out, numpy.dtype((numpy.void, item)))
         for tile in region_tiles(region, tensor.shape)[0]:
             for piece in (*split.pieces[self._rank], *split.copies[self._rank]):
                 if intersect(tile.box, piece.local) is None:
                     continue
                 shared = within(piece, tile.box, piece.local)
-                lengths = tuple(high - low for low, high in shared.local)
-                at = _offset(shared.local, tile.box, tile.strides) + tile.offset
-                steps = tuple(step * item for step in tile.strides)
-                there = numpy.lib.stride_tricks.as_strided(flat[at:], lengths, steps)
                 data = reader.read(tensor.name, tensor.state, shared.whole)
-                there[...] = numpy.frombuffer(data, flat.dtype).reshape(lengths)
+                for part in copies(region_tiles(shared.local, tensor.shape)[0], [tile]):
+                    strided_copy(data, part.source, out, part.target, part.dims, item)

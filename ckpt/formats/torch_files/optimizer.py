@@ -129,13 +129,14 @@ def _resolved(written: list[str], shapes: Mapping[str, Shape], aliases: Mapping[
     """The model's own names for those; None if some are not there, or one twice."""
     names = [aliases.get(name, name) for name in written]
     if not all(name in shapes for name in names):
-        bare = {_bare(name): owner for name, owner in ({name: name for name in shapes} | dict(aliases)).items()}
-        names = [bare.get(_bare(name), "") for name in written]
+        bare = {unwrapped(name): owner for name, owner in ({name: name for name in shapes} | dict(aliases)).items()}
+        names = [bare.get(unwrapped(name), "") for name in written]
     return names if len(set(names)) == len(names) and all(name in shapes for name in names) else None
 
 
-def _bare(name: str) -> str:
-    for word in WRAPPERS:
+def unwrapped(name: str, wrappers: Sequence[str] = WRAPPERS) -> str:
+    """A parameter's name without what torch.compile and others put into it."""
+    for word in wrappers:
         name = name.replace(word, "")
     return name
 

@@ -59,12 +59,11 @@ def scalar(value: float) -> Tensor:
 
 def write_torch(path: Path, value: Any, *, disk: Disk | None = None) -> int:
     """Write `value` to a new file and make it durable; returns its size."""
-    target = _File(disk or Disk(), path)
-    with explained(path, "writing a checkpoint"):
-        try:
-            return target.write(value)
-        finally:
-            target.close()
+    disk = disk or Disk()
+    with explained(path, "writing a checkpoint"), disk.writing(path) as fd:
+        nbytes = archive_into(disk, fd, path, 0, value)
+        os.ftruncate(fd, nbytes)
+    return nbytes
 
 
 def archive_into(disk: Disk, fd: int, path: Path, offset: int, value: Any) -> int:
@@ -85,23 +84,14 @@ class _Written:
 class _File:
     """An archive in the making."""
 
-    def __init__(self, disk: Disk, path: Path, fd: int | None = None, base: int = 0) -> None:
+    def __init__(self, disk: Disk, path: Path, fd: int, base: int) -> None:
         self.disk = disk
         self.path = path
-        self.fd = disk.open(path) if fd is None else fd
+        self.fd = fd
         self.base = base
         self.at = base
         self.written: list[_Written] = []
         self.tensors: dict[int, tuple[int, Tensor]] = {}
-
-    def close(self) -> None:
-        os.close(self.fd)
-
-    def write(self, value: Any) -> int:
-        self.members(value)
-        os.ftruncate(self.fd, self.at)
-        self.disk.fsync(self.fd)
-        return self.at
 
     def members(self, value: Any) -> None:
         data = dumps(value, convert=self.convert)
@@ -127,18 +117,16 @@ class _File:
         args = (storage, 0, value.shape, strides, False, Ordered(), Global("torch", TORCH_NAMES[value.dtype]))
         return Construct(Global("torch._utils", "_rebuild_tensor_v3"), args)
 
-    def put(self, data: Bytes) -> int:
+    def put(self, data: Bytes) -> None:
         view = memoryview(data).cast("B")
         self.disk.pwrite(self.fd, view, self.at)
         self.at += view.nbytes
-        return view.nbytes
 
     def member(self, short: str, nbytes: int, pieces: Iterable[Bytes]) -> None:
         name = f"archive/{short}".encode()
         member = _Written(name, self.at, nbytes)
         head = LOCAL.size + len(name)
         padding = -(self.at - self.base + head + 24) % ALIGNMENT
-        start = self.at
         self.put(self.local(member, padding))
         expected = self.at + nbytes
         for piece in pieces:
@@ -148,17 +136,14 @@ class _File:
                 break
         if self.at != expected:
             raise CorruptError("a tensor with more or fewer bytes than it has", file=str(self.path), member=short)
-        end, self.at = self.at, start
-        self.put(self.local(member, padding))
-        self.at = end
+        self.disk.pwrite(self.fd, memoryview(self.local(member, padding)), member.header)
         self.written.append(member)
 
     def local(self, member: _Written, padding: int) -> bytes:
         """The local header: zip64 sizes always, then padding in a field of its own, as torch does ("FB")."""
         extra = struct.pack("<HHQQ", 1, 16, member.nbytes, member.nbytes)
         extra += struct.pack("<2sH", b"FB", padding) + b"Z" * padding
-        large = FULL32
-        header = LOCAL.pack(b"PK\3\4", 45, 0, 0, 0, 0, member.crc32, large, large, len(member.name), len(extra))
+        header = LOCAL.pack(b"PK\3\4", 45, 0, 0, 0, 0, member.crc32, FULL32, FULL32, len(member.name), len(extra))
         return header + member.name + extra
 
     def directory(self) -> None:

@@ -24,9 +24,10 @@ import numpy as np
 from ...dtypes import ITEM_BYTES
 from ..convert import convert
 from ..errors import LossyError, MappingError
+from ..files import BLOCK_BYTES
 from ..geometry import boxes_of_flat, copies, flat_tiles, region_tiles, row_major
 from ..model import Box, TensorState
-from ..read import BLOCK_BYTES, Reader
+from ..read import Reader
 from ..strided import copy as strided_copy
 
 Array = np.ndarray[Any, Any]

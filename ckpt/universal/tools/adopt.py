@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ...threads import threads
 from ..chunks import chunk_bytes_for, digest
@@ -25,14 +24,11 @@ from ..errors import CorruptError
 from ..files import Files, probe
 from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
-from ..model import Checkpoint, FileFacts, Slab, TensorState, validate
+from ..model import Checkpoint, FileFacts, Slab, validate
 from ..write.output import Folder
 
 if TYPE_CHECKING:
-    from concurrent.futures import ThreadPoolExecutor
-
-_Held = tuple[tuple[str, str], int, Slab]
-"""A slab of a file: its tensor, and which of the tensor's slabs it is."""
+    from .scan import Progress
 
 
 def default_home(root: Path) -> Path:
@@ -46,7 +42,7 @@ def adopt(
     *,
     digests: bool = False,
     jobs: int = 2,
-    progress: Callable[[int, int], None] | None = None,
+    progress: Progress | None = None,
 ) -> Checkpoint:
     """Write a manifest over the files of a checkpoint that some reader has opened."""
     root = Path(os.path.abspath(checkpoint.root))
@@ -60,14 +56,13 @@ def adopt(
         with Reader(checkpoint) as reader:
             agree(reader)
     with contextlib.closing(Files(root, links=True)) as files:
-        states, facts = _facts(checkpoint, files, digests=digests, jobs=jobs, progress=progress)
-    metadata: dict[str, Any] = dict(checkpoint.metadata)
-    texts = {f"state/{topic}.json": canonical(value) for topic, value in metadata.items()}
+        checkpoint = replace(checkpoint, files=_facts(checkpoint, files))
+        if digests:
+            checkpoint = _digested(checkpoint, files, jobs, progress)
+    texts = {f"state/{topic}.json": canonical(value) for topic, value in checkpoint.metadata.items()}
     adopted = replace(
         checkpoint,
         root=root,
-        states=states,
-        files=facts,
         home=target,
         id=checkpoint.id or os.urandom(16).hex(),
         own_files={path: FileFacts(len(data), digest(data)) for path, data in texts.items()},
@@ -84,67 +79,42 @@ def adopt(
     return adopted
 
 
-def _facts(
-    checkpoint: Checkpoint, files: Files, *, digests: bool, jobs: int, progress: Callable[[int, int], None] | None
-) -> tuple[dict[tuple[str, str], TensorState], dict[str, FileFacts]]:
-    """Sizes and probes of all files, and digests if wanted; a slab beyond its file is refused."""
-    held: dict[str, list[_Held]] = {}
-    for key, tensor in checkpoint.states.items():
-        for at, slab in enumerate(tensor.slabs):
-            held.setdefault(slab.span.file, []).append((key, at, slab))
-    opaque = {span.file for span in checkpoint.opaque.values()}
+def _facts(checkpoint: Checkpoint, files: Files) -> dict[str, FileFacts]:
+    """Sizes and probes of all files; a slab beyond its file is refused."""
+    held = checkpoint.by_file()
     facts: dict[str, FileFacts] = {}
-    for path in sorted(held.keys() | opaque):
+    for path in sorted(held.keys() | {span.file for span in checkpoint.opaque.values()}):
         size = files.size(path)
-        for key, _, slab in held.get(path, []):
+        for tensor, slab in held.get(path, []):
             if slab.span.stop > size:
-                raise CorruptError("a slab beyond the end of its file", name=key[0], state=key[1], file=path)
+                raise CorruptError("a slab beyond the end of its file", name=tensor.name, state=tensor.state, file=path)
         facts[path] = FileFacts(size, "", probe(files, path, size))
-    if not digests:
-        return dict(checkpoint.states), facts
-    return _digested(checkpoint, files, held, facts, jobs, progress)
+    return facts
 
 
-def _digested(
-    checkpoint: Checkpoint,
-    files: Files,
-    held: Mapping[str, list[_Held]],
-    facts: Mapping[str, FileFacts],
-    jobs: int,
-    progress: Callable[[int, int], None] | None,
-) -> tuple[dict[tuple[str, str], TensorState], dict[str, FileFacts]]:
+def _digested(checkpoint: Checkpoint, files: Files, jobs: int, progress: Progress | None) -> Checkpoint:
     """The same with checksums of every byte of the files."""
-    from .scan import rest_digest, scan  # and the library of threads: adopting without digests takes half as long
+    from .scan import counting, rest_digest, scan  # and threads: adopting without digests takes half as long
 
-    total = sum(slab.span.nbytes for members in held.values() for _, _, slab in members)
-    done = 0
-    lock = threading.Lock()
-    fresh: dict[tuple[str, str], list[Slab]] = {key: list(t.slabs) for key, t in checkpoint.states.items()}
+    held = checkpoint.by_file()
+    advance = counting(progress, sum(slab.span.nbytes for members in held.values() for _, slab in members))
+    fresh: dict[Slab, Slab] = {}
 
-    def advance(nbytes: int) -> None:
-        nonlocal done
-        with lock:
-            done += nbytes
-            if progress is not None:
-                progress(done, total)
-
-    def scanned(path: str, members: list[_Held], pool: ThreadPoolExecutor) -> None:
-        slabs = [replace(s, chunk_bytes=s.chunk_bytes or chunk_bytes_for(s.nbytes), digests=()) for _, _, s in members]
+    def scanned(path: str, known: FileFacts) -> FileFacts:
+        before = [slab for _, slab in held.get(path, [])]
+        rest = rest_digest(files, path, before, known.nbytes)
+        slabs = [replace(s, chunk_bytes=s.chunk_bytes or chunk_bytes_for(s.nbytes), digests=()) for s in before]
         found = [[""] * slab.chunks for slab in slabs]
 
         def note(index: int, first: int, edges: Sequence[int], digests: list[str]) -> None:
             found[index][first : first + len(digests)] = digests
 
         scan(files, path, slabs, pool, jobs, note, advance)
-        for (key, at, _), slab, values in zip(members, slabs, found, strict=True):
-            fresh[key][at] = replace(slab, digests=tuple(values))
+        for old, slab, values in zip(before, slabs, found, strict=True):
+            fresh[old] = replace(slab, digests=tuple(values))
+        return replace(known, rest=rest)
 
-    complete: dict[str, FileFacts] = {}
     with threads(jobs, "checkpoint-adopt") as pool:
-        for path, known in facts.items():
-            members = held.get(path, [])
-            rest = rest_digest(files, path, [slab for _, _, slab in members], known.nbytes)
-            complete[path] = replace(known, rest=rest)
-            scanned(path, members, pool)
-    states = {key: replace(tensor, slabs=tuple(fresh[key])) for key, tensor in checkpoint.states.items()}
-    return states, complete
+        facts = {path: scanned(path, known) for path, known in checkpoint.files.items()}
+    states = {key: replace(t, slabs=tuple(fresh[slab] for slab in t.slabs)) for key, t in checkpoint.states.items()}
+    return replace(checkpoint, states=states, files=facts)

@@ -14,10 +14,10 @@ unless asked for. Not done here: products of low-rank factors (see lora_note). I
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import reduce
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
@@ -25,6 +25,7 @@ import numpy as np
 import xxhash
 
 from ...dtypes import ITEM_BYTES
+from ..account import is_private
 from ..convert import FLOATS, NUMPY, common, convert
 from ..errors import IncompleteError, LossyError, MappingError, UsageError
 from ..geometry import is_flat
@@ -69,11 +70,11 @@ class Merged(View):
         first = all_of[0]
         states: dict[Key, TensorState] = {}
         for key, tensor in first.states.items():
-            if tensor.role == "opaque" or tensor.state == "rng" or (is_optimizer(tensor) and not moments):
+            if is_private(tensor) or (is_optimizer(tensor) and not moments):
                 continue
             if tensor.state == "fp32" and not masters and (tensor.name, "weight") in first.states:
                 continue
-            others = [_same(first, other, tensor) for other in all_of[1:]]
+            others = [_same(other, tensor) for other in all_of[1:]]
             source = tensor.state
             if source == "weight" and all(_master(one, tensor) for one in all_of):
                 source = "fp32"
@@ -174,10 +175,7 @@ class Merged(View):
             raise UsageError("a dtype that has no order", name=tensor.name, dtype=tensor.dtype, policy=self._int_policy)
         values = [np.frombuffer(one, NUMPY[tensor.dtype]) for one in data]
         choose = np.maximum if self._int_policy == "max" else np.minimum
-        chosen = values[0]
-        for other in values[1:]:
-            chosen = choose(chosen, other)
-        return memoryview(np.ascontiguousarray(chosen).data.cast("B"))
+        return memoryview(np.ascontiguousarray(reduce(choose, values)).data.cast("B"))
 
 
 def _left_out(tensor: TensorState, moments: bool) -> bool:
@@ -189,7 +187,7 @@ def _master(checkpoint: Checkpoint, tensor: TensorState) -> bool:
     return found is not None and found.shape == tensor.shape
 
 
-def _same(first: Checkpoint, other: Checkpoint, tensor: TensorState) -> TensorState:
+def _same(other: Checkpoint, tensor: TensorState) -> TensorState:
     """The tensor in another checkpoint; it must be there and have the same shape."""
     owner = other.aliases.get(tensor.name, tensor.name)
     found = other.states.get((owner, tensor.state))
@@ -264,7 +262,7 @@ def lora_note(checkpoint: Checkpoint) -> str:
 
 def same_identity(sources: Sequence[Reader]) -> bool:
     """Whether two sources are one checkpoint."""
-    return any(one == other for one, other in itertools.combinations(map(_identity, sources), 2))
+    return len(set(map(_identity, sources))) < len(sources)
 
 
 def _identity(reader: Reader) -> object:
@@ -272,5 +270,4 @@ def _identity(reader: Reader) -> object:
     while isinstance(reader, View):  # names and shapes may be others, the files are not
         reader = reader.sources[0]
     checkpoint = reader.checkpoint
-    files = {slab.span.file for tensor in checkpoint.states.values() for slab in tensor.slabs}
-    return checkpoint.id or ((checkpoint.home or checkpoint.root).resolve(), frozenset(files))
+    return checkpoint.id or ((checkpoint.home or checkpoint.root).resolve(), frozenset(checkpoint.by_file()))

@@ -18,8 +18,8 @@ from ..account import keeps_of, kept, left_out, strange, widened
 from ..convert import FLOATS, lossless
 from ..disk import free_bytes, refuse_existing
 from ..errors import LossyError, StorageError, UsageError
+from ..files import BLOCK_BYTES
 from ..model import Checkpoint, TensorState
-from ..read import BLOCK_BYTES
 
 READ_BYTES_S: Final = 1.0e9
 WRITE_BYTES_S: Final = 0.3e9

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import xxhash
 
 from ..chunks import digest, stored_offsets
-from ..files import Files, block
+from ..files import Files, scratch
 from ..model import Slab
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ RUN_BYTES: Final = 2 << 20
 OnChunks = Callable[[int, int, Sequence[int], list[str]], None]
 """Index of the slab, of the first chunk, the chunks' edges in the file (one more than chunks), their digests. Called
 from any thread. Several chunks at a time: there are tens of thousands a second, and each call costs what 16 KiB do."""
+Progress = Callable[[int, int], None]
+"""Bytes done, bytes in all. Called from any thread, one call at a time."""
 OnRun = Callable[[int], None]
 """Bytes that were read together, after their chunks. Called from any thread."""
 
@@ -44,6 +46,20 @@ class _Part:
     first: int
     edges: list[int]
     """In the file."""
+
+
+def counting(progress: Progress | None, total: int) -> OnRun:
+    """Adds up the runs of all threads and files for `progress`."""
+    done, lock = 0, threading.Lock()
+
+    def advance(nbytes: int) -> None:
+        nonlocal done
+        with lock:
+            done += nbytes
+            if progress is not None:
+                progress(done, total)
+
+    return advance
 
 
 def gaps(slabs: Sequence[Slab], file_bytes: int) -> list[tuple[int, int]]:
@@ -83,10 +99,8 @@ def scan(
     def run(parts: list[_Part]) -> None:
         base = parts[0].edges[0]
         total = parts[-1].edges[-1] - base
-        if not hasattr(local, "memory") or local.memory.nbytes < total:
-            local.memory = block(max(RUN_BYTES, total))
-        memory: memoryview = local.memory
-        files.read_into(path, base, memory[:total])
+        memory = scratch(local, total)
+        files.read_into(path, base, memory)
         for part in parts:
             found = [digest(memory[low - base : high - base]) for low, high in itertools.pairwise(part.edges)]
             on_chunks(part.slab, part.first, part.edges, found)

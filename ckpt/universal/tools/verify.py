@@ -14,7 +14,7 @@ import contextlib
 import itertools
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
@@ -29,16 +29,13 @@ from ..open import check_file, load
 from ..read import Reader
 from ..stheader import read_header
 from ..write.journal import FILE_NAME as JOURNAL
-from .scan import gaps, rest_digest, scan
+from .scan import Progress, counting, gaps, rest_digest, scan
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
 QUICK_REST_BYTES_MAX: Final = 64 << 20
 """Headers are below this; what is between slabs of a foreign file may not be."""
-
-Progress = Callable[[int, int], None]
-"""Bytes done, bytes in all. Called from any thread, one call at a time."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -59,6 +56,11 @@ def digested(checkpoint: Checkpoint) -> bool:
     """Whether full verification sees every byte of the tensors."""
     slabs = [slab for tensor in checkpoint.states.values() for slab in tensor.slabs]
     return all(slab.digests or not slab.span.nbytes for slab in slabs)
+
+
+def stored_bytes(checkpoint: Checkpoint) -> int:
+    """Payload bytes that have digests."""
+    return sum(s.span.nbytes for tensor in checkpoint.states.values() for s in tensor.slabs if s.digests)
 
 
 def verify(
@@ -129,16 +131,11 @@ class _Pass:
     def __init__(self, checkpoint: Checkpoint, mode: str, progress: Progress | None, jobs: int) -> None:
         self._checkpoint = checkpoint
         self._full = mode == "full"
-        self._progress = progress
         self._jobs = jobs
         self._findings: list[FileFault] = []
         self._lock = threading.Lock()
-        self._slabs: dict[str, list[tuple[TensorState, Slab]]] = {}
-        for tensor in checkpoint.states.values():
-            for slab in tensor.slabs:
-                self._slabs.setdefault(slab.span.file, []).append((tensor, slab))
-        self._total = sum(slab.span.nbytes for held in self._slabs.values() for _, slab in held if slab.digests)
-        self._done = 0
+        self._slabs = checkpoint.by_file()
+        self._advance = counting(progress, stored_bytes(checkpoint))
 
     def run(self) -> list[FileFault]:
         checkpoint = self._checkpoint
@@ -150,12 +147,11 @@ class _Pass:
 
     def _folder(self, root: Path, listed: Mapping[str, FileFacts], pool: ThreadPoolExecutor) -> None:
         payload = root == self._checkpoint.root
-        links = self._checkpoint.format != "holdfast" or self._checkpoint.home is not None
         names = dict(listed)
         if payload:
             for path in self._slabs:
                 names.setdefault(path, FileFacts(-1))
-        with contextlib.closing(Files(root, links=links)) as files:
+        with contextlib.closing(Files(root, links=self._checkpoint.foreign)) as files:
             for path, facts in sorted(names.items()):
                 try:
                     self._file(files, path, facts, pool, payload=payload)
@@ -204,13 +200,7 @@ class _Pass:
                     with self._lock:
                         self._add(path, low, high, tensor, "digest", "a digest differs")
 
-        def advance(nbytes: int) -> None:
-            with self._lock:
-                self._done += nbytes
-                if self._progress is not None:
-                    self._progress(self._done, self._total)
-
-        scan(files, path, [slab for _, slab in held], pool, self._jobs, compare, advance)
+        scan(files, path, [slab for _, slab in held], pool, self._jobs, compare, self._advance)
 
     def _add(self, path: str, low: int, high: int, tensor: TensorState | None, kind: str, message: str) -> None:
         name, state = tensor.key if tensor is not None else ("", "")

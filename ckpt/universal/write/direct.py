@@ -19,13 +19,12 @@ from pathlib import Path
 from typing import Final
 
 from ..disk import Disk
-from ..files import block
+from ..files import BLOCK_BYTES, scratch
 
 PAGE_BYTES: Final = 4096
 """What offset, length and memory are aligned to: no less is asked for by any disk in use."""
 DIRECT_BYTES_MIN: Final = 256 << 10
 """Each such write waits for the disk: below this the cache is quicker."""
-BLOCK_BYTES: Final = 4 << 20
 
 
 class DirectFile:
@@ -54,9 +53,7 @@ class DirectFile:
         self._disk.pwrite(self.fd, data[high - offset :], high)
 
     def _aligned(self, data: memoryview, offset: int) -> None:
-        if not hasattr(self._local, "memory"):
-            self._local.memory = block(BLOCK_BYTES)
-        memory: memoryview = self._local.memory[: data.nbytes]
+        memory = scratch(self._local, data.nbytes)
         memory[:] = data
         try:
             self._disk.pwrite(self._direct, memory, offset)

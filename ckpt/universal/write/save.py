@@ -12,7 +12,6 @@ hosts come here first.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -39,6 +38,11 @@ class Part:
     data: Buffer | Callable[[], Buffer]
     role: Role = "param"
 
+    @property
+    def tensor(self) -> TensorState:
+        """The whole that it is a part of."""
+        return TensorState(self.name, self.state, self.dtype, self.shape, role=self.role)
+
 
 Chosen = list[tuple[Part, int, int]]
 """Elements [start, stop) to take from which part."""
@@ -64,8 +68,7 @@ def choose_parts(parts: Sequence[Part]) -> dict[TensorState, Chosen]:
     plans: dict[tuple[str, str], TensorState] = {}
     held: dict[tuple[str, str], list[Part]] = {}
     for part in parts:
-        key = (part.name, part.state)
-        plan = TensorState(part.name, part.state, part.dtype, part.shape, role=part.role)
+        key, plan = (part.name, part.state), part.tensor
         if plans.setdefault(key, plan) != plan:
             raise CorruptError("two parts of one tensor disagree", name=part.name, state=part.state)
         held.setdefault(key, []).append(part)
@@ -86,7 +89,7 @@ def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:
 
 def _disjoint(plan: TensorState, parts: list[Part]) -> Chosen:
     """Which elements to take from which part, ascending and without overlap."""
-    elements, reached = math.prod(plan.shape), 0
+    elements, reached = plan.elements, 0
     found: Chosen = []
     for part in sorted(parts, key=lambda part: (part.start, -part.stop)):
         if not 0 <= part.start <= part.stop <= elements:

@@ -25,6 +25,7 @@ from ...dtypes import ITEM_BYTES
 from ..chunks import Buffer, digest
 from ..disk import Disk, explained
 from ..errors import IncompleteError, UsageError
+from ..files import BLOCK_BYTES
 from ..geometry import StridedCopy, given, region_size, united
 from ..layout import FILE_BYTES_MAX, FileLayout, make_layout, plan_digest
 from ..manifest import COMMIT
@@ -35,9 +36,6 @@ from .direct import DirectFile
 from .journal import FILE_NAME as JOURNAL
 from .journal import Journal, Packed, read_journal
 from .progress import SlabProgress
-
-BLOCK_BYTES: Final = 4 << 20
-"""Digested and written in one go: large for the disk, small enough to stay in the cache in between."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
