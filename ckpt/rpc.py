@@ -40,7 +40,7 @@ from holdfast.proto import errors
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation
 
-from .sockets import readable, user_of
+from .sockets import user_of
 
 log = logging.getLogger("holdfast.rpc")
 
@@ -200,10 +200,6 @@ class Channel:
         self.request(header, payload)
         answer, nbytes = self.answer(wait_s=wait_s)
         return answer, self.payload(nbytes)
-
-    def readable(self) -> bool:
-        """Whether bytes, the end or an error are there."""
-        return readable(self.sock)
 
     def wake(self) -> None:
         """From another thread: what its owner waits for ends. Closing it here could leave the owner waiting for

@@ -8,13 +8,6 @@
 Stands alone: needs neither a trainer of ours nor the framework that wrote the checkpoint.
 """
 
-from __future__ import annotations
+from .app import main
 
-from collections.abc import Sequence
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run `holdfast ckpt ARGV`; the exit code."""
-    from .app import run
-
-    return run(argv)
+__all__ = ["main"]

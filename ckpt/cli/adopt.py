@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from ..universal.errors import UsageError
-from ..universal.tools.adopt import adopt
+from ..universal.tools.adopt import adopt, default_home
 from .arguments import Parser
 from .console import Console, human
-from .source import home_of, open_path, resolve
+from .source import open_path, resolve
 
 EXAMPLES: Final = """\
   holdfast ckpt adopt checkpoints/global_step100
@@ -34,7 +34,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     if ours:
         raise UsageError("already of our format: there is nothing to adopt", path=str(path))
     checkpoint = open_path(path, adopted=False)
-    home = Path(arguments.out) if arguments.out else home_of(path if path.is_file() else checkpoint.root)
+    home = Path(arguments.out) if arguments.out else default_home(path if path.is_file() else checkpoint.root)
     total = sum({s.span: s.span.nbytes for t in checkpoint.states.values() for s in t.slabs}.values())
     pieces = sum(len(tensor.slabs) for tensor in checkpoint.states.values())
     value = {

@@ -17,7 +17,7 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError
 
 from ..collecting import uncollected
-from ..universal.errors import UsageError
+from ..universal.errors import CheckpointError, UsageError
 from .arguments import Parser, make_parser
 from .console import Console
 
@@ -62,16 +62,11 @@ NEXT: Final[Mapping[int, str]] = {
 }
 
 
-def usage() -> str:
-    """The text of `holdfast ckpt --help`."""
-    return USAGE.format(verbs="\n".join(f"  {name:<9} {about}" for name, (_, about) in VERBS.items()))
-
-
-def run(argv: Sequence[str]) -> int:
-    """Run one verb; the exit code."""
+def main(argv: Sequence[str]) -> int:
+    """Run `holdfast ckpt ARGV`; the exit code."""
     arguments = list(argv)
     if not arguments or arguments[0] in ("-h", "--help", "help"):
-        print(usage(), end="")
+        print(USAGE.format(verbs="\n".join(f"  {name:<9} {about}" for name, (_, about) in VERBS.items())), end="")
         return 0 if arguments else UsageError.exit_code
     try:
         return _run(arguments[0], arguments[1:])
@@ -114,7 +109,6 @@ def _run(verb: str, argv: list[str]) -> int:
 
 def exit_code(error: HoldfastError) -> int:
     """Errors of the checkpoint library say theirs; any other of ours is about what was asked for."""
-    from ..universal.errors import CheckpointError
 
     return error.exit_code if isinstance(error, CheckpointError) else UsageError.exit_code
 

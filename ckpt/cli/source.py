@@ -39,13 +39,8 @@ def resolve(text: str | Path, *, adopted: bool = True) -> tuple[Path, bool]:
     named = _pointed_to(path) if path.is_dir() else None
     if named is not None and committed(named):
         return read_latest(path), True
-    homes = [home_of(one) for one in (path, named) if one is not None]
+    homes = [default_home(one) for one in (path, named) if one is not None]
     return next(((home, True) for home in homes if adopted and committed(home)), (path, False))
-
-
-def home_of(path: Path) -> Path:
-    """Where the manifest of an adopted file or folder is."""
-    return default_home(path.absolute())
 
 
 def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
@@ -89,7 +84,7 @@ def open_reader(arguments: argparse.Namespace, path: str) -> Reader:
         raise
 
 
-def mapped(reader: Reader, layouts: list[str], given: dict[str, int], cache: int = CACHE_BYTES) -> Reader:
+def mapped(reader: Reader, layouts: list[str], given: dict[str, int], cache: int) -> Reader:
     """The checkpoint under the names and shapes of mapping files; "NAME:reverse" is one backwards."""
     from ..universal.mapping import Mapped, load_layout
 

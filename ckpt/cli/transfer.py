@@ -26,7 +26,7 @@ from ..universal.files import scratch
 from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
-from ..universal.tools.plan import Estimate, Wanted, check, estimate, jobs_within
+from ..universal.tools.plan import Estimate, Wanted, check, estimate
 from ..universal.view import blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
@@ -53,8 +53,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     native = job.spec.partition(",")[0]
     dtype = float_dtype(told["dtype"]) if kind == "hf" and told.get("dtype") else ""  # others keep the masters, too
     wanted = replace(job.wanted, kind=native if native in TARGETS else kind, masters=told.get("masters"), dtype=dtype)
-    jobs = jobs_within(arguments.jobs, arguments.max_memory, lambda n: _estimate(reader, job, wanted, n).memory)
-    found = _estimate(reader, job, wanted, jobs)
+    for jobs in range(arguments.jobs, 0, -1):  # as many as fit into memory; at least one
+        found = estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
+        if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
+            break
     if arguments.dry_run:
         value = {"dry_run": True, "path": str(job.target), "jobs": jobs, **found.as_json()}
         console.result(value, _plan_lines(found, job, jobs))
@@ -63,29 +65,20 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         console.note(note)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     written = {}
+    disk = Unsynced() if arguments.no_sync else Disk()
     with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read):
         if kind == OURS:
             agree(reader, allow_lossy=arguments.allow_lossy)
-            written["bytes_written"] = write_ours(reader, job, arguments, jobs)
+            written["bytes_written"] = write_ours(reader, job, arguments, jobs, disk)
         else:
             from ..formats.registry import write_as
 
-            lossy = bool(arguments.allow_lossy)
-            write_as(job.spec, reader, job.target, allow_lossy=lossy, disk=disk_of(arguments), **job.more)
+            write_as(job.spec, reader, job.target, allow_lossy=arguments.allow_lossy, disk=disk, **job.more)
     value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written}
     lost = [f"left out: {line}" for line in (*found.losses, *found.unasked)]
     text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
     console.result(value, [*lost, text])
     return 0
-
-
-def disk_of(arguments: argparse.Namespace) -> Disk:
-    """What writes: durable on return, unless --no-sync."""
-    return Unsynced() if arguments.no_sync else Disk()
-
-
-def _estimate(reader: Reader, job: Transfer, wanted: Wanted, jobs: int) -> Estimate:
-    return estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
 
 
 def _told(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, Any]:
@@ -103,12 +96,12 @@ def _told(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, 
 
 
 def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
-    fits = "" if found.bytes_written <= found.free else "  NOT ENOUGH"
+    fits = "" if found.bytes_written <= found.free_bytes else "  NOT ENOUGH"
     return [
         f"would write {job.target} as {job.spec}: {found.tensors} tensors",
         f"  read    {human(found.bytes_read)}",
-        f"  write   {human(found.bytes_written)} ({human(found.free)} free){fits}",
-        f"  memory  about {human(found.memory)} with {jobs} jobs",
+        f"  write   {human(found.bytes_written)} ({human(found.free_bytes)} free){fits}",
+        f"  memory  about {human(found.memory_bytes)} with {jobs} jobs",
         f"  time    about {duration(found.seconds)} on an ordinary disk",
         *(f"  note    {note}" for note in (*found.notes, *found.unasked)),
         *(f"  loses   {loss}" for loss in found.losses),
@@ -118,12 +111,12 @@ def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
 # ---- our own format -----------------------------------------------------------------------------------------
 
 
-def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, jobs: int) -> int:
+def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, jobs: int, disk: Disk) -> int:
     """Stream every tensor into a checkpoint of our format; the bytes that were not there from a write before."""
     how = {name: getattr(arguments, name) for name in ("archive", "tile", "resume")}
     options = WriteOptions(direct=True, jobs=jobs, **how)
     source = reader.checkpoint
-    with Writer(job.target, options, disk_of(arguments)) as writer:
+    with Writer(job.target, options, disk) as writer:
         writer.begin(source.states.values())
         _copy_all(reader, writer, source.states.values(), jobs)
         written = writer.bytes_written
@@ -133,7 +126,7 @@ def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, job
     return written
 
 
-def details_of(checkpoint: Checkpoint, parents: tuple[str, ...] = ()) -> Details:
+def details_of(checkpoint: Checkpoint, parents: tuple[str, ...]) -> Details:
     """All that is no tensor. Topics that cannot be file names go together under one that can."""
     topics = {key: value for key, value in checkpoint.metadata.items() if TOPIC.match(key)}
     if isinstance(topics.get("source"), dict):  # what was left there is gone, and was agreed to

@@ -13,6 +13,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -113,7 +114,7 @@ TARGETS: Final[Mapping[str, Kind]] = {
     ),
     "deepspeed-universal": Kind(_late("deepspeed.universal_write", "write"), ("",), {"tag": str}),
     "dcp": Kind(_late("dcp.write", "write"), ("",), DCP_OPTIONS),
-    "fsdp2": Kind(_late("dcp.write", "write"), ("",), DCP_OPTIONS),
+    "fsdp2": Kind(partial(_late("dcp.write", "write"), fsdp2=True), ("",), DCP_OPTIONS),
     "hf": Kind(_late("safetensors", "write"), ("",), {"dtype": str, "file_bytes": int, "masters": bool}),
     "torch": Kind(_late("torch_files.state_dict", "write"), ("",), {"masters": bool}),
 }
@@ -149,7 +150,7 @@ def _value(name: str, text: str, kind: type) -> Any:
     raise UsageError("an option of the wrong kind", option=name, value=text, wanted=kind.__name__)
 
 
-def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lossy: bool = False, **more: Any) -> None:
+def write_as(target: str, reader: Reader, path: Path | str, *, allow_lossy: bool = False, **more: Any) -> None:
     """Write what `reader` reads to `path`, natively. Nothing is at `path` unless all of it is.
 
     `more` goes to the format's writer (such as `disk`). Our own format has its own Writer, in ckpt/universal.
@@ -161,7 +162,7 @@ def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lo
     from .source import Presented
 
     agree(reader, allow_lossy=allow_lossy)
-    wanted = parse_target(target) if isinstance(target, str) else target
+    wanted = parse_target(target)
     keeps = keeps_of(wanted.kind)
     uneven = () if allow_lossy or keeps.apart else (*unevenness(reader.checkpoint),)
     if uneven:
@@ -169,6 +170,4 @@ def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lo
     options = {**wanted.options, **more}
     if wanted.variant:
         options["variant"] = wanted.variant
-    if wanted.kind == "fsdp2":
-        options["fsdp2"] = True
     TARGETS[wanted.kind].write(Presented(reader, keeps), Path(path), **options)

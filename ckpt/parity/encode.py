@@ -213,16 +213,11 @@ class Encoder:
             return False
         if self._store.open_step()[0] != step and self._spare(step):
             return False
-        if not self._open(duty, step, sealed):
-            return False
-        self._fill(duty, step, records)
-        return True
-
-    def _open(self, duty: Duty, step: int, sealed: Mapping[int, Sealed]) -> bool:
         try:
-            self._store.open(duty.placement.number, step, sealed)
+            self._store.open(number, step, sealed)
         except SnapshotIncomplete:
             return False  # finished, and not sealed yet; or a newer one was pushed here
+        self._fill(duty, step, records)
         return True
 
     def _fill(self, duty: Duty, step: int, records: Mapping[int, Found]) -> None:
@@ -256,7 +251,7 @@ class Encoder:
         """Wait until its encoder has delivered that chunk. True: it does not; fetch it."""
         progress, deadline = -1, 0.0
         while not self._ended.is_set():
-            found, _, now = self._store.open_step()
+            found, now = self._store.open_step()
             if found != step:
                 if found > step:
                     raise SnapshotIncomplete("a newer step is being protected", step=step, newer=found)

@@ -22,6 +22,7 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation
 
 from ..rpc import Channel, Key, connect
+from ..sockets import readable
 from .changes import ChangeCounter
 from .options import ProtectorOptions
 from .record import SealRecord
@@ -144,7 +145,7 @@ class Peers:
             idle = self._idle.get(host, [])
             while idle and not patience_s:
                 channel = idle.pop()
-                if not channel.readable():  # it would be ended, or say something that nobody asked
+                if not readable(channel.sock):  # it would be ended, or say something that nobody asked
                     return channel
                 channel.close()
         if address is None:

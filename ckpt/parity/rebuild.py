@@ -221,8 +221,8 @@ class SlotRebuild:
         return _ImagePart(reader, blocks, named)
 
     def _decode(self, found: Survey) -> str:
-        """From parity, under any placement that has it."""
-        for number in found.parity_numbers():
+        """From parity, under any placement that has it, the newest first."""
+        for number in sorted(found.parity, reverse=True):
             try:
                 layout = SurveyedStripes.of(self.sources, self.store, found, number)
                 target = self._begin(sealed := self._checked(layout.mirrored(self.slot)))
@@ -313,7 +313,7 @@ class SlotRebuild:
             half.finish()
             if self.client.seal(self.slot, target.index, target.memory, half.peek()[2], digest):
                 return
-        _spoil(half)
+        half.begin(0, bytes(32), 0, (), None)  # so that nobody is offered what came out wrong
         raise SnapshotCorrupt(
             "rebuilt other bytes than were sealed", slot=self.slot, step=self.step, failed=self._failed
         )
@@ -337,8 +337,9 @@ class RebuildTurns:
         """Slot -> when it was asked for, its step, and who is at it."""
 
     @contextlib.contextmanager
-    def turn(self, rebuild: SlotRebuild, slot: int, step: int) -> Iterator[None]:
+    def turn(self, rebuild: SlotRebuild) -> Iterator[None]:
         """Wait for it, and have it during the block. SnapshotIncomplete: another step was asked for since."""
+        slot, step = rebuild.slot, rebuild.step
         with self._changed:
             order = next(self._orders)
             while slot in self._running:
@@ -362,11 +363,6 @@ def least_needed(halves: Iterable[int], held: Iterable[HalfInfo]) -> int:
     """The one of `halves` to fill: one that holds nothing whole, else the older. `held`: what is in the slot."""
     whole = {info.half: info.step for info in held if info.whole}
     return min(halves, key=lambda half: (half in whole, whole.get(half, -1), half))
-
-
-def _spoil(half: Half) -> None:
-    """Begin again, so that nobody is offered what came out wrong."""
-    half.begin(0, bytes(32), 0, (), None)
 
 
 def _table(sealed: Sealed) -> Table:

@@ -239,11 +239,11 @@ class Protector:
                 deadline=deadline,
             )
             try:
-                with self._turns.turn(rebuild, slot, step):
+                with self._turns.turn(rebuild):
                     rebuilt = rebuild.run()
             except PeerLost as error:
                 raise SnapshotError(error.message, **error.fields) from error
-        return {**asdict(rebuilt), "shards": list(rebuilt.shards)}
+        return asdict(rebuilt)
 
     def _keep(self, call: Call) -> dict[str, Any]:
         self._store.keep = call.integer("step")

@@ -156,13 +156,11 @@ class ParityStore:
             if self._page.load() != word:
                 self._page.store(*word)
 
-    def open_step(self) -> tuple[int, int, int]:
-        """(step, chunks that lack, progress) of the fill that is open; (-1, 0, 0): none is, or an early one."""
+    def open_step(self) -> tuple[int, int]:
+        """(step, progress) of the fill that is open; (-1, 0): none is, or an early one."""
         with self._lock:
             fill = self._fill
-            if fill is None or fill.early:
-                return -1, 0, 0
-            return fill.step, len(fill.remaining), fill.progress
+            return (-1, 0) if fill is None or fill.early else (fill.step, fill.progress)
 
     def lacks(self, stripe: int, index: int) -> bool:
         """Whether the open fill waits for that chunk."""

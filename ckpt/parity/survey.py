@@ -46,10 +46,6 @@ class Survey:
     avoid: set[int] = field(default_factory=set)
     """Hosts that failed somebody since: asked last."""
 
-    def parity_numbers(self) -> list[int]:
-        """Placements with parity of the step, the newest first."""
-        return sorted(self.parity, reverse=True)
-
 
 def survey(sources: Sources, step: int) -> Survey:
     """Ask all hosts at once."""

@@ -142,7 +142,9 @@ class MultiHostSaver(Saver):
     def _leading(self, held: Holdings) -> bool:
         """Whether this host leads. When it begins to, it removes what others left, and sees what is saved."""
         if 0 in held and not self._leads:
-            self._remove_leftovers()
+            # A host that lives still loses its attempt by this, and nothing else.
+            for path in interrupted(self._options.folder):
+                self._remove(path)
             self._saved = self._newest_saved()
             self._next = next_due(self._saved, self._options.every)
             log.info("leads: step %d is saved, %d is next", self._saved, self._next)
@@ -262,11 +264,6 @@ class MultiHostSaver(Saver):
         with Writer(self._options.folder / name_of(step), disk=self._disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self._disk))
             return writer.commit(details)
-
-    def _remove_leftovers(self) -> None:
-        """What attempts of hosts that are gone left; one that lives still loses its attempt, and nothing else."""
-        for path in interrupted(self._options.folder):
-            self._remove(path)
 
     def _remove(self, folder: Path) -> None:
         try:

@@ -124,54 +124,51 @@ def _slab(slab: Slab) -> dict[str, Any]:
     return value
 
 
-def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any], label: str) -> Checkpoint:
-    """The checkpoint of a parsed manifest. `metadata`: the parsed state/*.json, by topic."""
-    with _expected(label):
-        return _decode(value, home, root, metadata, label)
-
-
 @contextlib.contextmanager
-def _expected(label: str) -> Iterator[None]:
+def _expected() -> Iterator[None]:
     """What is not as expected inside is a fault of the manifest, not of ours."""
     try:
         yield
     except (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError) as error:
         reason = f"{type(error).__name__}: {error}"[:200]
-        raise CorruptError("a manifest that is not one", file=label, reason=reason) from error
+        raise CorruptError("a manifest that is not one", file=MANIFEST, reason=reason) from error
 
 
-def topics(value: Any, label: str) -> tuple[tuple[str, ...], str, dict[str, FileFacts]]:
+def topics(value: Any) -> tuple[tuple[str, ...], str, dict[str, FileFacts]]:
     """Before decode(): the topics of the metadata, the base ("" unless adopted), the files of the folder itself."""
     if not isinstance(value, dict) or value.get("format") != FORMAT:
-        raise CorruptError("not a manifest of ours", file=label)
+        raise CorruptError("not a manifest of ours", file=MANIFEST)
     if value.get("version") != VERSION:
         raise UsageError(
-            "a manifest of another version: a newer holdfast can read it", file=label, version=value.get("version")
+            "a manifest of another version: a newer holdfast can read it", file=MANIFEST, version=value.get("version")
         )
     listed, base = value.get("metadata"), value.get("base", "")
     if not isinstance(listed, list) or any(not isinstance(t, str) or not TOPIC.match(t) for t in listed):
-        raise CorruptError("topics of metadata that cannot be", file=label)
+        raise CorruptError("topics of metadata that cannot be", file=MANIFEST)
     if not isinstance(base, str) or "\0" in base:
-        raise CorruptError("a base that is no path", file=label)
-    with _expected(label):
-        return tuple(listed), base, _decode_facts(value.get("own_files" if base else "files"), label)
+        raise CorruptError("a base that is no path", file=MANIFEST)
+    with _expected():
+        return tuple(listed), base, _decode_facts(value.get("own_files" if base else "files"))
 
 
-def _decode(value: Any, home: Path, root: Path, metadata: Mapping[str, Any], label: str) -> Checkpoint:
+@_expected()
+def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any]) -> Checkpoint:
+    """The checkpoint of a parsed manifest. `metadata`: the parsed state/*.json, by topic."""
     if (value["layout"] == "holdfast") == ("base" in value):
-        raise CorruptError("a manifest of our own files has no base, any other has one", file=label)
+        raise CorruptError("a manifest of our own files has no base, any other has one", file=MANIFEST)
     tensors = [_decode_tensor(item) for item in _list(value["tensors"])]
     states = {tensor.key: tensor for tensor in tensors}
     if len(states) != len(tensors):
-        raise CorruptError("a tensor listed twice", file=label)
-    files = _decode_facts(value["files"], label)
+        raise CorruptError("a tensor listed twice", file=MANIFEST)
+    files = _decode_facts(value["files"])
     for tensor in tensors:
+        where = {"name": tensor.name, "state": tensor.state}
         for slab in tensor.slabs:
             facts = files.get(slab.span.file)
             if facts is None:
-                raise IncompleteError("a slab in a file that is not listed", **_where(tensor), file=slab.span.file)
+                raise IncompleteError("a slab in a file that is not listed", **where, file=slab.span.file)
             if slab.span.stop > facts.nbytes:
-                raise CorruptError("a slab beyond the end of its file", **_where(tensor), file=slab.span.file)
+                raise CorruptError("a slab beyond the end of its file", **where, file=slab.span.file)
     return Checkpoint(
         root=root,
         format=_text(value["layout"]),
@@ -188,17 +185,13 @@ def _decode(value: Any, home: Path, root: Path, metadata: Mapping[str, Any], lab
         id=_text(value["id"]),
         home=home if root != home else None,
         files=files,
-        own_files=_decode_facts(value["own_files"], label) if "base" in value else {},
+        own_files=_decode_facts(value["own_files"]) if "base" in value else {},
     )
 
 
-def _where(tensor: TensorState) -> dict[str, object]:
-    return {"name": tensor.name, "state": tensor.state}
-
-
-def _decode_facts(value: Any, label: str) -> dict[str, FileFacts]:
+def _decode_facts(value: Any) -> dict[str, FileFacts]:
     if not isinstance(value, dict):
-        raise CorruptError("a manifest without files", file=label)
+        raise CorruptError("a manifest without files", file=MANIFEST)
     found = {}
     for path, facts in value.items():
         if not safe_path(path) or not isinstance(facts, dict):

@@ -56,7 +56,7 @@ def load(home: Path, problem: Callable[[CheckpointError], None]) -> Checkpoint:
     manifest = _read(home, MANIFEST, MANIFEST_BYTES_MAX)
     check_commit(commit, manifest)
     value = parse_canonical(manifest, MANIFEST)
-    listed, base, own = topics(value, MANIFEST)
+    listed, base, own = topics(value)
     metadata: dict[str, Any] = {}
     for topic in listed:
         path = f"state/{topic}.json"
@@ -65,7 +65,7 @@ def load(home: Path, problem: Callable[[CheckpointError], None]) -> Checkpoint:
         except CheckpointError as error:
             problem(error)
     root = Path(os.path.normpath(home / base)) if base else home
-    checkpoint = decode(value, home=home, root=root, metadata=metadata, label=MANIFEST)
+    checkpoint = decode(value, home=home, root=root, metadata=metadata)
     validate(checkpoint)
     if not base:
         _refuse_overlaps(checkpoint)

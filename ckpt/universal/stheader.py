@@ -15,6 +15,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from .model import ELEMENTS_MAX, RANK_MAX
 HEADER_BYTES_MAX: Final = 100_000_000
 """The reference reader's own limit."""
 ENTRIES_MAX: Final = 1_000_000
+_ORDER: Final = attrgetter("offset", "nbytes", "name")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +47,6 @@ class Header:
     entries: tuple[HeaderEntry, ...]
     """In the order of their bytes."""
     metadata: Mapping[str, str]
-    data_start: int
-    """Where data begins; equal to the bytes of the header with its length."""
 
 
 def read_header(path: Path) -> Header:
@@ -68,7 +68,7 @@ def parse_header(data: bytes, file_bytes: int, label: str) -> Header:
     if not isinstance(metadata, dict) or any(not isinstance(text, str) for text in metadata.values()):
         raise CorruptError("metadata that is not text", file=label)
     start = 8 + len(data)
-    entries = sorted((_entry(name, facts, start, label) for name, facts in value.items()), key=_order)
+    entries = sorted((_entry(name, facts, start, label) for name, facts in value.items()), key=_ORDER)
     reached = start
     for entry in entries:
         if entry.offset != reached:
@@ -78,11 +78,7 @@ def parse_header(data: bytes, file_bytes: int, label: str) -> Header:
         raise CorruptError(
             "a file whose size is not that of its tensors", file=label, bytes=file_bytes, expected=reached
         )
-    return Header(tuple(entries), metadata, start)
-
-
-def _order(entry: HeaderEntry) -> tuple[int, int, str]:
-    return entry.offset, entry.nbytes, entry.name
+    return Header(tuple(entries), metadata)
 
 
 def _count(value: Any) -> bool:
@@ -105,12 +101,10 @@ def _entry(name: str, facts: Any, start: int, label: str) -> HeaderEntry:
     return HeaderEntry(name, dtype, tuple(shape), start + offsets[0], nbytes)
 
 
-def build_header(
-    tensors: Sequence[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str], *, pad_to: int = 64
-) -> bytes:
+def build_header(tensors: Sequence[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str]) -> bytes:
     """The first bytes of a file whose data is `tensors`, (name, dtype, shape, bytes), side by side in this order.
 
-    Padded with blanks, as the format allows, so that data begins at a multiple of `pad_to`.
+    Padded with blanks, as the format allows, so that data begins at a multiple of 64 bytes.
     """
     listed: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
     reached = 0
@@ -118,5 +112,5 @@ def build_header(
         listed[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [reached, reached + nbytes]}
         reached += nbytes
     data = json.dumps(listed, separators=(",", ":"), ensure_ascii=False).encode()
-    data += b" " * (-(8 + len(data)) % pad_to)
+    data += b" " * (-(8 + len(data)) % 64)
     return len(data).to_bytes(8, "little") + data

@@ -42,7 +42,7 @@ def test_more_ranks_than_elements_leave_ranks_that_hold_only_padding() -> None:
 
 
 def test_a_sharded_group_pads_each_parameter_by_itself() -> None:
-    parts = [shard_group(["a", "b"], [7, 1], 3, rank) for rank in range(3)]
+    parts = [shard_group([7, 1], 3, rank) for rank in range(3)]
     assert [[(run.start, run.stop, run.pad) for run in part.runs] for part in parts] == [
         [(0, 3, 0), (0, 1, 0)],
         [(3, 6, 0), (1, 1, 1)],

@@ -331,7 +331,7 @@ def test_a_rebuild_of_another_step_ends_the_one_before_and_begins_when_that_has_
     )
 
     def ask() -> None:
-        with turns.turn(after, 1, 4):
+        with turns.turn(after):
             begun.set()
 
     def go_on() -> None:
@@ -339,7 +339,7 @@ def test_a_rebuild_of_another_step_ends_the_one_before_and_begins_when_that_has_
             before._patience()
 
     thread = threading.Thread(target=ask)
-    with turns.turn(before, 1, 5):
+    with turns.turn(before):
         thread.start()
         with pytest.raises(SnapshotIncomplete):
             go_on()

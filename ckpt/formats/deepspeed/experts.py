@@ -11,7 +11,7 @@ partition of each rank. Rank r has expert-parallel rank r % ep, and shares its e
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -20,11 +20,10 @@ from ...universal.errors import CorruptError
 from ..building import Builder
 from ..torch_files.read import Stored, is_counts, read_torch
 from .files import DeepSpeedFiles, check_layers
-from .modules import shapes_of
+from .modules import Shapes, shapes_of
+from .zero import Rename
 
 LOCAL: Final = re.compile(r"(.*deepspeed_moe\.experts\.deepspeed_experts)\.(\d+)\.(.+)")
-Rename = Callable[[str], str]
-Shapes = Mapping[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True, slots=True)

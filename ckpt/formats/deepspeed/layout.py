@@ -82,7 +82,7 @@ def flat_group(names: Sequence[str], sizes: Sequence[int], world: int, rank: int
     return FlatTensor(tuple(runs), tail, tuple(fragments))
 
 
-def shard_group(names: Sequence[str], sizes: Sequence[int], world: int, rank: int) -> FlatTensor:
+def shard_group(sizes: Sequence[int], world: int, rank: int) -> FlatTensor:
     """ZeRO-3."""
     runs = []
     for index, count in enumerate(sizes):
@@ -120,7 +120,7 @@ class TargetWorld:
                 experts.setdefault(match[1], {}).setdefault(int(match[2]), []).append(name)
         experts = {prefix: dict(sorted(found.items())) for prefix, found in experts.items()}
         counts = {len(found) for found in experts.values()}
-        ep = ep or (_source_ep(checkpoint, counts) if dp % max(_source_ep(checkpoint, counts), 1) == 0 else 1)
+        ep = ep or (_source_ep(checkpoint) if dp % max(_source_ep(checkpoint), 1) == 0 else 1)
         if experts and (dp % ep or any(count % ep for count in counts)):
             raise UsageError("experts and ranks do not divide by ep", ep=ep, dp=dp, experts=sorted(counts))
         sizes = {name: value_of(checkpoint, name).elements for name in names}
@@ -190,7 +190,7 @@ class TargetWorld:
         return [*found, now] if now else found
 
 
-def _source_ep(checkpoint: Checkpoint, counts: set[int]) -> int:
+def _source_ep(checkpoint: Checkpoint) -> int:
     for group in checkpoint.groups:
         name = str(group.hyper.get("name", ""))
         if name.startswith("ep_size_") and name.removeprefix("ep_size_").isdigit():

@@ -245,9 +245,8 @@ def _group12(
         parts = [_partition(opened.root, inners[rank], index, files[rank]) for rank in ranks]
         opened.odd.update(*(part.odd for part in parts))
         mappings = [inners[rank].get("param_slice_mappings") for rank in ranks]
-        if shuffled and not aligned:
-            recomputed(builder, shapes, parts, rename)
-        elif all(isinstance(mapping, (list, tuple)) and index < len(mapping) for mapping in mappings):
+        mapped = all(isinstance(mapping, (list, tuple)) and index < len(mapping) for mapping in mappings)
+        if mapped and (aligned or not shuffled):
             pairs = [(p, m[index]) for p, m in zip(parts, mappings, strict=True) if m is not None]
             sliced(builder, shapes, pairs, rename)
         else:

@@ -44,8 +44,8 @@ from .write import (
 )
 
 
-def write(reader: Reader, target: Path, *, tag: str = "", dtype: str = "", disk: Disk | None = None) -> None:
-    """A folder of states by parameter; `dtype`: of the weights in the model files."""
+def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = None) -> None:
+    """A folder of states by parameter."""
     checkpoint = reader.checkpoint
     names = [name for group in checkpoint.groups for name in group.params]
     if not names:
@@ -59,9 +59,7 @@ def write(reader: Reader, target: Path, *, tag: str = "", dtype: str = "", disk:
         raise UsageError("not a name for a tag", tag=tag)
     layout = TargetWorld.of(checkpoint, dp=1, ep=1, sub_group=SUB_GROUP)
     with Folder(target, disk=disk) as folder:
-        job = DeepSpeedTarget(
-            reader, folder.folder(tag), folder.disk, 1, layout, weights_dtype(checkpoint, dtype), bool(dtype)
-        )
+        job = DeepSpeedTarget(reader, folder.folder(tag), folder.disk, 1, layout, weights_dtype(checkpoint, ""))
         hints = hints_of(checkpoint)
         write_models12(job)
         if not layout.layers:

@@ -275,17 +275,12 @@ def group_states(checkpoint: Checkpoint, names: list[str]) -> tuple[list[str], f
     return states, checkpoint.steps.get(names[0])
 
 
-def _scaler(job: DeepSpeedTarget) -> Any:
-    saved = (job.checkpoint.metadata.get("scaler") or {}).get("state")
-    if isinstance(saved, dict) and str(saved.get("$object", "")).startswith("deepspeed."):
-        return unplain(saved)
-    return Construct(SCALER, (), {"cur_scale": 1.0, "dynamic": False}, new=True)
-
-
 def head_of(job: DeepSpeedTarget) -> dict[str, Any]:
     saved = (job.checkpoint.metadata.get("scaler") or {}).get("state")
     dynamic = bool((saved.get("state") or {}).get("dynamic")) if isinstance(saved, dict) else False
-    return {"loss_scaler": _scaler(job), "dynamic_loss_scale": dynamic, "overflow": False}
+    theirs = isinstance(saved, dict) and str(saved.get("$object", "")).startswith("deepspeed.")
+    scaler = unplain(saved) if theirs else Construct(SCALER, (), {"cur_scale": 1.0, "dynamic": False}, new=True)
+    return {"loss_scaler": scaler, "dynamic_loss_scale": dynamic, "overflow": False}
 
 
 def clip_of(job: DeepSpeedTarget) -> dict[str, Any]:
@@ -343,7 +338,7 @@ def write_models3(job: DeepSpeedTarget) -> None:
         slices = Ordered()
         for name in common["frozen_param_shapes"]:
             value = value_of(checkpoint, name)
-            shard = shard_group([name], [value.elements], layout.dp, rank)
+            shard = shard_group([value.elements], layout.dp, rank)
             slices[name] = shard.tensor(job.reader, [name], value.state)
         model = {"module": module, **common, "param_shapes": shapes, "frozen_param_fragments": slices}
         name = f"zero_pp_rank_{rank}_mp_rank_{job.mp(0):02d}_model_states.pt"
@@ -364,7 +359,7 @@ def _optim3(job: DeepSpeedTarget, rank: int) -> dict[str, Any]:
     subs = layout.all_sub_groups()
     flats, state = [], {}
     for number, (_, names) in enumerate(subs):
-        shard = shard_group(names, [layout.sizes[name] for name in names], layout.dp, rank)
+        shard = shard_group([layout.sizes[name] for name in names], layout.dp, rank)
         states, step = group_states(checkpoint, names)
         flats.append(shard.tensor(job.reader, names, MASTER))
         entry = {"step": scalar(step)} if step is not None else {}

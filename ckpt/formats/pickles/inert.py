@@ -100,10 +100,6 @@ def _bytes(args: tuple[Any, ...]) -> object:
     return b""
 
 
-def _defaults(args: tuple[Any, ...]) -> object:
-    return {}
-
-
 def _path(args: tuple[Any, ...]) -> object:
     if not all(isinstance(part, str) for part in args):
         raise CorruptError("a path made from something else than text")
@@ -112,7 +108,7 @@ def _path(args: tuple[Any, ...]) -> object:
 
 PLAIN: Final[Mapping[tuple[str, str], Make]] = {
     ("collections", "OrderedDict"): _ordered,
-    ("collections", "defaultdict"): _defaults,
+    ("collections", "defaultdict"): lambda args: {},
     ("torch", "Size"): _sequence,
     ("builtins", "set"): _set,
     ("builtins", "frozenset"): _set,

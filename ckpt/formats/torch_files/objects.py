@@ -52,12 +52,6 @@ def unused(name: str, taken: Collection[Any]) -> str:
     return name
 
 
-def known(name: str) -> Global:
-    """A name from the list, in two parts."""
-    module, _, short = name.rpartition(".")
-    return Global(module, short)
-
-
 def unplain(value: Any, reader: Reader | None = None) -> Any:
     """The value with its objects; tensors are taken from `reader`."""
     if isinstance(value, list):
@@ -74,7 +68,7 @@ def unplain(value: Any, reader: Reader | None = None) -> Any:
         args = tuple(unplain(item, reader) for item in value.get("args") or ())
         state = unplain(value.get("state"), reader)
         # A Counter is made by a call; objects with a state by __new__, as Python pickles them.
-        return Construct(known(value["$object"]), args, state, new=state is not None)
+        return Construct(Global(*value["$object"].rsplit(".", 1)), args, state, new=state is not None)
     return {_key(key): unplain(item, reader) for key, item in value.items()}
 
 

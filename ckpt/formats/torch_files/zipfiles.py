@@ -39,7 +39,6 @@ class ZipMember(NamedTuple):
     name: str
     header: int
     nbytes: int
-    crc32: int
 
 
 class Archive:
@@ -103,7 +102,7 @@ class Archive:
             if at + CENTRAL.size > len(data):
                 raise self._corrupt("a zip directory that ends too early")
             # fmt: off
-            (magic, _, _, flags, method, _, _, crc, packed, nbytes,
+            (magic, _, _, flags, method, _, _, _, packed, nbytes,
              name_bytes, extra_bytes, comment_bytes, disk, _, _, header) = CENTRAL.unpack_from(data, at)
             # fmt: on
             behind = at + CENTRAL.size + name_bytes
@@ -117,7 +116,7 @@ class Archive:
                 raise self._corrupt("a zip member that is compressed, encrypted or elsewhere", member=name)
             if name in found:
                 raise self._corrupt("a zip with a name twice", member=name)
-            member = found[name] = ZipMember(name, self.start + header, nbytes, crc)
+            member = found[name] = ZipMember(name, self.start + header, nbytes)
             ordered = ordered and member.header >= reached
             reached = member.header + LOCAL.size + name_bytes + nbytes
             at = end

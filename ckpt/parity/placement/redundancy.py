@@ -208,7 +208,31 @@ class Placement:
     @staticmethod
     def from_json(text: str) -> Placement:
         """The placement that a peer sent; ProtocolViolation for anything that `to_json` cannot have written."""
-        return _read(text)
+        if len(text) > TEXT_MAX:
+            raise ProtocolViolation("placement is too long", characters=len(text), most=TEXT_MAX)
+        try:
+            value = json.loads(text)
+        except (ValueError, RecursionError) as error:
+            raise ProtocolViolation(f"placement is not JSON: {str(error)[:100]}") from None
+        if type(value) is not dict or value.keys() != _FIELDS:
+            raise ProtocolViolation("placement has other fields than it should")
+        _int(value["format"], FORMAT, FORMAT)
+        k, m = _int(value["k"], 0, SHARDS_MAX), _int(value["m"], 0, SHARDS_MAX)
+        try:
+            Redundancy(k, m)
+        except ConfigError as error:
+            raise ProtocolViolation(f"placement: {error.message}") from None
+        chunk = _int(value["chunk"], 1, NUMBER_MAX)
+        hosts = tuple(_host(entry) for entry in _list(value["hosts"], 1, HOSTS_MAX))
+        slots = tuple(_slot(entry) for entry in _list(value["slots"], 0, SLOTS_MAX))
+        _ascending([host.host for host in hosts], "hosts")
+        _ascending([slot.slot for slot in slots], "slots")
+        known = {host.host for host in hosts}
+        if any(slot.host not in known for slot in slots):
+            raise ProtocolViolation("placement has a slot on a host that it does not list")
+        warnings = tuple(_text(line, _WARNING_CHARS_MAX) for line in _list(value["warnings"], 0, _WARNINGS_MAX))
+        stripes = _stripes(value["stripes"], Redundancy(k, m), chunk, slots, known)
+        return Placement(_int(value["number"], 0, NUMBER_MAX), k, m, chunk, stripes, slots, hosts, warnings)
 
 
 FORMAT: Final = 1
@@ -251,34 +275,6 @@ def replica_sets(slots: tuple[SlotInfo, ...]) -> Sets:
 
 
 # ---- reading what a peer sent -----------------------------------------------------------------------------
-
-
-def _read(text: str) -> Placement:
-    if len(text) > TEXT_MAX:
-        raise ProtocolViolation("placement is too long", characters=len(text), most=TEXT_MAX)
-    try:
-        value = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ProtocolViolation(f"placement is not JSON: {str(error)[:100]}") from None
-    if type(value) is not dict or value.keys() != _FIELDS:
-        raise ProtocolViolation("placement has other fields than it should")
-    _int(value["format"], FORMAT, FORMAT)
-    k, m = _int(value["k"], 0, SHARDS_MAX), _int(value["m"], 0, SHARDS_MAX)
-    try:
-        Redundancy(k, m)
-    except ConfigError as error:
-        raise ProtocolViolation(f"placement: {error.message}") from None
-    chunk = _int(value["chunk"], 1, NUMBER_MAX)
-    hosts = tuple(_host(entry) for entry in _list(value["hosts"], 1, HOSTS_MAX))
-    slots = tuple(_slot(entry) for entry in _list(value["slots"], 0, SLOTS_MAX))
-    _ascending([host.host for host in hosts], "hosts")
-    _ascending([slot.slot for slot in slots], "slots")
-    known = {host.host for host in hosts}
-    if any(slot.host not in known for slot in slots):
-        raise ProtocolViolation("placement has a slot on a host that it does not list")
-    warnings = tuple(_text(line, _WARNING_CHARS_MAX) for line in _list(value["warnings"], 0, _WARNINGS_MAX))
-    stripes = _stripes(value["stripes"], Redundancy(k, m), chunk, slots, known)
-    return Placement(_int(value["number"], 0, NUMBER_MAX), k, m, chunk, stripes, slots, hosts, warnings)
 
 
 def _stripes(

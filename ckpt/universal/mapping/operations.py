@@ -16,9 +16,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from ..convert import NUMPY, lossless
+from ..convert import FLOATS, NUMPY, lossless
 from ..errors import MappingError
 from .expression import evaluate
 from .nodes import Cast, Concat, Factor, Merge, Node, Pad, Same, Scale, Shape, Slice, Transpose, Unpadded
@@ -203,16 +204,11 @@ def _split(op: Op, part: MappedTensor, context: Context) -> list[MappedTensor]:
     groups, sizes = _ungrouping(op, length, count, context)
     if groups <= 0 or groups * sum(sizes) != length:
         raise context.fail("sizes that do not add up to the tensor", expected=groups * sum(sizes), found=length)
-    found: list[MappedTensor] = []
-    at = 0
-    rows = node if groups == 1 else Factor(node, axis, groups, sum(sizes))
-    for size in sizes:
-        if groups == 1:
-            found.append(MappedTensor(Slice(node, axis, at, at + size), part.dtype))
-        else:
-            found.append(MappedTensor(Merge(Slice(rows, axis + 1, at, at + size), axis), part.dtype))
-        at += size
-    return found
+    ranges = pairwise(accumulate(sizes, initial=0))
+    if groups == 1:
+        return [MappedTensor(Slice(node, axis, low, high), part.dtype) for low, high in ranges]
+    rows = Factor(node, axis, groups, sum(sizes))
+    return [MappedTensor(Merge(Slice(rows, axis + 1, low, high), axis), part.dtype) for low, high in ranges]
 
 
 def _ungrouping(op: Op, length: int, count: int, context: Context) -> tuple[int, list[int]]:
@@ -342,7 +338,7 @@ def _scaled(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
     powers = {**POWERS, **op.told.get("powers", {})}
     if context.state not in powers:
         raise context.fail("no power is known for this state: write it in powers", by=op.told["by"])
-    if part.dtype not in ("BF16", "F16", "F32", "F64"):
+    if part.dtype not in FLOATS:
         raise context.fail("only floats can be scaled", dtype=part.dtype)
     by = op.told["by"]
     factor = float(by if isinstance(by, float) else evaluate(by, context.values))

@@ -10,6 +10,7 @@ Only matches and substitutes. Invariant: what a pattern matches, substitute() wi
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -96,10 +97,7 @@ def expand(texts: str | list[str]) -> tuple[Pattern, ...]:
             choices += [[text[at : match.start()]], match.group(1).split(",")]
             at = match.end()
         choices.append([text[at:]])
-        total = 1
-        for choice in choices:
-            total *= len(choice)
-        if total + len(found) > ALTERNATIVES_MAX:
+        if math.prod(map(len, choices)) + len(found) > ALTERNATIVES_MAX:
             raise MappingError("more alternatives than can be meant", pattern=text)
         found += [Pattern("".join(chosen)) for chosen in itertools.product(*choices)]
     return tuple(found)

@@ -31,9 +31,10 @@ if TYPE_CHECKING:
     from .scan import Progress
 
 
-def default_home(root: Path) -> Path:
-    """Beside the foreign folder."""
-    return root.with_name(f"{root.name}.holdfast")
+def default_home(path: Path) -> Path:
+    """Where the manifest of an adopted file or folder is: beside it."""
+    path = path.absolute()
+    return path.with_name(f"{path.name}.holdfast")
 
 
 def adopt(

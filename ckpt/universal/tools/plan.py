@@ -8,8 +8,7 @@ from account.py. Invariant: a refusal comes before the first byte is written.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,31 +36,20 @@ class Estimate:
     """What will be read, written and held."""
 
     target: str
+    tensors: int
     bytes_read: int
     bytes_written: int
-    memory: int
+    memory_bytes: int
     seconds: float
-    free: int
+    free_bytes: int
     """Bytes free where the target goes."""
-    tensors: int
     losses: tuple[str, ...] = ()
     unasked: tuple[str, ...] = ()
     """Listed, and no loss to agree to: left out since only the weights were asked for, or in a wider type."""
     notes: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        return {
-            "target": self.target,
-            "tensors": self.tensors,
-            "bytes_read": self.bytes_read,
-            "bytes_written": self.bytes_written,
-            "memory_bytes": self.memory,
-            "seconds": round(self.seconds, 2),
-            "free_bytes": self.free,
-            "losses": list(self.losses),
-            "unasked": list(self.unasked),
-            "notes": list(self.notes),
-        }
+        return {**asdict(self), "seconds": round(self.seconds, 2)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +65,7 @@ class Wanted:
     """That all else is left out is what was asked for, and no loss to agree to."""
     memory_extra: int = 0
     """Held besides the blocks: by a mapping, by the sources of a merge."""
-    losses: tuple[str, ...] = field(default=())
+    losses: tuple[str, ...] = ()
     """Losses of steps before this one."""
 
 
@@ -93,9 +81,9 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
         target=wanted.kind,
         bytes_read=read,
         bytes_written=written,
-        memory=memory + wanted.memory_extra,
+        memory_bytes=memory + wanted.memory_extra,
         seconds=max(read / READ_BYTES_S, written / WRITE_BYTES_S),
-        free=free_bytes(target.absolute()),
+        free_bytes=free_bytes(target.absolute()),
         tensors=len(taken),
         losses=(*wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *_rounded(taken, wanted)),
         unasked=(*(gone if wanted.weights_only else ()), *widened(checkpoint, keeps)),
@@ -118,18 +106,10 @@ def check(found: Estimate, target: Path, *, allow_lossy: bool, max_memory: int) 
     refuse_existing(target, parent=True)
     if found.losses and not allow_lossy:
         raise LossyError("; ".join(found.losses), target=found.target)
-    if max_memory and found.memory > max_memory:
+    memory, free, needed = found.memory_bytes, found.free_bytes, found.bytes_written
+    if max_memory and memory > max_memory:
         raise UsageError(
-            "needs more memory than --max-memory allows", expected=found.memory, max_memory=max_memory, try_="--jobs 1"
+            "needs more memory than --max-memory allows", expected=memory, max_memory=max_memory, try_="--jobs 1"
         )
-    if found.bytes_written > found.free:
-        raise StorageError(
-            "no space for the output", folder=str(target.absolute().parent), free=found.free, needed=found.bytes_written
-        )
-
-
-def jobs_within(jobs: int, max_memory: int, cost: Callable[[int], int]) -> int:
-    """As many jobs as fit: fewer than were asked for, if memory is short; at least one."""
-    while jobs > 1 and max_memory and cost(jobs) > max_memory:
-        jobs -= 1
-    return jobs
+    if needed > free:
+        raise StorageError("no space for the output", folder=str(target.absolute().parent), free=free, needed=needed)

@@ -43,8 +43,8 @@ def compress_file(
     """
     path = folder / file.path
     fresh = path.with_name(path.name + SUFFIX)
-    names = [entry.name for entry in parse_header(file.header[8:], file.nbytes, file.path).entries]
-    metadata = parse_header(file.header[8:], file.nbytes, file.path).metadata
+    before = parse_header(file.header[8:], file.nbytes, file.path)
+    names, metadata = [entry.name for entry in before.entries], before.metadata
     # Stored sizes are known at the end, and never have more digits than the raw ones.
     room = len(build_header([(n, "U8", (s.nbytes,), s.nbytes) for n, s in zip(names, slabs, strict=True)], metadata))
     packed: Packed = []

@@ -114,7 +114,6 @@ class StagedFiles:
             fcntl.flock(self._locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._locked)
-            self._locked = -1
             raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
 
     def _clear(self, keep: set[str]) -> None:
@@ -280,18 +279,16 @@ class StagedFiles:
                 else:
                     self._disk.pwrite(fd, part, at)
             with self._lock:
-                self._settle(index, member, member.written(start, block, whole, read_back), wanted)
+                self._settle(member, member.written(start, block, whole, read_back), wanted)
             start = stop
 
-    def _settle(
-        self, index: int, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]
-    ) -> None:
+    def _settle(self, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]) -> None:
         assert self._journal is not None
         self.bytes_written += sum(last - first for first, last in wanted)
         if done:
             self._journal.chunks(done)
-            if member.left == 0 and all(other.left == 0 for other in self._by_file[index]):
-                self._finish(index)
+            if member.left == 0 and all(other.left == 0 for other in self._by_file[member.file]):
+                self._finish(member.file)
 
     # ---- finished files -----------------------------------------------------------------------------------
 
@@ -331,18 +328,12 @@ class StagedFiles:
                 else:
                     slabs.append(packed_slab(member.slab, *packed[self._by_file[member.file].index(member)]))
             states[key] = replace(self.layout.states[key], slabs=tuple(slabs))
-        sizes = [self._file_bytes(index) for index in range(len(self.layout.files))]
-        facts = {
-            file.path: FileFacts(size, digest(header))
-            for file, size, header in zip(self.layout.files, sizes, self._headers, strict=True)
-        }
+        facts = {}
+        for index, (file, header) in enumerate(zip(self.layout.files, self._headers, strict=True)):
+            packed = self._packed.get(index)
+            nbytes = file.nbytes if packed is None else len(header) + sum(sum(stored) for _, _, stored, _ in packed)
+            facts[file.path] = FileFacts(nbytes, digest(header))
         return states, facts
-
-    def _file_bytes(self, index: int) -> int:
-        packed = self._packed.get(index)
-        if packed is None:
-            return self.layout.files[index].nbytes
-        return len(self._headers[index]) + sum(sum(slab[2]) for slab in packed)
 
     # ---- the end ------------------------------------------------------------------------------------------
 
