@@ -36,11 +36,11 @@ from ..memory.client import HalfInfo, SmpClient
 from ..memory.table import ArenaEntry
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
+from ..universal.latest import remove_hidden
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
-from ..universal.write.assembled import Assembled, remove_hidden
 from ..universal.write.save import Part, save_universal
-from ..universal.write.writer import WriteOptions, Writer
+from ..universal.write.writer import Assembled, WriteOptions, Writer
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
 from .choose import Holdings, committed_steps, common, holders, holdings, name_of, next_due
 from .compose import Composed, compose

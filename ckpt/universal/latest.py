@@ -97,6 +97,17 @@ def prune(folder: Path | str, names: Iterable[str], disk: Disk | None = None) ->
             disk.remove_tree(hidden)
 
 
+def remove_hidden(folder: Path, disk: Disk) -> None:
+    """Take a folder away whose writer may still live: from then on it cannot get its name any more."""
+    hidden = folder.parent / f".{folder.name.lstrip('.').partition('.')[0]}.removed-{os.urandom(4).hex()}"
+    with explained(folder, "removing an unfinished write"):
+        try:
+            disk.rename(folder, hidden)
+        except FileNotFoundError:
+            return
+        disk.remove_tree(hidden)
+
+
 def leftovers(folder: Path | str) -> list[Path]:
     """Hidden folders that interrupted writes and removals left. A write in progress is among them."""
     marks = (".tmp-", ".removed-")

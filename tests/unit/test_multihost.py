@@ -25,10 +25,10 @@ from holdfast.ckpt.saver.parts import assign, merge, renamed, written_as
 from holdfast.ckpt.saver.service import Options
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import IncompleteError
+from holdfast.ckpt.universal.latest import remove_hidden
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
-from holdfast.ckpt.universal.write.assembled import remove_hidden
 from holdfast.ckpt.universal.write.save import Part, save_universal
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))

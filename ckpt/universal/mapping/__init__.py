@@ -1,6 +1,6 @@
 """Mapping files: how one party's names and shapes become another's, declared, checked, and invertible.
 
-    map.toml ─▶ language: rules ─▶ resolve: rules x names of a checkpoint ─▶ operations ─▶ nodes: regions on demand
+    map.toml ─▶ language: rules ─▶ matching: rules x names of a checkpoint ─▶ operations ─▶ nodes: regions on demand
                                                                                       Mapped: a View of the result
 
     expression  arithmetic over $variables      pattern  names with {placeholders}

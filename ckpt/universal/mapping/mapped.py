@@ -1,29 +1,39 @@
 """A checkpoint seen through a mapping: names, shapes and values change as they are read, nothing is copied.
 
-    Reader ── MappingFile ──▶ resolve ──▶ Mapped: a View; renamed tensors pass straight through, the rest by nodes
+    names ─▶ one rule each ─▶ sets (rule, gaps) ─▶ every state of a set through the operation ─▶ new tensors
+                                                   steps, groups, ties follow their parameters
 
-Memory is the blocks that permuted reads come back to, up to CACHE_BYTES. A tensor larger than that is read
-again for each block if its axes are exchanged: correct, and slow. Writes nothing.
+Resolving reads headers and no tensor. Renamed tensors pass straight through, the rest by nodes. Memory is the blocks
+that permuted reads come back to, up to CACHE_BYTES. A tensor larger than that is read again for each block if its axes
+are exchanged: correct, and slow. Invariants, or MappingError with the names of what is in the way:
+
+* no two tensors come out under one name; what was tied stays tied, or the rule is lossy;
+* parameters that become one were at one step and in groups with equal hyper-parameters, or the rule is lossy; then the
+  first one's are taken.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
+from ..account import is_private
 from ..errors import MappingError
 from ..geometry import boxes_of_flat, is_flat, volume
-from ..model import Checkpoint, Region, TensorState
+from ..model import Checkpoint, ParamGroup, Region, TensorState
 from ..read import Reader
 from ..view import View
-from .language import MappingFile, load_layout
-from .matching import mapped_names
-from .nodes import Blocks, Leaf, Node
-from .resolve import resolve
+from .expression import evaluate
+from .language import MappingFile, Rule, load_layout
+from .matching import Set, mapped_names, match, variables
+from .nodes import Blocks, Leaf, Node, Same
+from .operations import JOIN, PLAIN, SPLIT, Context, MappedTensor, apply
 
+Key = tuple[str, str]
 CACHE_BYTES: Final = 256 << 20
 
 
@@ -41,11 +51,12 @@ class Mapped(View):
     ) -> None:
         if reverse and layout.stacked and is_stacked(reader.checkpoint, load_layout(layout.stacked)):
             reader = Mapped(reader, load_layout(layout.stacked), {}, reverse=True, cache=cache)
-        found = resolve(layout.inverted() if reverse else layout, reader, given, Blocks(reader, cache))
-        self.losses: Final = found.losses
+        layout = layout.inverted() if reverse else layout
+        resolver = _Resolver(reader, Blocks(reader, cache), variables(layout, reader.checkpoint, given))
+        super().__init__(resolver.resolve(layout), [reader])
+        self.losses: Final = tuple(dict.fromkeys(resolver.losses))
         self.memory: Final = min(cache, reader.checkpoint.nbytes)
-        self._nodes: dict[tuple[str, str], Node] = found.nodes
-        super().__init__(found.checkpoint, [reader])
+        self._nodes = resolver.nodes
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
         node = self._nodes[tensor.key]
@@ -72,3 +83,239 @@ def is_stacked(checkpoint: Checkpoint, layout: MappingFile) -> bool:
     ]
     made = any(side.match(name) for rule in layout.rules for side in rule.targets for name in names)
     return made and not any(found.get(rule.over, "").isdigit() for rule, found in taken)
+
+
+# ---- what comes out -------------------------------------------------------------------------------------------
+
+
+class _Resolver:
+    def __init__(self, reader: Reader, blocks: Blocks, values: Mapping[str, int]) -> None:
+        self._checkpoint, self._reader, self._blocks, self._values = reader.checkpoint, reader, blocks, values
+        self.nodes: dict[Key, Node] = {}
+        self.losses: list[str] = []
+        self._made: dict[Key, TensorState] = {}
+        self._made_by: dict[str, str] = {}
+        self._aliases: dict[str, str] = {}
+        self._became: dict[str, tuple[str, ...]] = {}
+        """Name before -> names after."""
+        self._of: dict[str, dict[str, TensorState]] = {}
+        for tensor in self._checkpoint.states.values():
+            if is_private(tensor):  # no parameter's: it keeps its name
+                self._emit(tensor.name, tensor, self._leaf(tensor), "")
+            else:
+                self._of.setdefault(tensor.name, {})[tensor.state] = tensor
+
+    def resolve(self, layout: MappingFile) -> Checkpoint:
+        """The checkpoint under the layout's names and shapes."""
+        checkpoint = self._checkpoint
+        sets, kept = match(layout, checkpoint)
+        shadows, ties = [], []
+        for found in sets:
+            if found.rule.op.kind == "tie":
+                ties.append(found)
+            elif all(name in checkpoint.aliases for name in found.names):
+                shadows.append(found)
+            else:
+                self.set(found)
+        for name in kept:
+            self.keep(name)
+        for found in shadows:
+            self.shadow(found, sets)
+        for found in ties:
+            self.tie(found)
+        groups, steps = self._optimizer({name: found.rule for found in sets for name in found.names})
+        made = replace(checkpoint, states=self._made, aliases=self._aliases, groups=groups, steps=steps)
+        return replace(made, files={}, own_files={}, home=None, format=f"{checkpoint.format} as {layout.name}")
+
+    def _optimizer(self, rules: Mapping[str, Rule]) -> tuple[tuple[ParamGroup, ...], dict[str, int | float]]:
+        """Groups and steps under the new names. `rules`: which one took a name."""
+
+        def refuse(message: str, name: str, target: str, one: float, other: float) -> None:
+            rule = rules.get(name)
+            if rule is None or not rule.lossy:
+                raise MappingError(message, rule=rule.label if rule else "", tensor=target, one=one, other=other)
+
+        checkpoint = self._checkpoint
+        steps: dict[str, int | float] = {}
+        for name, step in checkpoint.steps.items():
+            for target in self._became.get(name, ()):
+                if steps.setdefault(target, step) != step:
+                    refuse("parameters at different steps become one", name, target, steps[target], step)
+        placed: dict[str, int] = {}
+        groups: list[ParamGroup] = []
+        for group in checkpoint.groups:
+            members: dict[str, None] = {}
+            for name in group.params:
+                for target in self._became.get(checkpoint.aliases.get(name, name), ()):
+                    at = placed.setdefault(target, group.index)
+                    if at == group.index:
+                        members[target] = None
+                    elif checkpoint.groups[at].hyper != group.hyper:
+                        refuse("parameters of different groups become one", name, target, at, group.index)
+            groups.append(ParamGroup(group.index, group.hyper, tuple(members)))
+        return tuple(groups), steps
+
+    def _leaf(self, tensor: TensorState) -> MappedTensor:
+        return MappedTensor(Leaf(self._reader, tensor, self._blocks), tensor.dtype)
+
+    def _states(self, name: str) -> dict[str, TensorState]:
+        return self._of.get(self._checkpoint.aliases.get(name, name), {})
+
+    def set(self, found: Set) -> None:
+        """All states of a set through its operation."""
+        rule = found.rule
+        if rule.op.kind == "drop":
+            gone = [name for name in found.names if name not in self._checkpoint.aliases]
+            if gone:
+                self.losses.append(f"{rule.label}: drops {len(gone)} tensors, such as {gone[0]}")
+            return
+        if rule.lossy:
+            self.losses.append(f"{rule.label}: {rule.op.kind} may lose something")
+        tied = [name for name in found.names if name in self._checkpoint.aliases]
+        if tied and not rule.lossy:
+            owner = self._checkpoint.aliases[tied[0]]
+            raise MappingError("a tied parameter would come apart", rule=rule.label, tied=tied[0], owner=owner)
+        targets = found.targets
+        for state, tensors in self._by_state(found):
+            if not targets:
+                targets = tuple(self._over(found, tensors[0], state))
+            self._state(found, state, tensors, targets)
+        for name in found.names:
+            self._became[name] = targets
+
+    def _by_state(self, found: Set) -> Iterator[tuple[str, list[TensorState]]]:
+        held = [self._states(name) for name in found.names]
+        if found.rule.op.kind in JOIN:
+            for state in held[0]:
+                yield state, [self._need(found, name, state) for name in found.names]
+            for name, states in zip(found.names, held, strict=True):
+                for state in states.keys() - held[0].keys():
+                    self._need(found, found.names[0], state, because=name)
+            return
+        for state in dict.fromkeys(state for states in held for state in states):
+            yield state, [states[state] for states in held if state in states]
+
+    def _need(self, found: Set, name: str, state: str, because: str = "") -> TensorState:
+        tensor = self._states(name).get(state)
+        if tensor is None:
+            has = because or found.names[0]
+            where = {"rule": found.rule.label, "state": state, "has": has, "lacks": name}
+            raise MappingError("a state that only some of the parts have", **where)
+        return tensor
+
+    def _over(self, found: Set, tensor: TensorState, state: str) -> Iterator[str]:
+        """Names of a split whose number the tensor, or the rule, tells."""
+        rule = found.rule
+        count = evaluate(rule.op.told["parts"], self._values) if "parts" in rule.op.told else 0
+        if not count and rule.op.kind == "unstack" and tensor.shape:
+            count = tensor.shape[rule.op.told.get("axis", 0)] * len(rule.targets)
+        if count <= 0 or count % len(rule.targets):
+            where = {"rule": rule.label, "tensor": tensor.name, "state": state}
+            raise MappingError("how many parts is not said: write parts", **where)
+        for at in range(count // len(rule.targets)):
+            for pattern in rule.targets:
+                yield pattern.substitute({**found.bindings, rule.over: str(at)})
+
+    def _state(self, found: Set, state: str, tensors: list[TensorState], targets: tuple[str, ...]) -> None:
+        rule = found.rule
+        label = f"{rule.label}: {tensors[0].name}"
+        context = Context(self._values, state, label, len(targets), rule.lossy)
+        parts = [self._leaf(tensor) for tensor in tensors]
+        if rule.op.kind not in (*JOIN, *SPLIT):
+            (name,), (tensor,), (part,) = targets, tensors, parts
+            done = part if self._other_shape(tensor) else apply(rule.op, [part], context)[0]
+            self._emit(name, tensor, done, rule.label)
+            return
+        if any(self._other_shape(tensor) for tensor in tensors):
+            made = self._whole(rule, tensors, parts, len(targets), context)
+        else:
+            made = apply(rule.op, parts, context)
+        for name, part in zip(targets, made, strict=True):
+            self._emit(name, tensors[0], part, rule.label)
+
+    def _other_shape(self, tensor: TensorState) -> bool:
+        """A state that is not of its parameter's shape, such as a counter: it goes along whole."""
+        states = self._states(tensor.name)
+        value = states.get("weight") or states.get("buffer") or states.get("fp32")
+        return value is not None and value.shape != tensor.shape
+
+    def _whole(
+        self, rule: Rule, tensors: list[TensorState], parts: list[MappedTensor], count: int, context: Context
+    ) -> list[MappedTensor]:
+        if any(tensor.shape != () for tensor in tensors):
+            shape = tensors[0].shape
+            raise context.fail("a state of another shape than its parameter cannot be joined or split", shape=shape)
+        if rule.op.kind in SPLIT:
+            return [parts[0]] * count
+        dtype = parts[0].dtype
+        return [MappedTensor(Same([part.node for part in parts], context.label, dtype, "equal", 0.0), dtype)]
+
+    def _emit(self, name: str, like: TensorState, part: MappedTensor, label: str) -> None:
+        known = self._made_by.setdefault(name, label)
+        key = (name, like.state)
+        if known != label or key in self.nodes:
+            raise MappingError("two rules make one tensor", tensor=name, state=like.state, one=known, other=label)
+        self.nodes[key] = part.node
+        self._made[key] = TensorState(name, like.state, part.dtype, part.node.shape, (), like.role)
+
+    def keep(self, name: str) -> None:
+        """A name that no rule takes."""
+        owner = self._checkpoint.aliases.get(name)
+        if owner is not None:
+            self._alias(name, owner, "otherwise = keep")
+            return
+        for tensor in self._states(name).values():
+            self._emit(name, tensor, self._leaf(tensor), "otherwise = keep")
+        self._became[name] = (name,)
+
+    # ---- tied parameters --------------------------------------------------------------------------------------
+
+    def shadow(self, found: Set, sets: Sequence[Set]) -> None:
+        """A set of tied names: what comes of it is tied to what comes of their owners."""
+        if found.rule.op.kind == "drop":  # the owner keeps the value
+            return
+        owners = tuple(self._checkpoint.aliases[name] for name in found.names)
+        source = next((one for one in sets if one.names == owners), None)
+        op = found.rule.op
+        same = source is not None and (
+            source.rule.op.signature == op.signature or (op.kind in PLAIN and source.rule.op.kind in PLAIN)
+        )
+        if not same and op.kind in PLAIN:  # the owner was kept as it is
+            same = all(self._became.get(owner) == (owner,) for owner in owners)
+        if not same:
+            if not found.rule.lossy:
+                label = source.rule.label if source is not None else "no rule of its owner"
+                where = {"rule": found.rule.label, "tied": found.names[0], "owner": owners[0], "other": label}
+                raise MappingError("a tied parameter would come apart", **where)
+            self.set(found)
+            return
+        made = dict.fromkeys(name for owner in owners for name in self._became.get(owner, ()))
+        for alias, owner in zip(found.targets, made, strict=True):
+            self._alias(alias, owner, found.rule.label)
+
+    def _alias(self, alias: str, owner: str, label: str) -> None:
+        if alias in self._made_by:
+            raise MappingError("two rules make one tensor", tensor=alias, one=self._made_by[alias], other=label)
+        self._made_by[alias] = label
+        self._aliases[alias] = owner
+
+    def tie(self, found: Set) -> None:
+        """A tensor that is a copy of another: tied from now on; that it is equal is checked as it is read."""
+        rule, name = found.rule, found.names[0]
+        owner = str(rule.op.told["of"])
+        for placeholder, text in found.bindings.items():
+            owner = owner.replace(f"{{{placeholder}}}", text)
+        if owner not in self._made_by:
+            owner = next(iter(self._became.get(owner, ())), owner)  # backwards, it is a name before the mapping
+        mine = [key for key in self.nodes if key[0] == owner]
+        if not mine:
+            raise MappingError("tied to a tensor that does not come out", rule=rule.label, tensor=name, of=owner)
+        if name not in self._checkpoint.aliases:
+            for state, tensor in self._states(name).items():
+                made = self._made.get((owner, state))
+                if made is None or made.shape != tensor.shape or made.dtype != tensor.dtype:
+                    where = {"rule": rule.label, "tensor": name, "state": state, "of": owner}
+                    raise MappingError("not equal to what it should be tied to", **where)
+                nodes = [self.nodes[owner, state], self._leaf(tensor).node]
+                self.nodes[owner, state] = Same(nodes, f"{name} tied to {owner}", tensor.dtype, "equal", 0.0)
+        self._alias(found.targets[0], owner, rule.label)

@@ -3,7 +3,7 @@
     join    concat  concat_grouped  interleave  stack  same          several become one
     split   split   split_grouped   deinterleave  unstack  replicate one becomes several
     each    rename  permute  transpose  pad  unpad  cast  scale  require   one by one
-    other   drop  tie                                                (resolve.py)
+    other   drop  tie                                                (mapped.py)
 
 An operation is built of the nodes of nodes.py for one state of the parameters at a time. Invariants:
 

@@ -15,11 +15,13 @@ from __future__ import annotations
 import fcntl
 import os
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import xxhash
 
 from ...dtypes import ITEM_BYTES
 from ..chunks import Buffer, digest
@@ -29,13 +31,12 @@ from ..files import BLOCK_BYTES
 from ..geometry import StridedCopy, given, region_size, united
 from ..layout import FILE_BYTES_MAX, FileLayout, make_layout, plan_digest
 from ..manifest import COMMIT
-from ..model import FileFacts, Region, TensorState
+from ..model import FileFacts, Region, Slab, TensorState
 from ..strided import dense, view
 from .archive import compress_file, packed_slab
 from .direct import DirectFile
 from .journal import FILE_NAME as JOURNAL
 from .journal import Journal, Packed, read_journal
-from .progress import SlabProgress
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +55,97 @@ class WriteOptions:
     """Threads that compress; and those of save_universal()."""
     id: str = ""
     """Tells two saves apart; random if empty."""
+
+
+class _Partial:
+    """A chunk of which some bytes are there. Offsets within the chunk."""
+
+    def __init__(self) -> None:
+        self.ranges: list[tuple[int, int]] = []
+        self.hash: Any = xxhash.xxh3_128()
+        self.hashed: int = 0
+
+    def add(self, start: int, data: memoryview) -> None:
+        stop = start + data.nbytes
+        if start == self.hashed:
+            self.hash.update(data)
+            self.hashed = stop
+        self.ranges = united([*self.ranges, (start, stop)])
+
+
+class SlabProgress:
+    """Which chunks of one slab are written, and their digests. Callers hold a lock around everything but `fresh`.
+
+    A whole chunk is digested from memory while it is still in the cache. One that comes in parts is hashed as they come
+    if they come in order, else read back once it is complete: memory is one hash state per such chunk. A chunk is done
+    once, and never changes after: what arrives for it again is skipped, or compared.
+    """
+
+    def __init__(self, index: int, file: int, tensor: TensorState, slab: Slab) -> None:
+        self.index: Final = index
+        self.file: Final = file
+        self.tensor: Final = tensor
+        self.slab: Final = slab
+        self.digests: list[str | None] = [None] * slab.chunks
+        self.left: int = slab.chunks
+        self._partial: dict[int, _Partial] = {}
+
+    def fresh(self, low: int, high: int) -> Iterator[tuple[int, int]]:
+        """Runs of [low, high) in bytes of the slab that lie in chunks not done: what is worth writing."""
+        size = self.slab.chunk_bytes
+        start: int | None = None
+        for chunk in range(low // size, -(-high // size)):
+            if self.digests[chunk] is None:
+                start = max(low, chunk * size) if start is None else start
+            elif start is not None:
+                yield start, chunk * size
+                start = None
+        if start is not None:
+            yield start, high
+
+    def written(
+        self, low: int, data: memoryview, whole: dict[int, str], read_back: Callable[[int, int], bytes]
+    ) -> list[tuple[int, int, str]]:
+        """Note that `data` is in the file at byte `low` of the slab; the chunks that this completes.
+
+        `whole`: digests of the chunks that `data` has all of, computed by the caller without the lock.
+        """
+        size, end = self.slab.chunk_bytes, self.slab.nbytes
+        done: list[tuple[int, int, str]] = []
+        for chunk in range(low // size, -(-(low + data.nbytes) // size)):
+            first, last = chunk * size, min((chunk + 1) * size, end)
+            known = self.digests[chunk]
+            if chunk in whole:
+                if known is not None and known != whole[chunk]:
+                    raise UsageError(
+                        "two writers disagree on the same bytes",
+                        name=self.tensor.name,
+                        state=self.tensor.state,
+                        file=self.slab.span.file,
+                        range=(first, last),
+                    )
+                found = whole[chunk]
+            else:
+                if known is not None:
+                    continue
+                partial = self._partial.setdefault(chunk, _Partial())
+                start, stop = max(first, low), min(last, low + data.nbytes)
+                partial.add(start - first, data[start - low : stop - low])
+                if partial.ranges != [(0, last - first)]:
+                    continue
+                in_order = partial.hashed == last - first
+                found = partial.hash.hexdigest() if in_order else digest(read_back(first, last))
+            if known is None:
+                self.settle(chunk, found)
+                done.append((self.index, chunk, found))
+        return done
+
+    def settle(self, chunk: int, found: str) -> None:
+        """The chunk is in its place for good."""
+        if self.digests[chunk] is None:
+            self.left -= 1
+        self.digests[chunk] = found
+        self._partial.pop(chunk, None)
 
 
 class StagedFiles:

@@ -23,14 +23,14 @@ from ..chunks import Buffer, Codec, digest
 from ..disk import Disk, explained, refuse_existing
 from ..errors import UsageError
 from ..jsonio import canonical
-from ..layout import weight_index
+from ..latest import remove_hidden
+from ..layout import FileLayout, weight_index
 from ..manifest import COMMIT, MANIFEST, TOPIC, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Kept, ParamGroup, Region, Span, TensorState, safe_path, validate
-from .assembled import Assembled
 from .journal import FILE_NAME as JOURNAL
 from .staging import StagedFiles, WriteOptions
 
-__all__ = ["Details", "WriteOptions", "Writer"]
+__all__ = ["Assembled", "Details", "WriteOptions", "Writer"]
 
 WEIGHT_INDEX: Final = "weights/model.safetensors.index.json"
 
@@ -46,6 +46,29 @@ class Details:
     completeness: Mapping[str, Kept] = field(default_factory=dict)
     parents: tuple[str, ...] = ()
     """Ids of the checkpoints that this one was made from."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assembled:
+    """Stands for a StagedFiles: a folder that several hosts have filled, under a name that is no checkpoint's.
+
+    The files are not looked at: who wrote them says what is in them.
+    """
+
+    folder: Path
+    id: str
+    layout: FileLayout
+    facts: Mapping[str, FileFacts]
+    disk: Disk
+
+    def finished(self) -> tuple[dict[tuple[str, str], TensorState], dict[str, FileFacts]]:
+        """The tensors with their digests, and the files."""
+        return dict(self.layout.states), dict(self.facts)
+
+    def close(self, *, remove: bool = False) -> None:
+        """Removing hides it first: the commit of a host that was given up finds either all files or no folder."""
+        if remove:
+            remove_hidden(self.folder, self.disk)
 
 
 class Writer:
