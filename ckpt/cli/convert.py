@@ -69,10 +69,9 @@ def add(parser: Parser) -> None:
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     with open_reader(arguments, arguments.source) as reader:
-        losses, extra = _of_mappings(reader)
         export = console.verb == "export"
         spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
-        wanted = Wanted(losses=losses, memory_extra=extra, weights_only=export)
+        wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
         job = transfer.Transfer(target=Path(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)
 
@@ -83,11 +82,7 @@ def _more(arguments: argparse.Namespace) -> dict[str, Any]:
     return {name: value for name, value in told.items() if value}
 
 
-def _of_mappings(reader: Reader) -> tuple[tuple[str, ...], int]:
-    """Losses of all mappings on the way, and the memory that they keep blocks in."""
-    losses: tuple[str, ...] = getattr(reader, "losses", ())
-    memory: int = getattr(reader, "memory", 0)
-    for source in reader.sources if isinstance(reader, View) else ():
-        more, extra = _of_mappings(source)
-        losses, memory = (*more, *losses), memory + extra
-    return losses, memory
+def _memory(reader: Reader) -> int:
+    """What all mappings on the way keep blocks in."""
+    own: int = getattr(reader, "memory", 0)
+    return own + sum(map(_memory, reader.sources if isinstance(reader, View) else ()))

@@ -27,7 +27,7 @@ from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.tools.plan import Estimate, Wanted, check, estimate
-from ..universal.view import blocks
+from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
 
@@ -53,6 +53,7 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     native = job.spec.partition(",")[0]
     dtype = float_dtype(told["dtype"]) if kind == "hf" and told.get("dtype") else ""  # others keep the masters, too
     wanted = replace(job.wanted, kind=native if native in TARGETS else kind, masters=told.get("masters"), dtype=dtype)
+    wanted = replace(wanted, losses=tuple(dict.fromkeys(_losses(reader))))
     for jobs in range(arguments.jobs, 0, -1):  # as many as fit into memory; at least one
         found = estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
         if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
@@ -79,6 +80,12 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
     console.result(value, [*lost, text])
     return 0
+
+
+def _losses(reader: Reader) -> list[str]:
+    """Of all mappings on the way."""
+    before = [loss for source in reader.sources for loss in _losses(source)] if isinstance(reader, View) else []
+    return [*before, *getattr(reader, "losses", ())]
 
 
 def _told(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, Any]:

@@ -553,6 +553,16 @@ def test_pruning_a_run_keeps_the_newest_the_best_and_what_latest_names(capsys: C
     assert "newest checkpoint always stays" in complaint(capsys, "prune", tmp_path, "--keep-last", 0, code=2)
 
 
+@pytest.mark.parametrize("verb", ["convert", "prune", "merge"])
+def test_what_a_mapping_drops_needs_consent_under_every_verb(capsys: Capture, tmp_path: Path, verb: str) -> None:
+    a, b = (models.save(tmp_path / name, models.states("v", (2,)) | models.states("w", (2,))).root for name in "ab")
+    layout = tmp_path / "map.toml"
+    layout.write_text('[layout]\notherwise="drop"\n[[rule]]\nmatch="w"\n')
+    words = [verb, a, *((b, "--out") if verb == "merge" else ()), tmp_path / "out", "--layout", layout]
+    assert run(*words) == 7
+    assert len(ask(capsys, *words, "--allow-lossy")["losses"]) == 1
+
+
 def test_repair_rebuilds_what_a_copy_proves(capsys: Capture, saved: Path) -> None:
     copy = saved.parent / "copy"
     shutil.copytree(saved, copy)

@@ -265,6 +265,20 @@ def test_what_is_tied_stays_tied_and_does_not_come_apart_unsaid(tmp_path: Path) 
     assert (gone.checkpoint.aliases, gone.losses) == ({}, ())
 
 
+def test_a_tied_name_that_is_kept_follows_its_owner(tmp_path: Path) -> None:
+    tensors, tied = arrays(embed=(4, 3)), Details(aliases={"head": "embed"})
+    text = '[layout]\notherwise="keep"\n[[rule]]\nmatch="embed"\nto="e"\n'
+    assert mapped(tmp_path, tensors, text, tied).checkpoint.aliases == {"head": "e"}
+    with pytest.raises(MappingError, match="come apart"):
+        mapped(tmp_path, tensors, text + 'op="transpose"\n', tied)
+
+
+@pytest.mark.parametrize("rule", ["match=5", 'match="a"\nto=true', 'match="a"\nop=["drop"]'])
+def test_a_rule_with_a_value_of_another_type_is_refused(rule: str) -> None:
+    with pytest.raises(MappingError):
+        parse_layout(f"[[rule]]\n{rule}\n")
+
+
 def test_tie_makes_an_equal_copy_an_alias_and_refuses_an_unequal_one_when_it_is_read(tmp_path: Path) -> None:
     tensors = arrays(e=(4, 3))
     tensors |= {("h", state): array.copy() for (_, state), array in tensors.items()}

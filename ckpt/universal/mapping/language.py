@@ -136,7 +136,7 @@ def _rule(item: Any, number: int, file: str, variables: Mapping[str, Any]) -> Ru
     kind = item.get("op", "rename")
     match = item.get("match")
     label = f"{file} rule {number} ({match if isinstance(match, str) else kind})"
-    if kind not in KEYS:
+    if not isinstance(kind, str) or kind not in KEYS:
         near = difflib.get_close_matches(str(kind), KEYS, n=1)
         raise MappingError("an unknown operation", rule=label, op=kind, known=near or sorted(KEYS))
     words = KEYS[kind].split()

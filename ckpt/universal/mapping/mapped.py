@@ -31,7 +31,7 @@ from .expression import evaluate
 from .language import MappingFile, Rule, load_layout
 from .matching import Set, mapped_names, match, variables
 from .nodes import Blocks, Leaf, Node, Same
-from .operations import JOIN, PLAIN, SPLIT, Context, MappedTensor, apply
+from .operations import JOIN, PLAIN, SPLIT, Context, MappedTensor, Op, apply
 
 Key = tuple[str, str]
 CACHE_BYTES: Final = 256 << 20
@@ -118,7 +118,7 @@ class _Resolver:
             else:
                 self.set(found)
         for name in kept:
-            self.keep(name)
+            self.keep(name, sets)
         for found in shadows:
             self.shadow(found, sets)
         for found in ties:
@@ -258,11 +258,10 @@ class _Resolver:
         self.nodes[key] = part.node
         self._made[key] = TensorState(name, like.state, part.dtype, part.node.shape, (), like.role)
 
-    def keep(self, name: str) -> None:
+    def keep(self, name: str, sets: Sequence[Set]) -> None:
         """A name that no rule takes."""
-        owner = self._checkpoint.aliases.get(name)
-        if owner is not None:
-            self._alias(name, owner, "otherwise = keep")
+        if name in self._checkpoint.aliases:  # its owner may have another name by now
+            self.shadow(Set(Rule("otherwise = keep", (), (), Op("rename")), {}, (name,), (name,)), sets)
             return
         for tensor in self._states(name).values():
             self._emit(name, tensor, self._leaf(tensor), "otherwise = keep")

@@ -88,7 +88,7 @@ class Pattern:
 def expand(texts: str | list[str]) -> tuple[Pattern, ...]:
     """The patterns that one or several texts stand for, alternatives spelt out."""
     found: list[Pattern] = []
-    for text in [texts] if isinstance(texts, str) else texts:
+    for text in texts if isinstance(texts, list) else [texts]:
         if not isinstance(text, str) or not text:
             raise MappingError("not a pattern of names", pattern=repr(text)[:60])
         choices: list[list[str]] = []
