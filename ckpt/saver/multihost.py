@@ -36,11 +36,11 @@ from ..memory.client import HalfInfo, SmpClient
 from ..memory.table import ArenaEntry
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
+from ..universal.latest import remove_hidden
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
-from ..universal.write.assembled import Assembled, remove_hidden
 from ..universal.write.save import Part, save_universal
-from ..universal.write.writer import WriteOptions, Writer
+from ..universal.write.writer import Assembled, WriteOptions, Writer
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
 from .choose import Holdings, committed_steps, common, holders, holdings, name_of, next_due
 from .compose import Composed, compose
@@ -142,7 +142,9 @@ class MultiHostSaver(Saver):
     def _leading(self, held: Holdings) -> bool:
         """Whether this host leads. When it begins to, it removes what others left, and sees what is saved."""
         if 0 in held and not self._leads:
-            self._remove_leftovers()
+            # A host that lives still loses its attempt by this, and nothing else.
+            for path in interrupted(self._options.folder):
+                self._remove(path)
             self._saved = self._newest_saved()
             self._next = next_due(self._saved, self._options.every)
             log.info("leads: step %d is saved, %d is next", self._saved, self._next)
@@ -218,8 +220,7 @@ class MultiHostSaver(Saver):
             return self._failed(step, error)
         finally:
             self._remove(folder)
-        nbytes = sum(facts.nbytes for facts in checkpoint.files.values())
-        self._written(step, checkpoint.root, nbytes, started=started, copied=copied)
+        self._written(step, checkpoint, started=started, copied=copied)
         return True
 
     def _choose(self, attempt: Attempt, step: int, *, last: bool) -> tuple[int, dict[int, str]]:
@@ -263,11 +264,6 @@ class MultiHostSaver(Saver):
         with Writer(self._options.folder / name_of(step), disk=self._disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self._disk))
             return writer.commit(details)
-
-    def _remove_leftovers(self) -> None:
-        """What attempts of hosts that are gone left; one that lives still loses its attempt, and nothing else."""
-        for path in interrupted(self._options.folder):
-            self._remove(path)
 
     def _remove(self, folder: Path) -> None:
         try:

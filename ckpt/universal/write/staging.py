@@ -15,29 +15,28 @@ from __future__ import annotations
 import fcntl
 import os
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import xxhash
 
 from ...dtypes import ITEM_BYTES
 from ..chunks import Buffer, digest
 from ..disk import Disk, explained
 from ..errors import IncompleteError, UsageError
+from ..files import BLOCK_BYTES
 from ..geometry import StridedCopy, given, region_size, united
 from ..layout import FILE_BYTES_MAX, FileLayout, make_layout, plan_digest
 from ..manifest import COMMIT
-from ..model import FileFacts, Region, TensorState
+from ..model import FileFacts, Region, Slab, TensorState
 from ..strided import dense, view
 from .archive import compress_file, packed_slab
 from .direct import DirectFile
 from .journal import FILE_NAME as JOURNAL
 from .journal import Journal, Packed, read_journal
-from .progress import SlabProgress
-
-BLOCK_BYTES: Final = 4 << 20
-"""Digested and written in one go: large for the disk, small enough to stay in the cache in between."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +55,97 @@ class WriteOptions:
     """Threads that compress; and those of save_universal()."""
     id: str = ""
     """Tells two saves apart; random if empty."""
+
+
+class _Partial:
+    """A chunk of which some bytes are there. Offsets within the chunk."""
+
+    def __init__(self) -> None:
+        self.ranges: list[tuple[int, int]] = []
+        self.hash: Any = xxhash.xxh3_128()
+        self.hashed: int = 0
+
+    def add(self, start: int, data: memoryview) -> None:
+        stop = start + data.nbytes
+        if start == self.hashed:
+            self.hash.update(data)
+            self.hashed = stop
+        self.ranges = united([*self.ranges, (start, stop)])
+
+
+class SlabProgress:
+    """Which chunks of one slab are written, and their digests. Callers hold a lock around everything but `fresh`.
+
+    A whole chunk is digested from memory while it is still in the cache. One that comes in parts is hashed as they come
+    if they come in order, else read back once it is complete: memory is one hash state per such chunk. A chunk is done
+    once, and never changes after: what arrives for it again is skipped, or compared.
+    """
+
+    def __init__(self, index: int, file: int, tensor: TensorState, slab: Slab) -> None:
+        self.index: Final = index
+        self.file: Final = file
+        self.tensor: Final = tensor
+        self.slab: Final = slab
+        self.digests: list[str | None] = [None] * slab.chunks
+        self.left: int = slab.chunks
+        self._partial: dict[int, _Partial] = {}
+
+    def fresh(self, low: int, high: int) -> Iterator[tuple[int, int]]:
+        """Runs of [low, high) in bytes of the slab that lie in chunks not done: what is worth writing."""
+        size = self.slab.chunk_bytes
+        start: int | None = None
+        for chunk in range(low // size, -(-high // size)):
+            if self.digests[chunk] is None:
+                start = max(low, chunk * size) if start is None else start
+            elif start is not None:
+                yield start, chunk * size
+                start = None
+        if start is not None:
+            yield start, high
+
+    def written(
+        self, low: int, data: memoryview, whole: dict[int, str], read_back: Callable[[int, int], bytes]
+    ) -> list[tuple[int, int, str]]:
+        """Note that `data` is in the file at byte `low` of the slab; the chunks that this completes.
+
+        `whole`: digests of the chunks that `data` has all of, computed by the caller without the lock.
+        """
+        size, end = self.slab.chunk_bytes, self.slab.nbytes
+        done: list[tuple[int, int, str]] = []
+        for chunk in range(low // size, -(-(low + data.nbytes) // size)):
+            first, last = chunk * size, min((chunk + 1) * size, end)
+            known = self.digests[chunk]
+            if chunk in whole:
+                if known is not None and known != whole[chunk]:
+                    raise UsageError(
+                        "two writers disagree on the same bytes",
+                        name=self.tensor.name,
+                        state=self.tensor.state,
+                        file=self.slab.span.file,
+                        range=(first, last),
+                    )
+                found = whole[chunk]
+            else:
+                if known is not None:
+                    continue
+                partial = self._partial.setdefault(chunk, _Partial())
+                start, stop = max(first, low), min(last, low + data.nbytes)
+                partial.add(start - first, data[start - low : stop - low])
+                if partial.ranges != [(0, last - first)]:
+                    continue
+                in_order = partial.hashed == last - first
+                found = partial.hash.hexdigest() if in_order else digest(read_back(first, last))
+            if known is None:
+                self.settle(chunk, found)
+                done.append((self.index, chunk, found))
+        return done
+
+    def settle(self, chunk: int, found: str) -> None:
+        """The chunk is in its place for good."""
+        if self.digests[chunk] is None:
+            self.left -= 1
+        self.digests[chunk] = found
+        self._partial.pop(chunk, None)
 
 
 class StagedFiles:
@@ -116,7 +206,6 @@ class StagedFiles:
             fcntl.flock(self._locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._locked)
-            self._locked = -1
             raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
 
     def _clear(self, keep: set[str]) -> None:
@@ -282,18 +371,16 @@ class StagedFiles:
                 else:
                     self._disk.pwrite(fd, part, at)
             with self._lock:
-                self._settle(index, member, member.written(start, block, whole, read_back), wanted)
+                self._settle(member, member.written(start, block, whole, read_back), wanted)
             start = stop
 
-    def _settle(
-        self, index: int, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]
-    ) -> None:
+    def _settle(self, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]) -> None:
         assert self._journal is not None
         self.bytes_written += sum(last - first for first, last in wanted)
         if done:
             self._journal.chunks(done)
-            if member.left == 0 and all(other.left == 0 for other in self._by_file[index]):
-                self._finish(index)
+            if member.left == 0 and all(other.left == 0 for other in self._by_file[member.file]):
+                self._finish(member.file)
 
     # ---- finished files -----------------------------------------------------------------------------------
 
@@ -333,18 +420,12 @@ class StagedFiles:
                 else:
                     slabs.append(packed_slab(member.slab, *packed[self._by_file[member.file].index(member)]))
             states[key] = replace(self.layout.states[key], slabs=tuple(slabs))
-        sizes = [self._file_bytes(index) for index in range(len(self.layout.files))]
-        facts = {
-            file.path: FileFacts(size, digest(header))
-            for file, size, header in zip(self.layout.files, sizes, self._headers, strict=True)
-        }
+        facts = {}
+        for index, (file, header) in enumerate(zip(self.layout.files, self._headers, strict=True)):
+            packed = self._packed.get(index)
+            nbytes = file.nbytes if packed is None else len(header) + sum(sum(stored) for _, _, stored, _ in packed)
+            facts[file.path] = FileFacts(nbytes, digest(header))
         return states, facts
-
-    def _file_bytes(self, index: int) -> int:
-        packed = self._packed.get(index)
-        if packed is None:
-            return self.layout.files[index].nbytes
-        return len(self._headers[index]) + sum(sum(slab[2]) for slab in packed)
 
     # ---- the end ------------------------------------------------------------------------------------------
 
