@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ..collecting import uncollected
 from ..universal.errors import CorruptError, LossyError, UsageError
 from ..universal.latest import POINTER, read_latest
-from ..universal.model import Box, Checkpoint
+from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, open_checkpoint
 
 if TYPE_CHECKING:
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 Detect = Callable[[Path], bool]
 Open = Callable[..., Checkpoint]
-Wanted = Callable[[str, str, tuple[int, ...], Box], bool]
-"""Whether a part of a tensor is: its name, state, whole shape, and the box."""
 
 
 def _late(module: str, name: str) -> Callable[..., Any]:
@@ -58,7 +56,7 @@ def detect(path: Path | str) -> str | None:
 
 
 @uncollected()
-def open_any(path: Path | str, wanted: Wanted | None = None) -> Checkpoint:
+def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
     """The checkpoint at `path`, whatever its format; of a folder in which a job of ours saved, the latest.
 
     `wanted` says which parts of which tensors will be read. Where that saves time (DCP, whose parts are archives each)

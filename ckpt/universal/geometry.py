@@ -20,7 +20,7 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from .errors import CorruptError, IncompleteError, UsageError
-from .model import Box, Flat, Region, Slab, TensorState
+from .model import Box, Checkpoint, Flat, Region, Slab, TensorState
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -357,3 +357,26 @@ def _minus(box: Box, hole: Box) -> list[Box]:
             parts.append((*inner[:dim], (high, stop), *inner[dim + 1 :]))
         inner[dim] = (low, high)
     return parts
+
+
+def validate(checkpoint: Checkpoint) -> None:
+    """Raise unless every tensor is covered exactly once and every reference leads somewhere.
+
+    By volume and disjointness of the slabs: the cost grows with their number, never with that of elements.
+    """
+    for tensor in checkpoint.states.values():
+        check_cover(tensor)
+    names = {name for name, _ in checkpoint.states}
+    for alias, owner in checkpoint.aliases.items():
+        if owner not in names:
+            raise IncompleteError("a tied parameter whose owner is not there", name=alias, owner=owner)
+        if alias in names:
+            raise CorruptError("a tied parameter that has states of its own", name=alias, owner=owner)
+    grouped: set[str] = set()
+    for group in checkpoint.groups:
+        for name in group.params:
+            if name in grouped:
+                raise CorruptError("a parameter in two groups", name=name, group=group.index)
+            grouped.add(name)
+            if name not in names and name not in checkpoint.aliases:
+                raise IncompleteError("a group names a parameter that is not there", name=name, group=group.index)

@@ -7,7 +7,7 @@
 
 Every reader of a format produces these, every writer consumes them: converting, slicing, comparing and
 verifying know nothing else. A value here may have come from a hostile file, so construction checks what can
-be checked locally, and validate() the rest; neither opens a file. Invariants:
+be checked locally, and geometry.validate() the rest; neither opens a file. Invariants:
 
 * a span's file is a relative path that stays below the root, lexically;
 * a slab's span has exactly the bytes that its geometry, dtype, strides and codec say;
@@ -17,7 +17,7 @@ be checked locally, and validate() the rest; neither opens a file. Invariants:
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -308,26 +308,5 @@ class Checkpoint:
         return found
 
 
-def validate(checkpoint: Checkpoint) -> None:
-    """Raise unless every tensor is covered exactly once and every reference leads somewhere.
-
-    By volume and disjointness of the slabs: the cost grows with their number, never with that of elements.
-    """
-    from .geometry import check_cover  # geometry needs the values above
-
-    for tensor in checkpoint.states.values():
-        check_cover(tensor)
-    names = {name for name, _ in checkpoint.states}
-    for alias, owner in checkpoint.aliases.items():
-        if owner not in names:
-            raise IncompleteError("a tied parameter whose owner is not there", name=alias, owner=owner)
-        if alias in names:
-            raise CorruptError("a tied parameter that has states of its own", name=alias, owner=owner)
-    grouped: set[str] = set()
-    for group in checkpoint.groups:
-        for name in group.params:
-            if name in grouped:
-                raise CorruptError("a parameter in two groups", name=name, group=group.index)
-            grouped.add(name)
-            if name not in names and name not in checkpoint.aliases:
-                raise IncompleteError("a group names a parameter that is not there", name=name, group=group.index)
+BoxFilter = Callable[[str, str, tuple[int, ...], Box], bool]
+"""Whether a part of a tensor is wanted, given its name, state, whole shape, and the box."""

@@ -21,9 +21,10 @@ from ..collecting import uncollected
 from .chunks import digest
 from .disk import explained
 from .errors import CheckpointError, CorruptError, IncompleteError
+from .geometry import validate
 from .jsonio import parse_canonical
 from .manifest import COMMIT, COMMIT_BYTES_MAX, MANIFEST, MANIFEST_BYTES_MAX, check_commit, decode, topics
-from .model import Checkpoint, FileFacts, validate
+from .model import Checkpoint, FileFacts
 
 METADATA_BYTES_MAX: Final = 256 << 20
 

@@ -373,7 +373,7 @@ def descendants(agent: int) -> dict[int, list[str]]:
     """Its processes, whatever their session: pid -> command."""
     import psutil
 
-    return {child.pid: child.cmdline() for child in psutil.Process(agent).children(recursive=True)}
+    return {child.pid: " ".join(child.cmdline()).split() for child in psutil.Process(agent).children(recursive=True)}
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,16 @@ from hypothesis import strategies as st
 
 from holdfast.ckpt.universal import geometry
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.ckpt.universal.geometry import boxes_of_flat, check_cover, copies, region_tiles, slab_tiles, volume
-from holdfast.ckpt.universal.model import Checkpoint, Slab, Span, TensorState, validate
+from holdfast.ckpt.universal.geometry import (
+    boxes_of_flat,
+    check_cover,
+    copies,
+    region_tiles,
+    slab_tiles,
+    validate,
+    volume,
+)
+from holdfast.ckpt.universal.model import Checkpoint, Slab, Span, TensorState
 from holdfast.ckpt.universal.read import Reader, clip, needed
 from holdfast.ckpt.universal.strided import copy as strided_copy
 from holdfast.ckpt.universal.strided import dense

@@ -4,7 +4,7 @@
     runtime  ─┘                                 launcher to runtime: it starts ranks, it does not load them
     launcher: cli ─▶ agent, coordinator         a folder is a process; what lies beside them is for all
     pure modules                                reach no torch, grpc, socket, time, os, threading, subprocess
-    all but ckpt                                have no circle of imports, also not for types
+    all modules                                 have no circle of imports, also not for types
     every module                                opens with a docstring; 600 lines, functions 60
     where a tensor lies                         is known to two modules
     the packages                                no time.sleep, no handler that hides any error; pickle in one module;
@@ -443,8 +443,8 @@ def test_a_class_name_for_two_things_is_found() -> None:
 # ---- the house keeps them ---------------------------------------------------------------------------------
 
 
-def test_outside_ckpt_no_modules_need_each_other() -> None:
-    _nothing(circles(module for module in packages() if module.root != "ckpt"))
+def test_no_modules_need_each_other() -> None:
+    _nothing(circles(packages()))
 
 
 def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:

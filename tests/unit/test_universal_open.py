@@ -15,6 +15,7 @@ import pytest
 
 from holdfast.ckpt.universal.chunks import digest
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, IncompleteError, UsageError
+from holdfast.ckpt.universal.geometry import validate
 from holdfast.ckpt.universal.jsonio import canonical, parse, parse_canonical
 from holdfast.ckpt.universal.latest import (
     Candidate,
@@ -25,7 +26,7 @@ from holdfast.ckpt.universal.latest import (
     write_latest,
 )
 from holdfast.ckpt.universal.manifest import commit_bytes
-from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, Slab, Span, TensorState, validate
+from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, Slab, Span, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.stheader import build_header, parse_header, read_header

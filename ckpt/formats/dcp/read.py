@@ -19,13 +19,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyper import Small, numbers
-from ...universal.model import Box, Checkpoint, Kept, Slab, Span
+from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
 from ..building import CLIENT, Builder, small_in
 from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
@@ -33,9 +33,6 @@ from ..torch_files.read import Stored, opened, read_region
 from . import megatron
 from .paths import Meaning, client, groups_of, names_in, nested, settled, where
 from .plan import METADATA, DcpMetadata, read_plan
-
-if TYPE_CHECKING:
-    from ..registry import Wanted
 
 BOXES: Final = frozenset([("_io", "BytesIO")])
 """What TransformerEngine's modules put their extra state into."""
@@ -71,7 +68,7 @@ def _newest(path: Path) -> Path:
     return path if (path / METADATA).is_file() else megatron.pointed_to(path) or path
 
 
-def open(path: Path, wanted: Wanted | None = None) -> Checkpoint:
+def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     """The checkpoint, as box-shaped slabs over the .distcp files; without those that `wanted` says no to.
 
     Those, too, must be there and cover their tensor; only their archives are not opened. Steps and plain values, which
@@ -292,7 +289,7 @@ class StoredChunk:
             builder.add(self.meant.name, self.meant.state, self.dtype, self.shape, slab, role=self.meant.role)
 
 
-def _add_tensors(found: DcpContents, choose: Wanted | None) -> dict[tuple[str, str], set[Box | None]]:
+def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str, str], set[Box | None]]:
     """A slab for each chunk, file by file.
 
     Of a chunk that is not chosen the slab only says that it is there, not where its bytes begin. Gives those.

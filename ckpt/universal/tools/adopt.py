@@ -22,9 +22,10 @@ from ..chunks import chunk_bytes_for, digest
 from ..disk import explained, refuse_existing
 from ..errors import CorruptError
 from ..files import Files, probe
+from ..geometry import validate
 from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
-from ..model import Checkpoint, FileFacts, Slab, validate
+from ..model import Checkpoint, FileFacts, Slab
 from ..write.output import Folder
 
 if TYPE_CHECKING:

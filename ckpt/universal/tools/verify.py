@@ -23,8 +23,9 @@ from ...threads import threads
 from ..copies import differing
 from ..errors import CheckpointError, CorruptError
 from ..files import Files, probe
+from ..geometry import validate
 from ..manifest import COMMIT, MANIFEST
-from ..model import Checkpoint, FileFacts, Slab, TensorState, validate
+from ..model import Checkpoint, FileFacts, Slab, TensorState
 from ..open import check_file, load
 from ..read import Reader
 from ..stheader import read_header
