@@ -20,7 +20,7 @@ from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.proto.recovery.durability import Durability
+from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ..device import Device
 from ..recovery.rejoin import Session
@@ -30,6 +30,7 @@ from .state import ScriptState
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
 PAUSE_S: Final = 0.05
+POLL_S: Final = 0.002
 SOON_S: Final = 0.25
 """Ranks that add up gradients are at the same step, so the decision is on its way; others may be far apart."""
 
@@ -38,6 +39,16 @@ def free_half(steps: Mapping[int, int], keep: Keep) -> int | None:
     """The half to overwrite next, of those that hold these steps; None if each may be needed yet."""
     free = [half for half, step in steps.items() if step <= keep.decided and step not in keep.steps]
     return min(free, key=lambda half: steps[half], default=None)
+
+
+def worth_waiting(step: int, keep: Keep, now: Holdings) -> bool:
+    """Whether the loop gains by waiting while the snapshot of `step` has no free half.
+
+    Once the step before is decided on, no half becomes free until this rank commits again. From then on a pause only
+    lets parity and the saver catch up, so that the next step is kept: the job may be stopped after it.
+    """
+    parity_lags = keep.placement != 0 and now.parity < keep.sealed
+    return keep.decided < step - 1 or parity_lags or NO_STEP < now.due <= keep.sealed
 
 
 class ScriptSnapshots(Snapshots):
@@ -123,9 +134,11 @@ class ScriptSnapshots(Snapshots):
 
     def fence(self) -> None:
         """The state is about to change: wait for the copy of it, or leave it out if that does not begin soon."""
+        until = time.monotonic() + SOON_S
         with self._gate:
-            if self._waiting is not None and not self._late:
-                self._late = not self._gate.wait_for(lambda: self._waiting is None, SOON_S)
+            while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
+                self._gate.wait(POLL_S)  # parity and the saver tell by pages in memory, and wake nobody
+                self._late = self._waiting is not None and time.monotonic() > until
             left_out, self._waiting = self._waiting, None
         if left_out is not None:
             self.skipped += 1

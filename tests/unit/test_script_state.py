@@ -26,6 +26,7 @@ from protected import Host
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Keep
+from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.device import CpuDevice
 from holdfast.runtime.script.snapshots import ScriptSnapshots
 from holdfast.runtime.script.state import ScriptState
@@ -377,6 +378,31 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
     Keeper(again.state, 0, 1, host.smp).from_memory(2)
     torch.testing.assert_close(bits(again.state), expected, rtol=0, atol=0)
     assert again.state.metadata()["early"] == script.state.metadata()["early"] != []
+
+
+@pytest.mark.parametrize(
+    ("decided", "now", "waits"),
+    [
+        pytest.param(1, Holdings(parity=2), True, id="the decision is on its way"),
+        pytest.param(2, Holdings(parity=1), True, id="parity lags"),
+        pytest.param(2, Holdings(parity=2, due=1), True, id="the saver copies"),
+        pytest.param(2, Holdings(parity=2, due=1000), False, id="both have caught up"),
+    ],
+)
+def test_the_loop_waits_for_a_free_half_only_where_that_helps(
+    host: Host, monkeypatch: pytest.MonkeyPatch, decided: int, now: Holdings, waits: bool
+) -> None:
+    monkeypatch.setattr("holdfast.runtime.script.snapshots.SOON_S", 0.001)
+    script = Script(0)
+    session: Any = Keeper(script.state, 0, 1, host.smp).session
+    snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
+    monkeypatch.setattr(snapshots, "holdings", lambda: now)
+    both = Keep(1, decided, frozenset({1, 2}), sealed=2, protected=1, placement=1)
+    for number, decision in ((1, Keep()), (2, Keep()), (3, both)):
+        snapshots.kept(decision)
+        snapshots.begin(number)
+        snapshots.fence()
+    assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], 1, waits)
 
 
 def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> None:
