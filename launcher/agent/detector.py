@@ -191,7 +191,8 @@ def decide_replacement(rank: int, deaths: Sequence[Death], used: int, budget: in
     nothing about the program.
     """
     if used >= budget:
-        return Refuse(f"rank {rank} lost ({deaths[-1].reason}): all {budget} replacements are used up")
+        why = f"all {budget} replacements are used up" if budget else "--max-restarts 0 allows no replacement"
+        return Refuse(f"rank {rank} lost ({deaths[-1].reason}): {why}")
     if deaths[-1].injected:
         return Replace()
     here = [d for d in deaths if d.best_step == deaths[-1].best_step and not d.injected]

@@ -220,6 +220,8 @@ class Supervisor:
     def _begin_watching(self) -> None:
         if not self._managed:
             self._managed = True
+            if not self._budget and not self._shrinks:  # recipes for torchrun often spell out its default
+                tell("warning: with --max-restarts 0 the first rank that dies ends the job; leave it out to recover")
             self._loop.every(TICK_S, self._tick)
             self._obey_early()
 

@@ -159,7 +159,7 @@ def _charts(model: RunModel, summary: RunSummary, width: int, height: int) -> Ta
     rate = float(np.median(rates[-9:])) if len(rates) else None
     speed = f"{number(rate, ',.0f')} tokens/s" if summary.tokens_per_s else f"{number(rate, ',.2f')} steps/s"
     known = losses[np.isfinite(losses)]
-    span = f"whole run, from {known[0]:.3f}" if len(known) else "not reported" if len(losses) else ""
+    span = f"whole run, from {known[0]:.3f}" if len(known) else "not reported, or NaN" if len(losses) else ""
     charts = (
         (sparkline(losses, inner, height), BLUE, f"loss {number(summary.loss, '.4f')}", span),
         (sparkline(rates, inner, height, 0.0), GREEN, speed, f"last {counted(len(rates), 'step')}"),

@@ -126,7 +126,8 @@ class Protected:
     def _meet(self, disk: CheckpointRequest) -> Foreign | None:
         """Find who keeps the state in memory and on disk. Raises ConfigError."""
         session = self._session
-        session.identity = disk.applied_to(session.identity)
+        given, session.identity = session.identity, disk.applied_to(session.identity)
+        self._own_resume = session.identity.resume != given.resume  # else the launcher tells of it
         session.checkpoints(disk.every)
         return None if session.managed else connect(session, self._device.device, disk.every)
 
@@ -373,6 +374,8 @@ class Protected:
         else:
             self.say(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
+        if self.source == "disk" and self._own_resume:
+            self.say(f"resuming from step {self.step} in {identity.checkpoints}")
         if self.step:
             self._generators = rng.capture(self._device.device)
             if self._told:  # what the script draws before its loop, a split of the data say, is as the first time

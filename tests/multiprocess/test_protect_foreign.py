@@ -181,4 +181,5 @@ def test_so_does_one_without_any_launcher(tmp_path: Path) -> None:
     runs = [jobs.execute(tmp_path, [sys.executable, "alone.py", folder]) for folder in ("saved", "saved", "alone.py")]
     assert [one.out for one in runs] == ["fresh 0\n", "disk 3\n", ""], runs
     assert saved(tmp_path / "saved") == [3, 6]
+    assert f"resuming from step 3 in {tmp_path / 'saved'}" in runs[1].err
     assert "alone.py cannot be written: File exists" in runs[2].err

@@ -132,6 +132,9 @@ def test_a_rank_is_replaced_while_there_is_a_budget() -> None:
     assert decide_replacement(2, deaths(7, reason="SIGKILL"), used=10, budget=10) == Refuse(
         "rank 2 lost (SIGKILL): all 10 replacements are used up"
     )
+    assert decide_replacement(2, deaths(7), used=0, budget=0) == Refuse(
+        "rank 2 lost (exit 1): --max-restarts 0 allows no replacement"
+    )
 
 
 def test_three_deaths_without_a_new_step_are_a_bug_of_the_program() -> None:

@@ -154,3 +154,14 @@ def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() ->
     supervisor.fence("this host was given up by the others")
     supervisor._tick()
     assert not supervisor.has_ranks
+
+
+@pytest.mark.parametrize(("budget", "min_ranks", "warnings"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
+def test_a_protected_job_that_cannot_survive_a_rank_says_so_at_its_start(
+    capsys: pytest.CaptureFixture[str], budget: int, min_ranks: int, warnings: int
+) -> None:
+    idle: Any = SimpleNamespace(every=lambda seconds, act: None, post=lambda act: None)
+    supervisor = Supervisor(idle, idle, JobOptions(budget=budget, min_ranks=min_ranks), "here")
+    for _ in range(2):
+        supervisor._begin_watching()
+    assert capsys.readouterr().err.count("--max-restarts 0") == warnings
