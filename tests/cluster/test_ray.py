@@ -7,12 +7,15 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
 import pytest
 from ray.cluster_utils import Cluster
 from training import DEADLINE_S, RECIPES, Training
+
+import holdfast.ray
 
 MEMORY = {"object_store_memory": 80 << 20}
 
@@ -93,3 +96,23 @@ def test_a_script_that_is_not_there_is_exit_code_2(cluster: Cluster, training: T
     training.program[0] = "missing.py"
     with driver(cluster, training) as process:
         assert process.wait(DEADLINE_S) == 2, training.log()
+
+
+def test_an_agent_that_leaves_at_once_is_restarted_ever_later_until_one_has_run_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lives = iter([*[(1, 75)] * 8, (600, 75), (1, 75), (1, 0)])  # seconds, exit code
+    elapsed: list[int] = []
+    pauses: list[float] = []
+
+    def start(*_: object, **__: object) -> SimpleNamespace:
+        seconds, code = next(lives)
+        elapsed.append(seconds)
+        return SimpleNamespace(wait=lambda: code)
+
+    agent = holdfast.ray._Agent()
+    monkeypatch.setattr(holdfast.ray, "subprocess", SimpleNamespace(Popen=start, DEVNULL=None))
+    monkeypatch.setattr(holdfast.ray, "time", SimpleNamespace(monotonic=lambda: sum(elapsed)))
+    monkeypatch.setattr(agent._stopped, "wait", pauses.append)
+    assert agent.run([]) == 0
+    assert pauses == [1, 3, 7, 15, 31, 63, 120, 120, 0, 1]

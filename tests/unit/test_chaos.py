@@ -19,6 +19,7 @@ import pytest
 
 from holdfast.launcher.chaos.inject import FaultOutcome, aimed
 from holdfast.launcher.chaos.invariants import History, broken_in_record, span_percentiles
+from holdfast.launcher.chaos.job import JobUnderTest
 from holdfast.launcher.chaos.preload import FaultPage, build_library
 from holdfast.launcher.chaos.schedule import KINDS, FaultMix, PlannedFault, plan_faults, read_trace
 from holdfast.launcher.cli import main
@@ -146,3 +147,14 @@ def test_disk_and_clock_faults_are_seen_by_who_preloads_them_and_by_nobody_else(
     assert before <= clock + 3600 <= time.time()
     assert page["hits"] >= 2
     assert subprocess.check_output(command) == b""
+
+
+def test_children_that_chaos_inherited_are_not_the_jobs_and_neither_are_theirs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast.launcher.chaos.job.become_subreaper", lambda: None)  # it would outlast the test
+    forks_later = ["sh", "-c", "read go; (echo forked; exec cat); true"]
+    with subprocess.Popen(forks_later, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as sidecar:
+        job = JobUnderTest("j", [], None, None, 1)
+        sidecar.stdin.write(b"\n")
+        assert sidecar.stdout.readline() == b"forked\n"
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as ours:
+            assert [process.pid for process in job.processes()] == [ours.pid]

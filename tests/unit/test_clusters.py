@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import signal
 import socket
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +21,7 @@ from holdfast.launcher import scheduler
 from holdfast.launcher.agent.metrics import METRICS, exposition, serving
 from holdfast.launcher.agent.rendezvous import FileRendezvous, Lobby
 from holdfast.launcher.agent.rendezvous_file import RendezvousFile, Round
+from holdfast.launcher.agent.site import HostServices
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
 from holdfast.launcher.cli.run import build_parser
@@ -170,3 +174,21 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
             with pytest.raises(ConfigError, match=why), serving(bind, alive.pop, lambda: None):
                 pass
     assert "\nholdfast_step -1.0\n" in exposition(Job(2).status())
+
+
+@pytest.mark.parametrize(
+    ("left_s", "protected", "in_memory", "stops"),
+    [(10, False, [], False), (10, False, ["step-1.pt"], True), (10, True, [], True), (600, True, ["step-1.pt"], False)],
+)
+def test_only_a_script_with_state_to_save_is_stopped_before_the_time_limit(
+    monkeypatch: pytest.MonkeyPatch, left_s: int, protected: bool, in_memory: list[str], stops: bool
+) -> None:
+    done: list[object] = []
+    host: Any = object.__new__(HostServices)  # without its processes
+    host.run, host.saving = SimpleNamespace(end_time=time.time() + left_s), SimpleNamespace(grace_s=20.0)
+    host.memory, host._closed, host._deadline = SimpleNamespace(held=lambda: {0: in_memory}), False, None
+    host._supervisor = SimpleNamespace(view=lambda: SimpleNamespace(managed=protected))
+    host._loop = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
+    monkeypatch.setattr("os.kill", lambda pid, number: done.append(number))
+    host._watch_time_limit()
+    assert done == [signal.SIGTERM if stops else "looks again"]
