@@ -51,7 +51,7 @@ class Bootstrap:
     resume: str | None = None
     """What the job started from (Saving.told); None: not known here."""
     checkpoints: bool | None = None
-    """Whether its hosts write checkpoints; None: not known here."""
+    """Whether its hosts have --checkpoint-dir; None: not known here."""
 
     def encoded(self) -> str:
         """As JSON; without the token if every host was given it."""

@@ -63,12 +63,24 @@ class LocalRun:
     """What ranks wrote here while the job had other hosts."""
     events: Path | None = None
     folder: Path | None = None
+    default_folder: bool = False
+    """None of --log-dir, --events and --job-id was given: `folder` has a name that this host drew."""
     host: RunningHost | None = None
     """Once it has started."""
     end_time: float = float("inf")
     """When the scheduler ends this host, in seconds since 1970."""
     saved: bool = False
     """What came of it: the newest state is on disk."""
+
+    def use_folder_of(self, job: str) -> None:
+        """Keep the records under the job's name, which only the first host knew at its start. Raises ConfigError."""
+        if self.default_folder and self.folder is not None and self.events is not None:
+            self.folder = self.folder.with_name(job)
+            self.events = self.folder / self.events.name
+            try:
+                self.folder.mkdir(parents=True, exist_ok=True)
+            except OSError as error:
+                raise ConfigError(f"cannot write {self.folder}: {error.strerror}; give --log-dir") from None
 
 
 class RunFolder:

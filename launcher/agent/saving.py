@@ -60,6 +60,11 @@ class Saving:
     by_script: bool = False
     """The script has named the folder, and goes on from it by itself."""
 
+    @property
+    def by_option(self) -> bool:
+        """Whether --checkpoint-dir was given: a host that joins learns of the script's folder only from its ranks."""
+        return self.folder is not None and not self.by_script
+
     def told(self) -> str:
         """What the first host decided, for the others: the step and the path; empty: from the start."""
         return f"{self.start}:{self.resume}" if self.resume is not None else ""

@@ -292,7 +292,7 @@ class SaverProcess(Service):
         """Number of the script's trainer whose steps are to be saved now, and of the one that the process serves."""
         self._began = False
         self._closing_s = 0.0
-        self._lost = False
+        self._lost = self._finished = False
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. Only the script's first trainer goes on from what the job started from."""
@@ -319,7 +319,8 @@ class SaverProcess(Service):
             again = os.path.relpath(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
             how = "the same command" if self._saving.by_script else f"--resume {again}"
-            tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}; go on with {how}")
+            advice = "" if self._finished else f"; go on with {how}"
+            tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
 
     def on_end(self, code: int) -> bool:
         """Whether it has done with a trainer that is over: the next process saves the next one's steps."""
@@ -338,8 +339,12 @@ class SaverProcess(Service):
         page.trainer = trainer
         page.close()
 
-    def finish(self, patience_s: float = END_S) -> bool:
-        """Have the newest state written, and end it. Whether that is on disk; after `patience_s` it is given up."""
+    def finish(self, patience_s: float = END_S, *, finished: bool = False) -> bool:
+        """Have the newest state written, and end it. Whether that is on disk; after `patience_s` it is given up.
+
+        `finished`: the job has come to its end, so there is nothing to go on with.
+        """
+        self._finished = finished
         code, deadline = None, time.monotonic() + patience_s
         while self._began:
             if not self.child.pid:  # it was to be started again in a moment

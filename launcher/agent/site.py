@@ -96,6 +96,7 @@ class HostServices:
         self.run = run
         self.site = site
         self.job = bootstrap.job if bootstrap is not None else run.options.job
+        run.use_folder_of(self.job)
         self.token = bootstrap.token if bootstrap is not None else run.token
         self.saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
         self.name = socket.gethostname()
@@ -155,7 +156,7 @@ class HostServices:
             self.name,
             self.site.world_size,
             resume=saving.told(),
-            checkpoints=saving.folder is not None,
+            checkpoints=saving.by_option,
         )
 
     @property
@@ -206,7 +207,9 @@ class HostServices:
     def _start(self) -> None:
         options, site = self.run.options, self.site
         become_subreaper()
-        claim(self._events, self.job, anew=site.leads)
+        # A folder with the job's name is the job's, also while a network file system does not show its first line.
+        if site.leads or not self.run.default_folder:
+            claim(self._events, self.job, anew=site.leads)
         self._coordinator.child.start()
         self.memory = self._make_memory()
         self._smp.cleanup += [self.memory.root] if self.memory is not None else []
@@ -435,7 +438,7 @@ class HostServices:
             if self._saver is not None:
                 self._saver.child.end(0.0)
         elif self._saver is not None:
-            run.saved = self._saver.finish(patience_s)
+            run.saved = self._saver.finish(patience_s, finished=finished)
         elif self._idle:
             run.saved = True  # a spare that was not needed has lost nothing
         elif finished or self.site.several:

@@ -212,6 +212,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
 
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # --tee into a pipe or a file: lines as they come
+    run.default_folder = not (arguments.log_dir or arguments.events or arguments.job_id)
     folder = RunFolder(arguments, run.options.job)
     run.events, run.folder = folder.events, folder.folder
     if arguments.max_restarts is None:
@@ -380,6 +381,15 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
             signal.signal(signal.Signals[name], handler)
 
 
+def _last_words(error: str) -> None:
+    """Print the error, if any. The exit code stands even if nobody reads: a scheduler's signal ends a `tee` too."""
+    for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"holdfast: error: {error}\n")):
+        try:
+            print(text, end="", file=stream, flush=True)
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # else Python's own flush exits with 120
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Entry point of `holdfast run`; returns the exit code."""
     argv = sys.argv[1:] if argv is None else list(argv)
@@ -392,6 +402,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # The first host may be lost: torch's rendezvous in C++ would print a stack for each word it cannot say to it.
     quiet = CPP_LOG not in os.environ
     os.environ.setdefault(CPP_LOG, "ERROR")
+    run = None
     try:
         arguments, run = parse(argv)
         run.zygote = zygote
@@ -399,18 +410,18 @@ def main(argv: Sequence[str] | None = None) -> int:
             del os.environ[CPP_LOG]  # read by now, and not meant for the ranks
         launch(arguments, run, early)
     except Stopped as stopped:
-        if stopped.message:
-            print(f"holdfast: error: {stopped.message}", file=sys.stderr)
+        _last_words(stopped.message)
         return stopped.code
     except HoldfastError as error:
-        print(f"holdfast: error: {error}", file=sys.stderr)
+        _last_words(str(error))
         return error.exit_code
     except KeyboardInterrupt:
         return 130  # nothing had started
     finally:
         if zygote is not None:
             zygote.close()
-        signal.signal(signal.SIGTERM, handler)
+        # srun --kill-on-bad-exit signals all hosts when the first has ended: that must not replace the exit code.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
         gc.freeze()  # Python looks for garbage when it ends, in all that torch made too: half a second
     return 0
 
