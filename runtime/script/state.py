@@ -448,6 +448,10 @@ class ScriptState:
         metadata = self.metadata()
         parts = {**metadata["user"], "optimizer settings": metadata["groups"], "extra state": metadata["extra"]}
         parts |= {"buffers of modules": buffers, "waiting gradients": metadata["gradients"]}
+        # A Watch sees only writes to the tensors that it holds. FSDP2 moves weights by itself, at its first forward.
+        moments = [(e.name, e.state, e.tensor.data_ptr()) for e in self._entries if e.state != "weight"]
+        parts["optimizer state"] = [repr(moments), metadata["scalars"]]
+        parts["weights"] = [parameter.data_ptr() for parameter in self._whole]
         return {name: fingerprint(value) for name, value in parts.items()}
 
     def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:

@@ -429,12 +429,16 @@ def test_replicas_of_what_thaws_under_ddp_are_each_kept(four: None) -> None:
         (lambda script: setattr(script.model.counts, "mean", torch.ones(3)), "buffers of modules"),
         (lambda script: script.seen.losses[0].copy_(torch.tensor([1, 0])), "seen"),
         (lambda script: script.critic.bias.data.add_(1), "critic.bias"),
+        (lambda script: setattr(script.critic.bias, "data", script.critic.bias.data + 1), "weights"),
+        (lambda script: script.adam.state.clear(), "optimizer state"),
+        (lambda script: [s.update(exp_avg=s["exp_avg"] * 0) for s in script.adam.state.values()], "optimizer state"),
     ],
 )
 def test_what_a_script_changes_before_its_loop_goes_on_is_found(change: Callable[[Script], Any], name: str) -> None:
     script = Script(0)
+    script.train(1)
     script.critic.bias.sum().backward()
-    script.seen.losses.append(torch.tensor([0, 1]))
+    script.seen.losses.insert(0, torch.tensor([0, 1]))
     script.state.mark()
     assert script.state.changed() == []
     change(script)
