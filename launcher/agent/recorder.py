@@ -81,6 +81,7 @@ class Recorder:
         self._ranks: dict[int, _Followed] = {}
         self._state_due = 0.0
         self._outcome = ""
+        self._stop_time: float | None = None
         self._leads = self._warned = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="holdfast-recorder", daemon=True)
@@ -98,6 +99,10 @@ class Recorder:
             return
         logs = tuple(os.path.abspath(log) for log in (program.stdout, program.stderr) if log and log != os.devnull)
         self._new.append(_Followed(slot, slot.proc.pid, slot.incarnation, page, logs))
+
+    def stopping(self) -> None:
+        """This host was told to stop (any thread; no file is touched)."""
+        self._stop_time, self._state_due = self._stop_time or time.time(), 0.0
 
     def close(self, outcome: str, *, leads: bool, deadline: float | None) -> None:
         """Write the last records and the report, within CLOSE_S and half the time to `deadline` (monotonic).
@@ -155,7 +160,9 @@ class Recorder:
         self._folder.mkdir(exist_ok=True)
         path = self._folder / f"host-{index}.json"
         ranks = tuple(one.state() for one in self._ranks.values())
-        state = HostState(self._job, index, self._name, time.time(), self._every_s, self._outcome, ranks)
+        state = HostState(
+            self._job, index, self._name, time.time(), self._every_s, self._outcome, ranks, self._stop_time
+        )
         with replacing(path) as file:
             file.write(json.dumps(asdict(state)))
         wanted = path.with_suffix(".stack").exists()

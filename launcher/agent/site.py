@@ -415,6 +415,8 @@ class HostServices:
         self._handed_over = self._session.leave(grace_s * DRAIN_PART, grace_s * SERVE_PART)
 
     def _begin_grace(self) -> None:
+        if self._recorder is not None:
+            self._recorder.stopping()
         left_s = self.run.end_time - time.time()  # a notice of the time limit may come minutes before it
         self._deadline = self._deadline or time.monotonic() + max(self.saving.grace_s, left_s if left_s < END_S else 0)
 

@@ -62,6 +62,8 @@ class HostState:
     every_s: float
     outcome: str
     ranks: tuple[RankState, ...]
+    stop_time: float | None = None
+    """When it was told to stop."""
 
     def is_current(self, now: float) -> bool:
         """Whether its agent seems to run; generous, since clocks differ and network file systems cache."""
@@ -172,7 +174,7 @@ class RunModel:
         self.ranks: dict[int, Lane] = {}
         self.hosts: dict[int, Lane] = {}
         self.names: dict[int, str] = {}
-        self.incidents: list[Incident] = []
+        self._incidents: list[Incident] = []
         self.outages: list[Outage] = []
         self.log: deque[LogLine] = deque(maxlen=KEPT)
         self.checkpoints: deque[LogLine] = deque(maxlen=KEPT)
@@ -238,7 +240,7 @@ class RunModel:
                 self._rank(event["rank"]).end(time, kind.removeprefix("rank_"))
             case "rank_lost" | "host_lost":
                 ranks = tuple(map(int, event["ranks"] if kind == "host_lost" else [event["rank"]]))
-                self.incidents.append(Incident(time, self.generation, kind_of(event), _in_words(event), ranks))
+                self._incidents.append(Incident(time, self.generation, kind_of(event), _in_words(event), ranks))
                 for rank in ranks:
                     self._rank(rank).end(time, "lost")
                 if kind == "host_lost":
@@ -333,6 +335,19 @@ class RunModel:
         """How many hosts parity can make up for now."""
         return self.tolerance[-1][1] if self.tolerance else 0
 
+    def _remaining(self) -> list[HostState]:
+        return [state for host, state in self.states.items() if self.hosts.get(host, Lane()).state != "lost"]
+
+    def _stop_time(self) -> float:
+        """When the last host was told to stop; infinite unless all were."""
+        return max((state.stop_time or math.inf for state in self._remaining()), default=math.inf)
+
+    @property
+    def incidents(self) -> list[Incident]:
+        """Without the hosts of a stopped job, which leave one by one and look lost to each other."""
+        until = self._stop_time()
+        return [one for one in self._incidents if one.time < until or one.kind != "host lost"]
+
     @property
     def recoveries(self) -> list[Outage]:
         """The outages that were not planned."""
@@ -350,10 +365,12 @@ class RunModel:
 
     def outcome(self, now: float) -> str:
         """starting, running, recovering; finished, stopped, failed; or "cut off": the records end without a word."""
-        states = [state for host, state in self.states.items() if self.hosts.get(host, Lane()).state != "lost"]
+        states = self._remaining()
         said, lanes = {state.outcome for state in states}, {lane.state for lane in self.ranks.values()}
         if "finished" in said or lanes - {"retired"} == {"finished"}:
             return "finished"
+        if self._stop_time() < math.inf and any(state.outcome == "stopped" for state in self.states.values()):
+            return "stopped"  # the host that writes the report need not be the last to end
         newest = max(states, key=lambda state: state.time, default=None)
         # A host may leave a job that goes on: its word counts only if no other one has written since.
         if newest is not None and newest.outcome:

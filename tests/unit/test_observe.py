@@ -263,3 +263,14 @@ def test_status_is_strict_json_and_every_field_is_documented() -> None:
     names |= {one.name for one in fields(RunSummary)}
     page = (ROOT / "docs" / "OBSERVE.md").read_text()
     assert {name for name in names if f"`{name}`" not in page} == set()
+
+
+@pytest.mark.parametrize(("other_stop_time", "stopped"), [(10.1, True), (None, False)])
+def test_the_first_host_to_leave_a_job_that_is_stopped_as_a_whole_is_no_failure(
+    other_stop_time: float | None, stopped: bool
+) -> None:
+    model = RunModel()
+    model.add_event({"time": 11, "event": "host_lost", "host": 0, "ranks": [0], "reason": "host a lost: it is gone"})
+    model.add_state(HostState("j", 0, "a", 11.1, 0.5, "stopped", (), 10.0))
+    model.add_state(HostState("j", 1, "b", 11.2, 0.5, "", (), other_stop_time))
+    assert (model.outcome(11.3) == "stopped", not model.incidents) == (stopped, stopped)
