@@ -23,7 +23,7 @@ from jobs import put_together  # noqa: E402
 from recovery import lines  # noqa: E402
 
 from holdfast.ckpt.memory.client import SmpClient  # noqa: E402
-from holdfast.proto import env  # noqa: E402
+from holdfast.launcher import registry  # noqa: E402
 
 DEADLINE_S = 240.0
 
@@ -133,7 +133,7 @@ class Live:
             descendants = {p.pid for p in psutil.Process(self.process.pid).children(recursive=True)}
         for process in psutil.process_iter():
             try:
-                ours = self.name in (process.environ().get("HOLDFAST_JOB"), *process.cmdline())
+                ours = self.name in (process.environ().get("HOLDFAST_JOB"), *" ".join(process.cmdline()).split())
                 ours = ours or process.pid in descendants
                 if ours and process.pid != self.process.pid and process.status() != psutil.STATUS_ZOMBIE:
                     found.append(process)
@@ -200,8 +200,8 @@ def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step
         live.await_step(29)
         live.await_(lambda: psutil.Process(live.pid_of(1)).status() == psutil.STATUS_STOPPED, "fault")
         manager = next(p for p in live.members() if "holdfast.ckpt.memory.manager" in " ".join(p.cmdline()))
-        name, job = (manager.cmdline()[manager.cmdline().index(word) + 1] for word in ("--socket", "--job"))
-        with SmpClient(name, job=job, token=manager.environ()[env.TOKEN], role="rank") as client:
+        name = " ".join(manager.cmdline()).partition("--socket")[2].split()[0]
+        with SmpClient(name, job=live.name, token=registry.find(live.name).token, role="rank") as client:
             half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 29))
             client.open(1, half).close()  # it is sealed now, whoever was late
             with client.arena(1, half, 1) as mapped:
