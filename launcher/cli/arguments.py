@@ -103,15 +103,9 @@ def _add_patience(parser: argparse.ArgumentParser) -> None:
         add,
         "--lease-min",
         DEFAULT.limits.lease_min_ns / 1e9,
-        "a rank that provably cannot go on is ended after this (default %(default)g); a slow one is not",
+        "a rank that provably cannot go on is ended after this; a slow one is not",
     )
-    add(
-        "--lease-start",
-        type=float,
-        default=DEFAULT.limits.start_ns / 1e9,
-        metavar="S",
-        help="as --lease-user, for a rank's start",
-    )
+    _add_seconds(add, "--lease-start", DEFAULT.limits.start_ns / 1e9, "as --lease-user, for a rank's start")
     _add_seconds(
         add,
         "--lease-user",

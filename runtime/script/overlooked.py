@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.hooks import RemovableHandle
 
 from ..order import nested
 from ..ties import living
@@ -33,6 +34,8 @@ from .state import bare
 COMMITS: Final = 3
 WIDE: Final = 32
 """A longer list is taken for a dataset or a log, and is not searched."""
+_CONTAINERS: Final[dict[Any, Any]] = {dict: dict.values, list: list.__iter__, tuple: tuple.__iter__}
+"""By the base's methods: those of a subclass may shuffle, or import."""
 Variables = WeakKeyDictionary[torch.UntypedStorage, str]
 
 
@@ -47,16 +50,17 @@ def overlooked(given: Collection[Any], memory: dict[str, Any], loop: Any, batche
     read, old = _loaders(kept, batches), _variables()
     yield _objects(kept) + ["the count of enumerate() (use run.batch)"] * counted
     moved = any(iterator._num_yielded > before for iterator, before in read.items())
-    saved = {*_storages([memory, *(getattr(thing, "__dict__", None) for thing in given)])}
-    inputs = _Inputs(
-        Variables({one: name for one, name in _variables().items() if one not in old and one not in saved})
-    )
-    del saved
+    held = [*memory.values(), *(part for thing in given for part in getattr(thing, "__dict__", {}).values())]
+    old.update({one: "" for value in held for one in _storages(value)})
+    del held
+    new = Variables({one: name for one, name in _variables().items() if one not in old and name not in memory})
+    found: set[str] = set()
     with ExitStack() as hooks:
-        for module in [thing for thing in given if _is_eager(thing)] if inputs.wanted else ():
-            hooks.enter_context(module.register_forward_pre_hook(inputs, with_kwargs=True))
+        for module in filter(_is_eager, given) if new else ():
+            hook = _Inputs(new, found)
+            hook.handle = hooks.enter_context(module.register_forward_pre_hook(hook, with_kwargs=True))
         yield ["the position of a DataLoader (use run.batches)"] * moved
-    yield [f"the variable {name} (use run.memory)" for name in sorted(inputs.found)]
+    yield [f"the variable {name} (use run.memory)" for name in sorted(found)]
 
 
 def _objects(kept: set[int]) -> list[str]:
@@ -81,6 +85,8 @@ def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
     """Iterators of DataLoaders whose position nobody keeps, and how many batches each has given."""
     found = WeakKeyDictionary[Any, int]()
     for one in living(_BaseDataLoaderIter):
+        if not hasattr(one, "_num_yielded"):
+            continue  # another thread is making it
         ours = batches is not None and batches.may_read(one._dataset)
         if not ours and kept.isdisjoint(map(id, (one, one._dataset, *nested(one._index_sampler)))):
             found[one] = one._num_yielded
@@ -104,9 +110,10 @@ def _variables() -> Variables:
 def _storages(value: Any, depth: int = 4) -> Iterator[torch.UntypedStorage]:
     if type(value) is torch.Tensor and torch._C._has_storage(value):
         yield value.untyped_storage()
-    elif depth and issubclass(type(value), (dict, list, tuple)) and len(value) <= WIDE:
-        for item in [*(value.values() if isinstance(value, dict) else value)]:
-            yield from _storages(item, depth - 1)
+    for kind, items in _CONTAINERS.items() if depth else ():
+        if issubclass(type(value), kind) and kind.__len__(value) <= WIDE:
+            for item in [*items(value)]:
+                yield from _storages(item, depth - 1)
 
 
 def _is_eager(thing: Any) -> bool:
@@ -114,16 +121,17 @@ def _is_eager(thing: Any) -> bool:
 
 
 class _Inputs:
-    """A forward hook that notes which of some variables a model is given."""
+    """A hook for one forward, which adds to `found` the variables that the model is given."""
 
-    def __init__(self, wanted: Variables | None = None) -> None:
-        self.wanted = wanted or Variables()
-        self.found: set[str] = set()
+    def __init__(self, wanted: Variables | dict[Any, str], found: set[str]) -> None:
+        self._wanted, self._found = wanted, found
+        self.handle: RemovableHandle | None = None
 
     def __call__(self, module: torch.nn.Module, *arguments: Any) -> None:
-        if not torch.compiler.is_compiling():
-            self.found.update(self.wanted[one] for one in _storages(arguments) if one in self.wanted)
+        if not torch.compiler.is_compiling() and self.handle is not None:
+            self._found.update(self._wanted[one] for one in _storages(arguments) if one in self._wanted)
+            self.handle.remove()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A model that is copied or pickled in that step gets a hook that does nothing."""
-        return _Inputs, ()
+        """A model that is copied or pickled just then gets a hook that does nothing."""
+        return _Inputs, ({}, set())

@@ -167,6 +167,7 @@ class Protected:
         for epoch in range(self.epoch, until):
             self._within, self._turn = epoch, rng.capture(self._device.device)
             yield epoch
+        self._overlooked = iter(())
         self._session.done()
 
     def _left_of_epoch(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
@@ -286,6 +287,7 @@ class Protected:
 
     def end(self) -> None:
         """No step follows: the last one is kept, and what the script does now may take as long as it likes."""
+        self._overlooked = iter(())  # takes its hooks along
         self._snapshots.complete()
         self._session.done()
 

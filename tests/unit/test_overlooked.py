@@ -63,6 +63,7 @@ def test_what_a_loop_carries_from_step_to_step_is_named(idiom: str, said: list[s
     batches, loader = Batches(DataLoader(data)), DataLoader(data.clone())
     loop, second = (next(batches) for _ in range(4)), iter(loader)
     looks = overlooked([model, *[loader.sampler] * ("given" in idiom)], memory, loop, batches)
+    lazy = type("Lazy", (dict,), {"values": None, "__len__": None, "__iter__": None})()  # noqa: F841 - never called
     ahead, hidden, found, made = {"x": torch.ones(1, 2)}, torch.zeros(1, 2), [], []
     for step, x in enumerate(loop) if idiom == "enumerates" else zip(range(4), loop, strict=True):
         x = {"slices": data[step : step + 1], "prefetches": ahead["x"]}.get(idiom, x)
