@@ -114,6 +114,8 @@ class Starter:
             handler = self.pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
+                # The zygote works. A lost host's ranks come at once, and each fresh process would slow down the rest.
+                self._asked = dict.fromkeys(self._asked, time.monotonic() + FORK_WAIT_S)
                 return Started(handler, "standby")
             if self.pool.warm and self._may_wait(slot.local_rank):
                 self.pool.refill(at_least=len(self._asked))

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from holdfast.launcher.agent import starter as starter_module
 from holdfast.launcher.agent.session import CoordinatorSession, Hooks
 from holdfast.launcher.agent.supervisor import Supervisor
 from holdfast.launcher.agent.watcher import Slot, SlotState
@@ -154,3 +155,22 @@ def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() ->
     supervisor.fence("this host was given up by the others")
     supervisor._tick()
     assert not supervisor.has_ranks
+
+
+def test_many_ranks_that_come_at_once_wait_for_forks_as_long_as_forks_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, forks, fresh = [0.0], list[object](), SimpleNamespace(proc=SimpleNamespace(pid=1))
+    monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(starter_module, "spawn_rank", lambda *_, **__: fresh)
+    starter = starter_module.Starter()
+    starter.pool = SimpleNamespace(warm=True, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict)
+    program = starter_module.Program(
+        command=(), environment={}, stdout="", stderr="", error_file="", python=((), False)
+    )
+    starter.programs, sources = dict.fromkeys(range(5), program), dict[int, str]()
+    for turn in range(8):
+        now[0] += 0.6 * starter_module.FORK_WAIT_S
+        forks += [object()] * (0 < turn < 5)
+        for rank in sorted(starter.programs.keys() - sources.keys()):
+            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0)):
+                sources[rank] = started.source
+    assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
