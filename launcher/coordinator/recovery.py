@@ -120,7 +120,8 @@ class Recovery:
 
 def _told(cause: Mapping[str, object]) -> str:
     """In words."""
-    return str(cause["reason"]) if cause.get("planned") else f"rank {cause['rank']} {cause['reason']}"
+    of_one_rank = cause.get("rank") is not None and "host" not in cause
+    return f"rank {cause['rank']} {cause['reason']}" if of_one_rank else str(cause["reason"])
 
 
 def formed_event(
