@@ -207,7 +207,7 @@ def _line_up(
         at = max(range(len(groups)), key=lambda at: work[at] / power[at] if power[at] else math.inf)
         groups[at].append(rank)
         power[at] += speeds.get(rank, 1.0)
-    return tuple(rank for group in groups for rank in group)
+    return tuple(dict.fromkeys(chain(*groups)))  # with interleaving a rank is in several stages
 
 
 @dataclass(frozen=True, slots=True)
