@@ -58,6 +58,8 @@ class JobOptions:
     host_wait_s: float = 600.0
     min_ranks: int = 0
     """The job goes on with so many ranks if nobody takes the place of those that are lost; 0: only with all."""
+    max_hosts: int = 0
+    """MAX of --nnodes MIN:MAX, if the job is elastic."""
     preemption_file: str = ""
     preemption_command: str = ""
     host_lease_s: float = LEASE_NS / 1e9

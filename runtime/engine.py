@@ -13,7 +13,7 @@ import json
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import torch
@@ -188,6 +188,8 @@ class Engine:
         return built
 
     def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
+        if self.rank >= plan.world_size:  # the job has grown by this rank, which has no layers until follow()
+            plan = replace(plan, world_size=self.rank + 1)
         return Executor(
             plan=plan,
             schedule=make_schedule(plan, unit_costs=costs).ranks[self.rank],
@@ -231,7 +233,7 @@ class Engine:
 
         If they do not replicate, each rank's snapshot holds all of its state, and a replica is no source for another.
         """
-        if not self.replicates():
+        if not self.replicates() or self.rank >= self.plan.world_size:
             return (self.rank,)
         mine = self.plan.hosted(self.rank)
         return tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)

@@ -36,5 +36,12 @@ class Identity:
     """Those that stop the agent, and with it the job."""
     preloaded: int = 0
     """Modules that were loaded before the script began."""
+    max_ranks: int = 0
+    """Ranks that the job may grow to; 0: it does not grow."""
     together: bool = False
     """If one rank is lost, all start anew: the script has a loop of its own."""
+
+    @property
+    def places(self) -> int:
+        """All ranks that the job may ever have are below this number."""
+        return max(self.world_size, self.max_ranks)

@@ -69,7 +69,8 @@ class Layout:
     def training(self, division: Partition = AT_FIRST) -> Plan:
         """The plan of a step."""
         if division.stages:
-            return staged_plan(self.stages * self.replicas, division.stages, self.config.schedule)
+            last = max(rank for stage in division.stages for rank in stage.ranks)
+            return staged_plan(max(self.stages * self.replicas, last + 1), division.stages, self.config.schedule)
         if not self.swap:
             return self._chain(self.config.step_microbatches, self.config.split)
         plan = swapped_plan(

@@ -139,7 +139,7 @@ class Trainer:
 
     @property
     def world_size(self) -> int:
-        """Number of ranks."""
+        """Number of ranks that the job started with. Ranks by which an elastic job grows are numbered from here on."""
         return self._session.identity.world_size
 
     @property

@@ -30,6 +30,7 @@ from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, Snapsh
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import HalfInfo, SmpClient
+from ..parity.client import PARITY_SLOT
 from ..universal.disk import Disk
 from ..universal.errors import CheckpointError
 from ..universal.latest import Candidate, leftovers, plan_prune, prune, write_latest
@@ -124,8 +125,8 @@ class Saver:
 
     def _under(self, halves: Iterable[HalfInfo], partition: int | None = None) -> tuple[HalfInfo, ...]:
         """Those that were made under a partition, the newest if none is said; and whose are to be saved then."""
-        ranks = range(self._options.world_size)  # others are parity, which is of no partition
-        whole = [half for half in halves if half.whole and half.slot in ranks]
+        ranks = range(self._options.world_size)
+        whole = [half for half in halves if half.whole and half.slot != PARITY_SLOT]  # parity is of no partition
         number = max((half.partition for half in whole), default=0) if partition is None else partition
         found = tuple(half for half in whole if half.partition == number)
         if found and number not in self._divided:

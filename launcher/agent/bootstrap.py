@@ -52,6 +52,8 @@ class Bootstrap:
     """What the job started from (Saving.told); None: not known here."""
     checkpoints: bool | None = None
     """Whether its hosts write checkpoints; None: not known here."""
+    max_ranks: int = 0
+    """Ranks that it may grow to."""
 
     def encoded(self) -> str:
         """As JSON; without the token if every host was given it."""

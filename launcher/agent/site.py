@@ -98,6 +98,8 @@ class HostServices:
         self.job = bootstrap.job if bootstrap is not None else run.options.job
         self.token = bootstrap.token if bootstrap is not None else run.token
         self.saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
+        missing = max(0, run.options.max_hosts - site.hosts) if site.several else 0
+        self._max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
         self.name = socket.gethostname()
         self.directory = Path(tempfile.mkdtemp(prefix="holdfast-"))
         self._here = LocalJob(self.job, self.token, self.directory)
@@ -108,6 +110,7 @@ class HostServices:
         self._socket_name = f"{self.job}-agent-{self._label}"
         given = ["--options", run.options.encoded(), "--world-size", str(site.world_size), "--hosts", str(site.hosts)]
         given += ["--events", str(self._events), *([] if site.leads else ["--standby"])]
+        given += ["--max-ranks", str(self._max_ranks)]
         self._coordinator = Coordinator(self._here, (site.leads and run.options.bind) or join(site.address, 0), given)
         self._smp = SnapshotManager(self._here, f"{self.job}-smp-{self._label}")
         self._protection: Protection | None = None
@@ -156,6 +159,7 @@ class HostServices:
             self.site.world_size,
             resume=saving.told(),
             checkpoints=saving.folder is not None,
+            max_ranks=self._max_ranks,
         )
 
     @property
@@ -394,6 +398,8 @@ class HostServices:
             found[env.RESUME] = self.saving.told()
         if self.memory is not None:
             found[env.MEMORY] = str(self.memory.path)
+        if self._max_ranks > self.site.world_size:
+            found[env.MAX_RANKS] = str(self._max_ranks)
         if options.zero:
             found[env.ZERO] = options.zero
         return found

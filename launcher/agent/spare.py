@@ -69,7 +69,7 @@ def _ask(coordinator: str) -> Bootstrap:
         raise ConfigError(f"--join: no coordinator answers at {coordinator}: {error}") from None
     if state.get("standby"):
         raise ConfigError(f"--join: the coordinator at {coordinator} is not in charge; see holdfast status")
-    return Bootstrap(state["job"], token, coordinator, coordinator, int(state["world_size"]))
+    return Bootstrap(state["job"], token, coordinator, coordinator, state["world_size"], max_ranks=state["max_ranks"])
 
 
 def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -> None:
@@ -100,7 +100,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
                 raise view.stop
             if not known and host.index >= 0:
                 known = True
-                tell(f"job {host.job} runs: this host is ready to take ranks of one that is lost")
+                tell(f"job {host.job} runs: this host is ready to take ranks")
             if not known and time.monotonic() - since > WELCOME_S:  # it knows of no other host that it could ask
                 raise TryAgain(f"the coordinator at {bootstrap.coordinator} went while this host was joining")
             woken.wait(POLL_S)

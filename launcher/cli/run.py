@@ -114,8 +114,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
-    if least < most and not options.min_ranks and arguments.recovery == "exact" and arguments.snapshots == "on":
-        options = replace(options, min_ranks=least * processes)
+    if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
+        options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)
     _check_script(arguments)
     if any(one.job == options.job for one in registry.list_jobs()):
         raise ConfigError(f"a job {options.job!r} already runs on this machine")

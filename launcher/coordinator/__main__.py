@@ -1,7 +1,7 @@
 """The coordinator process: one on every host, of which one is in charge.
 
     python -m holdfast.launcher.coordinator --bind 127.0.0.1:0 --job ID --options JSON --world-size N --events FILE
-                                          --token-env VARIABLE [--hosts N] [--standby]
+                                          --token-env VARIABLE [--hosts N] [--max-ranks N] [--standby]
 
 The first host's leads from the start. If it is restarted in a job of one host, its event record is its log: it
 reads the last generation and its members from it, ranks and agents connect again and say where they are, and
@@ -90,6 +90,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
         "spread": asked.lost_host == "spread",
         "wait_ns": int(asked.host_wait_s * 1e9),
         "min_ranks": asked.min_ranks,
+        "max_ranks": arguments.max_ranks,
     }
     leads = not arguments.standby and not (generation and arguments.hosts > 1)
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
@@ -127,6 +128,7 @@ def main() -> int:
     parser.add_argument("--events", required=True, help="event record, JSON lines; also the log to restart from")
     parser.add_argument("--standby", action="store_true", help="do not lead until agents ask for it")
     parser.add_argument("--hosts", type=int, default=1, help="hosts that the job starts with")
+    parser.add_argument("--max-ranks", type=int, default=0, help="ranks that the job may grow to")
     arguments = parser.parse_args()
     # The reports of a thousand ranks live until the Form: by default they set off collections that free nothing.
     gc.freeze()

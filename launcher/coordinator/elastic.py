@@ -5,6 +5,9 @@
 
 The job goes on without ranks that are waiting or coming if at least --min-ranks others are left. Not here: when a host
 counts as lost, quorum and parity (job.py); who trains which layers (partitioner.py). Invariant: rank 0 always exists.
+
+A job that starts with fewer than MAX hosts has *extra* ranks, which are waiting from the start. `world_size` counts
+them; `partitioner.world_size` is the size that the job started with.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from ..messages import LEASE_NS, Host, Notice
 from .actions import Action, Record, Tell
 from .hosts import HostBook, assign
 from .membership import Membership, State
+from .partitioner import Partitioner
 from .recovery import Recovery
 
 GATHER_NS: Final = 500_000_000
@@ -76,12 +80,16 @@ class ElasticMembership(Membership, ABC):
         spread: bool = True,
         wait_ns: int = 600_000_000_000,
         min_ranks: int = 0,
+        max_ranks: int = 0,
     ) -> None:
         """`spread`: ranks of a lost host go to the others if no host has room; else a host is waited for, `wait_ns`.
 
         `min_ranks`: the job goes on without them as long as so many are left, until a host comes; 0: never.
+        `max_ranks`: it grows from `world_size` to at most so many when hosts come.
         """
-        super().__init__(world_size, generation=generation, members=members)
+        super().__init__(max(world_size, max_ranks), generation=generation, members=members)
+        self.partitioner = Partitioner(world_size)
+        self._extra = range(world_size, max_ranks)
         self.book = HostBook(lease_ns)
         self._spread = spread
         self._wait_ns = wait_ns
@@ -97,6 +105,8 @@ class ElasticMembership(Membership, ABC):
         self._store = ""  # where ranks that started together find each other
         self._starts = False  # all ranks are to start anew, once each has a host
         self._unplaced = False  # parity has to wait for the next generation
+        for rank in {*self._extra} - self.members.keys():
+            self._gives_up(0, rank)
 
     @abstractmethod
     def tell(self) -> Tell:
@@ -127,7 +137,7 @@ class ElasticMembership(Membership, ABC):
         while headless and (last := self._makes_way(holders, able)) is not None:
             actions += self._retire(now_ns, last)
             del holders[last]
-        wanted = self._waiting.keys() - self._late(self._waiting)
+        wanted = self._waiting.keys() - self._late(self._waiting) - (self._workless() if self._grows() else self._new())
         for rank, index in assign(wanted, holders, able, spread=spread).items():
             del self._waiting[rank]
             self._coming |= {rank} & absent
@@ -148,7 +158,41 @@ class ElasticMembership(Membership, ABC):
         if not self._waiting and not self._coming:
             return ()
         gone = self._waiting.keys() | self._coming
-        return gone - {0} if self._may_go_on(gone) else self._late(gone)
+        return gone - {0} if self._may_go_on(gone) else self._late(gone) | (gone & self._new())
+
+    def _workless(self) -> set[int]:
+        """Extra ranks for which the Trainer has no microbatch."""
+        known = not self.together and self.partitioner.home is not None
+        return {*range(self.partitioner.most_ranks(), self.world_size)} if known else set()
+
+    def _new(self) -> set[int]:
+        """Extra ranks that have no part in the training: the job never waits for them."""
+        return (
+            ({*self._extra} - self.partitioner.members(self.partitioner.now)) | self._workless()
+            if self._extra
+            else set()
+        )
+
+    def _grows(self) -> bool:
+        """Whether new ranks may start. Not after the first Trainer: they would lack its result."""
+        return bool(
+            self._min_ranks and self.step > 0 and self.trainer == 1 and (self.together or self.partitioner.home)
+        )
+
+    def _grow(self, now_ns: int) -> list[Action]:
+        """Give new ranks to hosts that came before the job could use them."""
+        places = sum(host.capacity - host.drained for host in self.book.live().values() if host.connected)
+        if not self._waiting or places <= self.world_size - len(self._waiting):
+            return []
+        if self.partitioner.home is None and not self.together:  # after a takeover; rank 0 tells it when it joins
+            self._planned.reason = "a host has room for more ranks"
+        placed = self._place_waiting(now_ns)
+        return [*placed, self.tell()] if placed else []
+
+    def _dismiss(self, now_ns: int, ranks: Collection[int]) -> list[Action]:
+        """Retire ranks that have joined and that the job has no use for."""
+        actions = [action for rank in sorted(ranks) for action in self._retire(now_ns, rank)]
+        return [*actions, *self._form_if_waiting(now_ns), self.tell(), *([JobDone()] if self.is_over() else [])]
 
     def _may_go_on(self, without: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
@@ -274,7 +318,8 @@ class ElasticMembership(Membership, ABC):
             self._coming.discard(rank)
             return self._begin(now_ns, f"rank {rank} is back")
         self._ready.add(rank)
-        self._planned.reason = f"rank {', '.join(map(str, sorted(self._ready)))} is back"
+        does = "joins" if rank in self._extra else "is back"
+        self._planned.reason = f"rank {', '.join(map(str, sorted(self._ready)))} {does}"
         return self._go_over(now_ns)
 
     def _is_done(self) -> bool:
@@ -289,6 +334,8 @@ class ElasticMembership(Membership, ABC):
         """See Membership."""
         if rank == 0:
             self.partitioner.home = joined.stages  # who is absent depends on it
+        if joined.trainer < self.trainer and rank in self._new() - self._waiting.keys():
+            return self._dismiss(now_ns, [rank])
         if rank in self._coming and (self.state is State.RUNNING or self._late([rank])):
             return self.on_ready(now_ns, rank)  # the others did not wait for it
         self._coming.discard(rank)
@@ -302,6 +349,8 @@ class ElasticMembership(Membership, ABC):
             self._leaving = set()  # when they were to, that was not known
         if not self._all_joined():
             return super()._form_if_complete(now_ns)
+        if self._extra and (useless := self._late(self._joins) | (self._workless() & self._joins.keys())):
+            return self._dismiss(now_ns, useless)
         if self._flushes < FLUSHES and self._costs_steps():
             return self._flush(now_ns)
         self._flushes = 0
@@ -390,6 +439,7 @@ class ElasticMembership(Membership, ABC):
         actions = super().on_committed(rank, generation, step, committed_ns, loss, first)
         if generation == self.generation:
             self._planned.committed(step, first=first)
+            actions += self._grow(committed_ns) if self._extra and rank == 0 else []
         if self.together and (self._coming or self._leaving) and not self._planned.reason:
             self._planned.reason = "all ranks start anew on the hosts that the job has now"
         return [*actions, *self._go_over(committed_ns)]
@@ -419,7 +469,7 @@ class ElasticMembership(Membership, ABC):
         return [*actions, *([self.tell()] if self._min_ranks else []), self._order(0)]
 
     def _can_start(self) -> bool:
-        return not self._waiting or self._may_go_on(self._waiting)
+        return self._waiting.keys() <= self._new() or self._may_go_on(self._waiting)
 
     def _close_gaps(self, now_ns: int) -> list[Action]:
         """torch numbers ranks from 0 without gaps: the last ranks leave their places to those that have no host."""

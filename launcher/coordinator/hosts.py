@@ -61,7 +61,7 @@ def assign(
         elif spread and hosts:
             chosen = min(hosts, key=lambda index: (load[index] / max(1, hosts[index].capacity), index))
         else:
-            continue
+            break
         placed[rank] = chosen
         load[chosen] += 1
     return placed

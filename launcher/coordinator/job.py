@@ -91,6 +91,7 @@ class Job(ElasticMembership):
         for rank, record in self.ranks.items():
             record.incarnation = max(record.incarnation, cluster.incarnations.get(rank, 0))
             record.host = cluster.holders.get(rank, -1)
+            self._waiting.pop(rank, None)  # an extra rank may have a host by now
             if record.host < 0 or (record.host in self.book.all and self.book.all[record.host].lost):
                 record.incarnation += 1  # whoever was given it meanwhile is not known here
                 self._waiting[rank] = now_ns + self._wait_ns
@@ -397,10 +398,12 @@ class Job(ElasticMembership):
     def status(self) -> dict[str, Any]:
         """Everything `holdfast status` shows, as plain values."""
         found = super().status()
+        shown = max([self.partitioner.world_size, *(rank + 1 for rank in self._extra if rank not in self._waiting)])
+        del found["ranks"][shown:]
         for row in found["ranks"]:
             row["host"] = self.book.all[row["host"]].name if row["host"] in self.book.all else ""
         found["hosts"] = host_rows(self.book.all.values(), {rank: record.host for rank, record in self.ranks.items()})
-        found["waiting"] = sorted(self._waiting)
+        found["waiting"] = sorted(rank for rank in self._waiting if rank < shown)
 
         lost = [index for index, host in self.book.all.items() if host.lost]
         found["redundancy"] = redundancy_row(self._current, self._protected, lost)

@@ -209,7 +209,8 @@ class Membership:
         if self.state is not State.FORMING:
             return []
         if joined.trainer < self.trainer:
-            return catch_up(generation, rank, record.host, joined, overtaken=self._trained > joined.trainer)
+            joined, kept = self.partitioner.as_kept(joined)
+            return catch_up(generation, rank, record.host, joined, kept, overtaken=self._trained > joined.trainer)
         self._joins[rank] = joined
         return self._form_if_complete(now_ns)
 
@@ -374,8 +375,7 @@ class Membership:
         before = self._recovery.inexact if self._recovery is not None else None
         formation = self.exactness.formed(decision, carried, numbers, before)
         if self._recovery is not None:
-            fewer = f"{len(ranks)} of {self.world_size} ranks go on" if self.absent() else ""
-            self._recovery.formed(now_ns, decision.step, formation, fewer)
+            self._recovery.formed(now_ns, decision.step, formation, self._how_many(len(ranks)))
         self.step, self.loss = decision.step, self.loss if decision.step == self.step else float("nan")
         record = formed_event(self.generation, self.members, division, formation, solo=bool(finished))
         joins, self._joins = self._joins, {}
@@ -398,6 +398,13 @@ class Membership:
             links=tuple(talked.values()),
         )
         return [*actions, *self._send(now_ns, form)]
+
+    def _how_many(self, count: int) -> str:
+        """How many ranks go on, in words; empty if the job has the size that it started with."""
+        size = self.partitioner.world_size
+        if self.world_size - len(self.absent()) < size:
+            return f"{count} of {size} ranks go on"
+        return f"{count} ranks go on" if count > size else ""
 
     def _give_up(self, now_ns: int, reason: str) -> list[Action]:
         """Stop the job; ranks that joined long ago are asked once more, for their hosts may hold more by now."""
@@ -445,7 +452,8 @@ class Membership:
         return {
             "generation": self.generation,
             "state": self.state.value,
-            "world_size": self.world_size,
+            "world_size": self.partitioner.world_size,
+            "max_ranks": self.world_size,
             "trainer": self.trainer,
             "step": self.step,
             "loss": self.loss,

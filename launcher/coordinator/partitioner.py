@@ -1,7 +1,7 @@
 """How layers and microbatches are divided over the ranks that there are, and what they resume from. Pure.
 
     who joined ─┬─ the ranks of the partition that stands    it stays
-                ├─ all ranks of the job                      the script's own
+                ├─ the ranks that the job started with       the script's own
                 └─ some were lost, others came               as cheap as can be: elastic.reroute(), else repartition()
 
 Snapshots tell the partition under which they were made. The newest step counts that is whole under one of them: a rank
@@ -102,7 +102,7 @@ class Partitioner:
         Dealing microbatches anew moves nothing, so layers move only if that is clearly better still.
         """
         stages, members, speeds = self.stages(self.now), self.members(self.now), self.stragglers.speeds()
-        if not speeds and len(members) == self.world_size:
+        if not speeds and members == self.members(AT_FIRST):
             return self.home if self.now.stages else None
         best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
         for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
@@ -116,12 +116,16 @@ class Partitioner:
         if not self.home or (better is None and members == self.members(now)):
             return now
         stages = better if better is not None and members == _members(better) else None
-        if len(members) == self.world_size and stages in (None, self.home):
+        if members == self.members(AT_FIRST) and stages in (None, self.home):
             return Partition(generation)
         if stages is None and members < self.members(now):
             stages = reroute(self.stages(now), members)
-        stages = stages or self._repartition(members)
+        stages = stages or self._repartition(members) or _spread(self.home, members)
         return Partition(generation, stages) if stages else None
+
+    def most_ranks(self) -> int:
+        """How many ranks can be given work: one for each microbatch in each of the script's stages."""
+        return max(self.world_size, sum(sum(stage.microbatches) for stage in self.home or ()))
 
     def _repartition(self, members: frozenset[int], speeds: Mapping[int, float] = EQUAL) -> tuple[Stage, ...] | None:
         """Layers cut anew over these ranks; None if they cannot hold them."""
@@ -150,13 +154,23 @@ class Partitioner:
         better: tuple[Stage, ...] | None = None,
     ) -> Division:
         """`reachable`: by partition, what other hosts can give; `solo`: some ranks have left, so all steps are done."""
+        last = self.now
         self.heard(joins.values())
+        if solo and max(self.members(last)) >= self.world_size:
+            self.now = last  # a replacement tells of the script's own partition only, which may have no place for it
         wanted = self.now if solo else self._wanted(frozenset(joins), generation, better)
         if wanted is None:
             why = f"{len(joins)} ranks cannot hold the layers of the job, however they are divided"
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
         reports = self._under(wanted, joins) if self.home else dict(joins)
         return self._resume(reports, wanted, reachable, solo=solo)
+
+    def as_kept(self, joined: Join) -> tuple[Join, Partition]:
+        """A report on a trainer that is over, as it counts under the partition of its snapshots; and that partition."""
+        kept = self.known.get(joined.held_under, AT_FIRST)
+        if joined.rank not in self.members(kept):
+            return joined, AT_FIRST
+        return self._under(kept, {joined.rank: joined})[joined.rank] if kept.stages else joined, kept
 
     def resize(self, joins: Mapping[int, Join], generation: int, reachable: Callable[[int], Reachable]) -> Division:
         """The same for a protected script: its partitions have one unit on all ranks, and differ in their number."""
@@ -173,6 +187,8 @@ class Partitioner:
         """The newest step that the ranks of `wanted` can get, from whichever partition kept it."""
         found: list[tuple[bool, Division]] = []
         for kept in sorted(self.known.values(), key=lambda partition: partition.number, reverse=True):
+            if kept != wanted and self.home == () and not wanted.stages:
+                continue  # of an earlier trainer: this one's layers never move
             held, elsewhere = dict(reports), reachable(kept.number)
             for rank in [rank for rank, joined in reports.items() if joined.held_under != kept.number]:
                 held[rank] = replace(reports[rank], held=reports[rank].under(kept.number))
@@ -270,6 +286,12 @@ def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage
         dealt[dealt.index(max(dealt))] -= 1
         found[found.index(stage)] = Stage(stage.units, (*stage.ranks, rank), tuple(dealt))
     return tuple(found)
+
+
+def _spread(home: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage, ...] | None:
+    """The script's stages with the ranks dealt out evenly: for more ranks than the planner's cut has work for."""
+    line = tuple(sorted(members))
+    return reroute([replace(stage, ranks=line[at :: len(home)]) for at, stage in enumerate(home)], members)
 
 
 def _flat(number: int, ranks: int) -> Partition:

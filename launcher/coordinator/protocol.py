@@ -247,9 +247,11 @@ class CoordinatorProtocol:
             self._elect(now_ns)
 
     def _belongs(self, hello: Hello) -> bool:
-        """Whether it can be a rank of this job. Those of a script may have been started as fewer."""
-        fewer = hello.together and hello.world_size < self._world_size
-        return 0 <= hello.rank < hello.world_size and (fewer or hello.world_size == self._world_size)
+        """Whether it can be a rank of this job. Those of a script may have been started as fewer or more."""
+        most: int = max(self._world_size, self._options.get("max_ranks", 0))
+        if hello.together:
+            return 0 <= hello.rank < hello.world_size <= most
+        return 0 <= hello.rank < most and hello.world_size == self._world_size
 
     def _admit(self, now_ns: int, caller: RankCaller | AgentCaller) -> None:
         """Hear whoever calls, and what it has said until now."""

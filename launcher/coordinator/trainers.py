@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from holdfast.proto.messages import Form, Join, Participant, StopJob
+from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.decide import Impossible
 
 from .actions import Action, Record
@@ -19,7 +20,9 @@ from .join_checks import choose
 from .ranks import RankRecord
 
 
-def catch_up(generation: int, rank: int, host: int, joined: Join, *, overtaken: bool) -> list[Action]:
+def catch_up(
+    generation: int, rank: int, host: int, joined: Join, kept: Partition = AT_FIRST, *, overtaken: bool
+) -> list[Action]:
     """The last state of a trainer that is over, for one rank. `overtaken`: others have trained with the next one."""
     decision = choose({rank: joined}, {}, solo=True)
     if isinstance(decision, Impossible) or decision.fresh:
@@ -30,7 +33,7 @@ def catch_up(generation: int, rank: int, host: int, joined: Join, *, overtaken: 
         return [StopJob(1, reason)]
     event = {"event": "caught_up", "rank": rank, "trainer": joined.trainer, "step": decision.step}
     member = Participant(rank, joined.incarnation, host, decision.sources[rank])
-    form = Form(generation, (member,), decision.step, solo=True, overtaken=overtaken)
+    form = Form(generation, (member,), decision.step, solo=True, overtaken=overtaken, partition=kept, kept=kept)
     return [Record(event), form]
 
 

@@ -853,12 +853,13 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    MAX_RANKS_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -875,6 +876,7 @@ class StatusReply(_message.Message):
     generation: int
     state: str
     world_size: int
+    max_ranks: int
     trainer: int
     step: int
     loss: float
@@ -886,7 +888,7 @@ class StatusReply(_message.Message):
     redundancy: RedundancyRow
     stages: _containers.RepeatedCompositeFieldContainer[StageRow]
     stragglers: _containers.RepeatedCompositeFieldContainer[StragglerRow]
-    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ...) -> None: ...
+    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ...) -> None: ...
 
 class StragglerRow(_message.Message):
     __slots__ = ("rank", "host", "slowdown")

@@ -108,6 +108,7 @@ def identity_from_environment(*, together: bool = False) -> Identity:
         snapshot_every=int(get(env.SNAPSHOT_EVERY, "0")),
         preloaded=int(get(env.PRELOADED, "0")),
         signals=tuple(get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")),
+        max_ranks=int(get(env.MAX_RANKS, "0")),
         together=together,
     )
 
@@ -200,7 +201,7 @@ class Session:
 
     def check_faults(self) -> None:
         """Raise ConfigError for a scripted fault that could never fire."""
-        ranks = self.identity.world_size
+        ranks = self.identity.places
         if self.identity.incarnation:
             return  # checked at the start; a script may have fewer ranks by now
         for fault in self.injector.faults:
@@ -363,7 +364,7 @@ class Session:
         self._group = group = Group(
             generation=generation,
             rank=self.identity.rank,
-            world_size=self.identity.world_size,
+            world_size=self.identity.places,
             backend=self._need_backend(),
             ask=lambda who: member.say(WhereAre(generation, who)),
             reaper=self._reaper,

@@ -436,12 +436,13 @@ def start_job(
     folder.mkdir(parents=True)
     endpoint, job = f"{hosts[0].address}:{hosts[0].free_port()}", f"hosts-{secrets.token_hex(4)}"
     to = ["--out", str(folder / "out")] if out else []
+    meet = [] if "--rdzv-file" in options else ["--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint]
 
     def command(index: int) -> list[str]:
         return [
             sys.executable, "-m", "holdfast.launcher.cli", "run",
             "--nnodes", str(nnodes or len(hosts)), "--nproc-per-node", str(nproc),
-            "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-id", job,
+            *meet, "--rdzv-id", job,
             "--events", str(folder / f"host{index}" / "events.jsonl"),
             *options, str(script), *arguments, *to,
         ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Elastic jobs on three hosts: stop notices and protected scripts. Part of `make test-long`."""
+"""Elastic jobs on several hosts: stop notices, protected scripts, growth. Part of `make test-long`."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
 from test_protect import SCRIPTS, different, left_in, run  # noqa: E402
 
 from holdfast.ckpt.saver.choose import committed_steps  # noqa: E402
+from holdfast.launcher.observe.records import open_run  # noqa: E402
 
 STEPS, DEADLINE_S, GRACE_S = 120, 180.0, 40.0
 OPTIONS = (
@@ -45,6 +46,12 @@ pytestmark = [
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
     with Hosts(3) as hosts:
+        yield hosts
+
+
+@pytest.fixture
+def four() -> Iterator[Hosts]:
+    with Hosts(4) as hosts:
         yield hosts
 
 
@@ -145,3 +152,110 @@ def test_a_protected_script_goes_on_without_a_device_and_survives_a_kill_afterwa
     assert [len(one["members"]) for one in ended.events if one["event"] == "formed"] == [3, 2, 2], ended.err
     assert [one["exact"] for one in ended.events if one["event"] == "recovery"] == [False, True], ended.err
     assert "done, NOT exact" in ended.err
+
+
+# ---- more ranks than the job started with ---------------------------------------------------------------------------
+
+
+def on_two(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> HostJob:
+    """A job that may have all of the hosts, and trains on the first two."""
+    given = [*OPTIONS, "--rdzv-conf", "last_call_timeout=1", *saving(hosts), *options]
+    job = start_job(
+        hosts, script, arguments, nnodes=f"2:{len(hosts)}", options=given, on=(0, 1), env={"HOLDFAST_TOKEN": "test"}
+    )
+    settles(job, 2)
+    return job
+
+
+def settles(job: HostJob, ranks: int) -> int:
+    """Wait until so many ranks train under parity. The step that their generation began at."""
+
+    def stands() -> bool:
+        assert not {1, 2} & {process.poll() for process in job.processes.values()}, job.tails()
+        sizes = {one["generation"]: len(one["members"]) for one in events(job, "formed")}
+        return [sizes.get(one["placement"]) for one in events(job, "protected")][-1:] == [ranks]
+
+    wait_for(stands, DEADLINE_S, f"parity of {ranks} ranks")
+    return int(events(job, "formed")[-1]["resume_step"])
+
+
+def saved_after(job: HostJob, step: int) -> int:
+    """Wait for a checkpoint of a later step; its step."""
+    wait_for(lambda: max(committed_steps(job.hosts.folder / "saved"), default=0) > step, DEADLINE_S, "a checkpoint")
+    return max(committed_steps(job.hosts.folder / "saved"))
+
+
+@pytest.mark.parametrize("by_file", [False, True], ids=["c10d, pipeline", "file, replicas with ZeRO-1"])
+def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits_of_one_rank(
+    four: Hosts, tmp_path: Path, by_file: bool
+) -> None:
+    steps = ("--steps", "300")
+    slow = [*steps, "--step-seconds", "0.4", "--hurry", str(four.folder / "hurry"), "--replicas", str(1 + by_file)]
+    options = ["--rdzv-file", str(four.folder / "rendezvous"), "--zero", "1"] if by_file else []
+    job = on_two(four, SCRIPT, slow, "--checkpoint-every", "10", "--checkpoint-keep", "99", *options)
+    job.start(2)
+    job.start(3)
+    saved = saved_after(job, settles(job, 4))
+    assert count(job, "recovery") == 0
+    four[0].kill()
+    settles(job, 3)
+    (four.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S, only={1, 2, 3})
+    assert ended.code == 0, ended.err
+    assert "4 ranks go on" in ended.err
+    assert count(job, "coordinator_took_over") == 1
+    assert [(one["exact"], "disk" in one["sources"]) for one in events(job, "recovery")] == [(True, False)]
+    assert sorted(open_run(str(job.folder)).model.ranks) == [0, 1, 2, 3], "what top and the report show"
+    expected = jobs.reference(tmp_path / "alone", SCRIPT, *steps)
+    assert compare(ended, expected) == []
+    resume = ("--resume", str(committed_steps(four.folder / "saved")[saved]))
+    resumed = jobs.job(tmp_path / "resumed", 1, SCRIPT, *steps, "--out", "out", options=resume)
+    assert resumed.told()[0]["step"] == saved + 1
+    assert compare(resumed, expected) == []
+
+
+def test_a_new_rank_goes_on_to_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
+    script, first = SCRIPTS / "twice.py", ("--first", "200")
+    fault = ("--faults", "rank=2,step=2,at=applied,kind=kill")
+    # If it becomes a replica, part of its first state is on another host: its replacement needs the checkpoint.
+    saved = ("--saved", str(hosts.folder / "saved" / "step-00000200" / "COMMIT"))
+    job = on_two(hosts, script, [*first, *saved, "--hurry", str(hosts.folder / "hurry")], *fault)
+    (job.folder / "host2").mkdir()
+    come_back(job, 2, leader(job, ()))  # by --join
+    settles(job, 3)
+    (hosts.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S)
+    assert ended.code == 0, ended.err
+    assert [one["rank"] for one in events(job, "caught_up")] == [2]
+    expected = jobs.reference(tmp_path, script, *first)
+    assert ended.told(0) == ended.told(2) == expected.told()
+    wanted = expected.state()
+    for key, tensor in ended.state_by_rank().items():
+        # As in a job of fixed size, a replacement lacks what other hosts trained with the first trainer.
+        assert key.startswith("rank-2.safetensors first") or tensor.equal(wanted[key.partition(" ")[2]]), key
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_a_protected_script_outgrows_its_start_as_it_would_through_checkpoints(
+    hosts: Hosts, tmp_path: Path, sharded: bool
+) -> None:
+    """Two ranks, three, and two again without the first host."""
+    script = ("--steps", "300", *(["--sharded"] if sharded else []))
+    slow = [*script, "--until", str(hosts.folder / "hurry")]
+    job = on_two(hosts, SCRIPTS / "ddpjob.py", slow, "--checkpoint-every", "10")
+    job.start(2)
+    saved_after(job, grown := settles(job, 3))
+    hosts[0].kill()
+    shrunk = settles(job, 2)
+    (hosts.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S, only={1, 2})
+    assert ended.code == 0, ended.err
+    changes = events(job, "repartition") + events(job, "recovery")
+    assert [(one["exact"], "disk" in one["sources"]) for one in changes] == [(False, False)] * 2
+    assert f"done, NOT exact since step {grown + 1}" in ended.err
+    disk = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "1000", "--resume", "latest")
+    for ranks, end in ((2, grown), (3, shrunk), (2, 300)):
+        expected = run(tmp_path, *disk, ranks=ranks, arguments=(*script, "--end", str(end)))
+    found = left_in(job.folder / "out", 2, ended.err, ended.events)
+    assert different(found.states, expected.states) == []
+    assert found.seen == expected.seen

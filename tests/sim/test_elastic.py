@@ -108,6 +108,50 @@ def test_a_handover_may_meet_any_other_failure() -> None:
         simulate(seed, troubled)
 
 
+def growing(seed: int) -> Scenario:
+    """Hosts come to a job that started with fewer than it may have; perhaps more than that."""
+    chance = random.Random(7 * seed + 1)
+    hosts, per_host = chance.choice(((2, 1), (2, 1), (2, 2), (3, 1)))
+    size, spares = hosts * per_host, chance.choice((1, 2, 3))
+    return Scenario(
+        hosts,
+        per_host,
+        spares,
+        replicas=chance.choice([n for n in (1, 2, 3) if size % n == 0]),
+        min_ranks=chance.choice((1, size)),
+        max_ranks=size + per_host * chance.choice((1, 2, 3)),
+        comes_ns=tuple(chance.randrange(100 * MS, chance.choice((S, S, 3 * S))) for _ in range(spares)),
+        zero=chance.random() < 0.25,
+        alike=chance.random() < 0.9,
+    )
+
+
+def growing_and_dwindling(seed: int) -> Scenario:
+    return replace(growing(seed), faults=(dwindling if seed % 4 else troubled)(seed).faults)
+
+
+def test_a_job_grows_as_far_as_it_has_hosts_places_and_microbatches() -> None:
+    full = 0
+    for seed in SEEDS[:: 1 if len(SEEDS) > 200 else 10]:
+        world, asked = simulate(seed, growing), growing(seed)
+        work = len(world.layers.home) * world.layers.microbatches
+        most = min(asked.max_ranks, asked.size + asked.spares * asked.per_host, work)
+        assert world.done, world
+        assert asked.size <= len(world.left) <= most, world
+        assert asked.zero or not world.redone, world
+        full += 1 if len(world.left) == most else -1
+    assert full > 0 or len(SEEDS) == 1, "in the others the job ends first"
+
+
+def test_growing_may_meet_any_failure() -> None:
+    ends: Counter[str] = Counter()
+    for seed in SEEDS[:: 1 if len(SEEDS) > 200 else 5]:
+        world = simulate(seed, growing_and_dwindling)
+        grown = any(len(form.ranks) > world.size for form in world.acted.values())
+        ends.update(all=1, grown=grown and world.done, takeovers=grown and world.takeovers > 0)
+    assert len(SEEDS) == 1 or (ends["grown"] > 0.4 * ends["all"] and ends["takeovers"]), ends
+
+
 FOUND = {
     1: "a coordinator that takes over waits for a rank that nobody starts",
     9: "it ends the job when a device is lost before rank 0 has joined again",

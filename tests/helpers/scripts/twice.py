@@ -1,6 +1,8 @@
 """Trains a model, then the same with one more layer and another optimizer; --out gets this rank's final state of both.
 
 twice.py [--out DIR] [--die RANK]      that rank's first process ends between the two
+twice.py --first N --hurry FILE        the first has N steps, which are slow until that file exists
+twice.py --saved FILE                  the second waits after its first step until that file exists
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import argparse
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import torch
@@ -31,7 +34,9 @@ class Data:
         return x, x.flip(0)
 
 
-def train(layers: list[nn.Module], until: int, optimizer: type[torch.optim.Optimizer]) -> tuple[Trainer, float]:
+def train(
+    layers: list[nn.Module], until: int, optimizer: type[torch.optim.Optimizer], hurry: Path | None, pauses: int
+) -> tuple[Trainer, float]:
     trainer = Trainer(
         layers=layers,
         loss=nn.functional.mse_loss,
@@ -39,9 +44,15 @@ def train(layers: list[nn.Module], until: int, optimizer: type[torch.optim.Optim
         data=Data(),
         microbatch_size=2,
         microbatches=4,
+        validation=Data(),
+        validate_every=10,
     )
     for step in trainer.steps(until=until):
         result = step.run()
+        for _ in range(pauses):
+            if hurry is None or hurry.exists():
+                break
+            time.sleep(0.2)
     return trainer, result.loss
 
 
@@ -49,14 +60,17 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path)
     parser.add_argument("--die", type=int, default=-1, metavar="RANK")
+    parser.add_argument("--first", type=int, default=FIRST)
+    parser.add_argument("--hurry", type=Path)
+    parser.add_argument("--saved", type=Path)
     arguments = parser.parse_args()
     torch.manual_seed(1)
     model: list[nn.Module] = [nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh()) for _ in range(4)]
-    first, loss = train(model, FIRST, torch.optim.AdamW)
+    first, loss = train(model, arguments.first, torch.optim.AdamW, arguments.hurry, 1)
     after = {f"{unit}.{name}": value.clone() for unit, m in enumerate(model) for name, value in m.state_dict().items()}
     if first.rank == arguments.die and os.environ.get("HOLDFAST_INCARNATION") == "0":
         os.kill(os.getpid(), signal.SIGKILL)
-    second, other = train([*model, nn.Linear(DIM, DIM)], SECOND, torch.optim.SGD)
+    second, other = train([*model, nn.Linear(DIM, DIM)], SECOND, torch.optim.SGD, arguments.saved, 300)
     if arguments.out is not None:
         arguments.out.mkdir(parents=True, exist_ok=True)
         state = {f"first {name}": value for name, value in after.items()}

@@ -21,8 +21,9 @@ UNIT_BYTES = 4_000
 class Layers:
     """Of one job, which begins with as many ranks in each stage."""
 
-    def __init__(self, size: int, replicas: int, *, zero: bool) -> None:
-        """`zero`: ranks with the same layers have different moments."""
+    def __init__(self, size: int, replicas: int, *, zero: bool, most: int = 0) -> None:
+        """`zero`: ranks with the same layers have different moments; `most`: ranks that the job may grow to."""
+        self.places = max(size, most)
         stages, self.microbatches, self.zero, self.size = size // replicas, PER_RANK * size, zero, size
         dealt = (self.microbatches // replicas,) * replicas
         self.home = tuple(Stage(PER_STAGE, tuple(range(at, size, stages)), dealt) for at in range(stages))
@@ -41,22 +42,22 @@ class Layers:
         return frozenset(rank for stage in partition.stages or self.home for rank in stage.ranks)
 
     def _hosted(self, partition: Partition, rank: int) -> frozenset[int]:
-        plan = staged_plan(self.size, partition.stages or self.home)
+        plan = staged_plan(self.places, partition.stages or self.home)
         return frozenset(plan.hosted(rank))
 
     def _peers(self, partition: Partition, rank: int) -> tuple[int, ...]:
         """Who keeps the state of a rank under its own partition: replicas a share each."""
-        if self.zero:
+        if self.zero or not self.hosted(partition, rank):
             return (rank,)
         mine = self.hosted(partition, rank)
-        return tuple(other for other in range(self.size) if self.hosted(partition, other) == mine)
+        return tuple(other for other in range(self.places) if self.hosted(partition, other) == mine)
 
     def _keepers(self, kept: Partition, partition: Partition, rank: int) -> tuple[int, ...]:
         """Who kept, under `kept`, what a rank needs under `partition`."""
         if kept.number == partition.number:
             return self.peers(partition, rank)
         mine = self.hosted(partition, rank)
-        return tuple(other for other in range(self.size) if not mine.isdisjoint(self.hosted(kept, other)))
+        return tuple(other for other in range(self.places) if not mine.isdisjoint(self.hosted(kept, other)))
 
     def stays(self, before: Partition, partition: Partition, rank: int) -> bool:
         """Whether a rank that goes over to `partition` has what it needs in its memory."""

@@ -32,6 +32,8 @@ class Scenario:
     redundancy: str = "auto"
     spread: bool = True
     min_ranks: int = 0
+    max_ranks: int = 0
+    comes_ns: tuple[int, ...] = ()  # when each spare comes; else after 0.2 s
     zero: bool = False
     alike: bool = False  # the state of step 0 is the same wherever it is made
     until_ns: int = 200_000_000_000  # after which it hangs, if it has not ended

@@ -40,7 +40,7 @@ class World(Oracle):
     def __init__(self, seed: int, scenario: Scenario) -> None:
         super().__init__()
         self.seed, self.scenario, self.size = seed, scenario, scenario.size
-        self.layers = Layers(scenario.size, scenario.replicas, zero=scenario.zero)
+        self.layers = Layers(scenario.size, scenario.replicas, zero=scenario.zero, most=scenario.max_ranks)
         self.chance = random.Random(seed)
         self.now_ns = self.count = self.ticks = 0
         self.queue: list[tuple[int, int, Call]] = []
@@ -61,6 +61,7 @@ class World(Oracle):
             "spread": scenario.spread,
             "wait_ns": 30 * S,
             "min_ranks": scenario.min_ranks,
+            "max_ranks": scenario.max_ranks,
         }
         self.elastic = scenario.min_ranks > 0
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
@@ -70,13 +71,13 @@ class World(Oracle):
         return f"SIM_SEED={self.seed} t={self.now_ns / 1e9:.3f} {self.fired}"
 
     def _start(self) -> None:
-        first = self.machines[0]
+        first, comes_ns = self.machines[0], iter(self.scenario.comes_ns)
         first.coordinator = Coordinator(first, Job(self.size, **self.options))  # type: ignore[arg-type]
         for machine in self.machines:
             if machine is not first:
                 machine.coordinator = Coordinator(machine)
             if machine.number >= self.scenario.hosts:
-                self.after(200 * MS, lambda m=machine: self.back(m))
+                self.after(next(comes_ns, 200 * MS), lambda m=machine: self.back(m))
                 continue
             machine.agent = agent = Agent(machine, machine.number, first.address, self.scenario.per_host)
             for local in range(self.scenario.per_host):
@@ -319,7 +320,7 @@ class World(Oracle):
                 machine.agent.broken = self.chance.choice((0, machine.agent.broken))
             refused, told = leader.drain(target, undo=what == "back")
             if not refused and what == "drain":
-                machine.agent.drained += 1 if target.isdecimal() else len(ranks)
+                machine.agent.drained += 1 if target.isdecimal() else len(machine.agent.slots)  # some may be starting
             for other in self.machines if what == "back" else ():
                 if other.agent is not None and other.agent.protocol.me.name in told:
                     other.agent.drained = 0
