@@ -179,10 +179,14 @@ class ElasticMembership(Membership, ABC):
             self._min_ranks and self.step > 0 and self.trainer == 1 and (self.together or self.partitioner.home)
         )
 
+    def _has_room(self) -> bool:
+        """Whether some host could take another rank."""
+        places = sum(host.capacity - host.drained for host in self.book.live().values() if host.connected)
+        return places > self.world_size - len(self._waiting)
+
     def _grow(self, now_ns: int) -> list[Action]:
         """Give new ranks to hosts that came before the job could use them."""
-        places = sum(host.capacity - host.drained for host in self.book.live().values() if host.connected)
-        if not self._waiting or places <= self.world_size - len(self._waiting):
+        if not self._waiting or not self._has_room():
             return []
         if self.partitioner.home is None and not self.together:  # after a takeover; rank 0 tells it when it joins
             self._planned.reason = "a host has room for more ranks"
@@ -221,7 +225,8 @@ class ElasticMembership(Membership, ABC):
         record.begin_anew()
         record.incarnation += 1
         record.host = -1
-        self._waiting[rank] = now_ns + self._wait_ns
+        # An elastic job has not been waiting for those that it went on without.
+        self._waiting |= dict.fromkeys([*(self._waiting if self._min_ranks else ()), rank], now_ns + self._wait_ns)
         self._coming.discard(rank)
         self._leaving.discard(rank)
         self.partitioner.stragglers.forget(rank)
@@ -243,7 +248,7 @@ class ElasticMembership(Membership, ABC):
         host.drained += 1
         actions = self._retire(now_ns, rank)
         host.held = held
-        if not self._may_go_on(self._waiting):
+        if not self._may_go_on(self._waiting) and not self._has_room():
             return self.on_agent_failed(index, reason, waits=True)
         self._starts = self.together  # those that started when it exited wait for it
         done = [JobDone()] if self.is_over() else []

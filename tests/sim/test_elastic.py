@@ -152,6 +152,20 @@ def test_growing_may_meet_any_failure() -> None:
     assert len(SEEDS) == 1 or (ends["grown"] > 0.4 * ends["all"] and ends["takeovers"]), ends
 
 
+def test_a_spare_takes_the_rank_of_a_lost_device_also_at_the_smallest_size() -> None:
+    gone = Fault("gone", 0, on="commit", nth=90, hosts=(1,))
+    for seed in range(5):
+        world = simulate(seed, lambda _: Scenario(hosts=3, spares=1, min_ranks=3, faults=(gone,)))
+        assert (world.done, len(world.forms) > 1) == (True, True), f"{world}: {world.stopped}"
+
+
+def test_the_wait_for_a_host_begins_when_too_few_ranks_are_left() -> None:
+    job = Job(3, min_ranks=2, wait_ns=10 * S)
+    job._gives_up(0, 2)
+    job._gives_up(100 * S, 1)
+    assert [bool(job.on_tick(at * S)) for at in (101, 111)] == [False, True]
+
+
 FOUND = {
     1: "a coordinator that takes over waits for a rank that nobody starts",
     9: "it ends the job when a device is lost before rank 0 has joined again",
