@@ -30,6 +30,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
+from holdfast.ckpt.collecting import uncollected
 from holdfast.ckpt.sockets import readable
 
 from .program import HEADER, Assignment, become, run_to_exit
@@ -58,6 +59,7 @@ OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.pro
 # ---- zygote ----------------------------------------------------------------------------------------------
 
 
+@uncollected()
 def preload(modules: Sequence[str]) -> None:
     """Import what ranks need. What is missing is left to the ranks: they will say it better."""
     for name in (*PRELOADED, *_own_modules(), *modules):
@@ -113,6 +115,7 @@ class Imported:
                 os.environ[name] = value
 
 
+@uncollected()
 def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
     """Import what the ranks of this job have imported, but for these packages. Returns packages that must not be.
 

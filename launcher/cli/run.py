@@ -29,6 +29,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NoReturn
 
+from holdfast.ckpt.collecting import uncollected
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.proto import env, exits
 from holdfast.proto.errors import ConfigError, HoldfastError
@@ -107,6 +108,7 @@ def _refuse(parser: argparse.ArgumentParser, message: str) -> NoReturn:
     raise Stopped(exits.USAGE, f"{message} (see holdfast run --help)")
 
 
+@uncollected()  # it imports torch
 def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """Arguments for torch, and what is ours. Raises ConfigError, Stopped; starts nothing."""
     arguments = parse_on_cluster(build_parser(), argv, os.environ)

@@ -68,10 +68,10 @@ def test_a_queued_task_replaces_the_coordinators_node_that_is_set_down(slurm: Sl
     training.goes_on(recoveries=1)
     # Both by the clock since boot: the time of the boot is known in whole seconds only.
     started_s = agent_on(slurm, free).parent().create_time() - psutil.boot_time()
-    took_s = training.events("recovery")[0]["monotonic_ns"] / 1e9 - started_s
-    print(
-        f"from the start of the spare's task to a step committed with it: {took_s:.1f} s, load {os.getloadavg()[0]:.1f}"
-    )
+    recovery = training.events("recovery")[0]
+    committed_s = recovery["monotonic_ns"] / 1e9 - started_s
+    took_s = committed_s - recovery["resume_ms"] / 1e3  # the step itself sleeps for a second
+    print(f"after the start of the spare's task: it trains at {took_s:.1f} s, and commits at {committed_s:.1f} s")
     assert leader(slurm, training) != lost
     finish(slurm, training)
     assert slurm.ends(job) == ["COMPLETED 0"] * 4

@@ -69,7 +69,7 @@ def test_what_a_loop_carries_from_step_to_step_is_named(idiom: str, said: list[s
         x = {"slices": data[step : step + 1], "prefetches": ahead["x"]}.get(idiom, x)
         hidden = model(next(second) if "loader" in idiom else x, hx=hidden if "recurrent" in idiom else None).detach()
         ahead = {"x": torch.ones(1, 2)}
-        memory["hidden"] = hidden if "remembered" in idiom else None
+        memory["h"] = hidden if "remembered" in idiom else None
         made.append(weakref.ref(hidden))
         copy.deepcopy(model)
         found += next(looks, [])
