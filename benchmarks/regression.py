@@ -26,7 +26,7 @@ from table import Report, add_markdown, markdown, shown, spread
 ONE_KILL = """
 import json, pathlib, random, sys, tempfile, recovery
 with tempfile.TemporaryDirectory() as folder:
-    print(json.dumps(recovery.holdfast(pathlib.Path(folder), "demo", random.Random(sys.argv[1]))))
+    print(json.dumps(recovery.holdfast(pathlib.Path(folder), "tiny", random.Random(sys.argv[1]))))
 """
 
 
@@ -40,18 +40,20 @@ def run(tree: Path, *arguments: str) -> dict[str, Any]:
 
 def recovery(tree: Path, number: int) -> dict[str, float]:
     """Without the peer, which is the same for both."""
-    return {"SIGKILL to the next committed step, s": run(tree, "-c", ONE_KILL, str(number))["recovery_s"]}
+    found = run(tree, "-c", ONE_KILL, str(number))
+    spans = {"of it reform and restore, ms": found["reform"] + found["restore"]}
+    return {"SIGKILL to the next committed step, s": found["recovery_s"], **spans}
 
 
 def overhead(tree: Path, number: int) -> dict[str, float]:
     """A ratio within one job, and the time itself."""
-    found = run(tree, "benchmarks/overhead.py", "--steps", "48")
+    found = run(tree, "benchmarks/overhead.py", "--preset", "demo", "--steps", "64")
     return {"step with snapshots / without": found["ratio"]["median"], "step with them, ms": found["with_snapshots_ms"]}
 
 
 def engine(tree: Path, number: int) -> dict[str, float]:
     """Against the hand-written pipeline in the same processes."""
-    found = run(tree, "benchmarks/engine.py", "--steps", "8")
+    found = run(tree, "benchmarks/engine.py", "--preset", "demo", "--steps", "8")
     return {f"engine / hand-written 1F1B, {clock}": found[clock]["ratio"] for clock in ("wall", "cpu")}
 
 

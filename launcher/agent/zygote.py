@@ -77,7 +77,6 @@ def settle() -> None:
     for finalizer in list(finalize._registry):
         finalizer.atexit = False
     # Never scanned again, in any child: the pages stay shared and a collection in a rank stays cheap.
-    gc.collect()
     gc.freeze()
 
 

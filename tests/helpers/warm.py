@@ -47,6 +47,8 @@ SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "hol
 """Their imports take up to a third of a second, and each host of each job has them."""
 # Read when Python, torch or gRPC start: a program that has others gets an image of its own.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_")
+RANKS: Final = "WARM_RANKS"
+"""Variable: so many of the ranks that a stock torchrun starts are warm too."""
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
@@ -184,11 +186,38 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     if enter:
         _enter(enter)
     standby.Zygote.start = staticmethod(_fork_zygote)
-    subprocess.Popen._execute_child = _fork_service
+    subprocess.Popen._execute_child = _fork_service if argv[0].startswith("holdfast.") else EXECUTE
+    if argv[0] == "torch.distributed.run":
+        waiting = [_fork_rank() for _ in range(int(environment.get(RANKS, "0")))]
+        subprocess.Popen._execute_child = lambda popen, *given: _assign_rank(waiting, popen, *given)
     sys.modules.pop(_main_of(argv[0]), None)  # runpy would warn
     program = zygote.become(zygote.Assignment(environment, argv, is_module, cwd))
     zygote.show(" ".join(argv))  # no rank
     zygote.run_to_exit(program)
+
+
+def _fork_rank() -> tuple[int, socket.socket]:
+    """A child of torchrun, made before that has threads, which waits to become a rank."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    if pid := os.fork():
+        theirs.close()
+        return pid, ours
+    os.setsid()
+    _close_all_but(theirs.fileno())
+    if not (request := theirs.recv(REQUEST_BYTES_MOST)):
+        os._exit(0)
+    _be(json.loads(request), [])
+
+
+def _assign_rank(waiting: list[tuple[int, socket.socket]], popen: subprocess.Popen, *given: Any) -> None:
+    """`python -u script ...` of torchrun, with its streams; fresh once no child waits any more."""
+    if not waiting:
+        EXECUTE(popen, *given)
+        return
+    call = inspect.signature(EXECUTE).bind(popen, *given).arguments
+    (popen.pid, child), popen._child_created = waiting.pop(), True
+    with child:
+        child.send(json.dumps([call["env"], call["args"][2:], False, os.getcwd(), False, []]).encode())
 
 
 def _main_of(name: str) -> str:

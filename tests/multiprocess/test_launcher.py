@@ -213,7 +213,6 @@ def is_asleep(pid: int) -> bool:
     return stat is not None and stat.state == "S"
 
 
-@pytest.mark.slow("each rank imports torch")
 def test_without_standbys_a_fresh_process_takes_the_slot(job: Job) -> None:
     assert job.run("--nproc-per-node", "2", "--standbys", "0", MANAGED, "30", "0.1", "kill=1:0:3") == 0, job.err
     started = [event for event in job.events() if event["event"] == "rank_started" and event["incarnation"] == 1]
@@ -275,7 +274,7 @@ def test_a_config_error_of_the_ranks_is_told_once_with_exit_code_2(job: Job) -> 
     lines = [line for line in job.err.splitlines() if line.startswith("holdfast: error:")]
     assert lines == ["holdfast: error: microbatches must be divisible [by=4]"]
     assert "Traceback" not in job.err
-    assert sorted(job.ups()) == [(0, 0), (1, 0)], "nobody was replaced"
+    assert {incarnation for _, incarnation in job.ups()} == {0}, "nobody was replaced"
     job.assert_nothing_is_left()
 
 
@@ -320,7 +319,7 @@ def test_sigkill_of_the_agent_ends_programs_that_know_nothing_of_it(job: Job) ->
 
 
 def test_a_killed_coordinator_is_restarted_and_the_ranks_learn_its_address(job: Job) -> None:
-    job.start("--nproc-per-node", "2", MANAGED, "30", "0.1", "kill=1:0:20")
+    job.start("--nproc-per-node", "2", MANAGED, "30", "0.1", "hear=0:0:19", "hear=1:0:19", "kill=1:0:20")
     job.await_ups((0, 0), (1, 0))
     coordinator = next(pid for pid, command in job.processes().items() if "launcher.coordinator" in command)
     os.kill(coordinator, signal.SIGKILL)

@@ -30,6 +30,7 @@ STEPS, RANKS, DEADLINE_S = 66, 2, 300.0
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS)]
 ENVIRONMENT = {**os.environ, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 """Without it torch's restarts of any script fail now and then (pytorch issue 135712)."""
+ENVIRONMENT[warm.RANKS] = "0" if LONG else "6"
 
 
 def script(folder: Path, steps: int = STEPS) -> list[str]:
@@ -97,7 +98,8 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
 
 
 def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> None:
-    with started(tmp_path, [*TORCHRUN, "--max-restarts", "1", *script(tmp_path, steps=1_000_000)]) as process:
+    command = [*TORCHRUN, "--max-restarts", "1", *script(tmp_path, steps=1_000_000)]
+    with started(tmp_path, command, **{warm.RANKS: "0"}) as process:
         torchrun, deadline = psutil.Process(process.pid), time.monotonic() + DEADLINE_S
         while "if a process dies" not in (tmp_path / "output").read_text():
             assert process.poll() is None, (tmp_path / "output").read_text()

@@ -23,6 +23,7 @@ from holdfast.proto import env  # noqa: E402
 START_S, END_S = 240.0, 240.0
 STEPS = 24
 WIDTH = 300  # 6.5 MB of state: images of several blocks
+TOKEN = "of-replicated-jobs"
 ASK = """
 import json, sys
 from holdfast.ckpt.parity.client import ProtectorClient
@@ -40,10 +41,8 @@ def status_of(host: Host) -> dict[str, Any]:
         with contextlib.suppress(OSError):
             commands[pid] = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
     words = next(words for words in commands.values() if "holdfast.ckpt.parity" in words)
-    manager = next(pid for pid, words in commands.items() if "holdfast.ckpt.memory.manager" in words)  # it is no fork
-    values = dict(pair.partition("=")[::2] for pair in Path(f"/proc/{manager}/environ").read_text().split("\0"))
     name, job = words[words.index("--control") + 1], words[words.index("--job") + 1]
-    status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, values[env.TOKEN])))
+    status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, TOKEN)))
     return status
 
 
@@ -58,7 +57,7 @@ def run() -> Iterator[Any]:
         hosts = Hosts(size).__enter__()
         options = [*options_of(code, "spread"), *more]
         steps = ["--steps", str(STEPS), "--step-seconds", "0.2", "--width", str(WIDTH)]
-        job = start_job(hosts, SCRIPT, [*steps, *arguments], options=options, nproc=nproc)
+        job = start_job(hosts, SCRIPT, [*steps, *arguments], options=options, nproc=nproc, env={env.TOKEN: TOKEN})
         opened.append((hosts, job))
         if protected:
             wait_for(lambda: is_protected(job) and steps_of(job) > 4, START_S, "parity")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import os
 import random
 import signal
 import subprocess
@@ -24,7 +25,7 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils import signal_handling
 
-from holdfast.launcher.processes import read_stat
+from holdfast.ckpt.sockets import readable
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Word
 from holdfast.runtime import Trainer, stopping
@@ -243,15 +244,16 @@ def test_a_signal_to_the_whole_job_ends_who_loads_data_but_not_the_rank(
     (worker,) = set(multiprocessing.active_children()) - others
     assert worker.pid is not None
     read(source, 1, 1)  # it is up, with the handlers of torch's workers
+    ended = os.pidfd_open(worker.pid)  # its first thread is a zombie before the process has ended
     # Not from its parent, to which torch's workers listen.
     told = subprocess.Popen(["sh", "-c", f"kill -TERM {worker.pid}"])
     try:
         with contextlib.nullcontext() if stopped else pytest.raises(RuntimeError, match="killed by signal: Terminated"):
-            while (stat := read_stat(worker.pid)) is not None and stat.state != "Z":
-                time.sleep(0.01)
+            assert readable(ended, 60.0)
             time.sleep(0.05)
     finally:
         signal.signal(signal.SIGCHLD, before)
+        os.close(ended)
         told.wait()
         source.close()
 

@@ -111,6 +111,11 @@ class Module:
 
 
 @cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(tree))
+
+
+@cache
 def _parsed(text: str) -> ast.Module:
     """Nearly every rule asks for the same trees."""
     return ast.parse(text)
@@ -142,7 +147,7 @@ def _read(path: Path, name: str) -> Module:
 def imported(module: Module, nodes: Iterator[ast.AST] | None = None) -> Names:
     """Absolute names that the module imports, anywhere in it, by any spelling that ast can see."""
     found: Names = []
-    for node in ast.walk(module.tree) if nodes is None else nodes:
+    for node in nodes_of(module.tree) if nodes is None else nodes:
         if isinstance(node, ast.Import):
             found += [(alias.name, node) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -208,7 +213,7 @@ def spelt_wrong(module: Module) -> list[str]:
     if module.path.startswith(PUBLIC):
         return []  # installed as `holdfast` itself, one level up
     found = []
-    for node in ast.walk(module.tree):
+    for node in nodes_of(module.tree):
         if isinstance(node, ast.ImportFrom):
             inside = _resolved(module, node).split(".")[:2] == ["holdfast", module.root]
             if inside != bool(node.level):
@@ -268,7 +273,7 @@ def too_long(module: Module) -> list[str]:
     """Files and functions beyond the limit."""
     lines = len(module.text.splitlines())
     found = [module.at(module.tree, f"{lines} lines, at most {LINES_MAX}")] if lines > LINES_MAX else []
-    for node in ast.walk(module.tree):
+    for node in nodes_of(module.tree):
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
             if length > FUNCTION_LINES_MAX:
@@ -279,7 +284,7 @@ def too_long(module: Module) -> list[str]:
 def hidden_errors(module: Module) -> list[str]:
     """`except Exception: pass` in any spelling: nothing but pass, ... or continue, or suppress(Exception)."""
     found = []
-    for node in ast.walk(module.tree):
+    for node in nodes_of(module.tree):
         if isinstance(node, ast.ExceptHandler):
             names = {ast.unparse(n) for n in ast.walk(node.type)} if node.type is not None else EVERYTHING
             if names & EVERYTHING and all(_does_nothing(statement) for statement in node.body):
@@ -300,21 +305,21 @@ def _does_nothing(statement: ast.stmt) -> bool:
 
 
 def sleeps(module: Module) -> list[str]:
-    called = [node for node in ast.walk(module.tree) if isinstance(node, ast.Call)]
+    called = [node for node in nodes_of(module.tree) if isinstance(node, ast.Call)]
     found = [module.at(node, "time.sleep") for node in called if ast.unparse(node.func) == "time.sleep"]
     return found + [module.at(node, name) for name, node in imported(module) if name == "time.sleep"]
 
 
 def selects(module: Module) -> list[str]:
     """select() refuses descriptors above 1023: holdfast.ckpt.sockets.readable does not."""
-    called = [node for node in ast.walk(module.tree) if isinstance(node, ast.Call)]
+    called = [node for node in nodes_of(module.tree) if isinstance(node, ast.Call)]
     return [module.at(node, "select.select") for node in called if ast.unparse(node.func) == "select.select"]
 
 
 def knows_accelerators(module: Module) -> list[str]:
     """Words of torch for where a tensor lies, but for the two modules that may ask."""
     found = []
-    for node in ast.walk(module.tree) if module.name not in SEAM else ():
+    for node in nodes_of(module.tree) if module.name not in SEAM else ():
         word = node.attr if isinstance(node, ast.Attribute) else node.arg if isinstance(node, ast.keyword) else ""
         if word in ACCELERATORS or (isinstance(node, ast.Constant) and node.value == "cuda"):
             found.append(module.at(node, f"{word or node.value}: what lies where is device.py's"))

@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import runpy
 import socket
 import threading
 import time
+from pathlib import Path
 
 from holdfast.proto import env
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
-from holdfast.runtime.witness import Witness
+
+# By its file: the package around it imports torch, which takes a fresh process seconds.
+Witness = runpy.run_path(str(Path(env.__file__).parents[1] / "runtime" / "witness.py"))["Witness"]
 
 
 class Client:

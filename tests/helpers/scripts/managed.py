@@ -1,7 +1,7 @@
 """Pretends to train: managed.py STEPS SECONDS_PER_STEP [what=rank:incarnation:step ...]
 
 what: exit (code 3), kill, stop, hang (a wake-up that never comes), slow (1.5 s in one phase), config, orphan (leaves a
-child behind).
+child behind), hear (waits for a message of the agent).
 """
 
 from __future__ import annotations
@@ -32,6 +32,9 @@ def fail(what: str, client: Client) -> None:
         threading.Event().wait()
     if what == "slow":
         time.sleep(1.5)
+    while what == "hear" and not client.told:
+        client.renew(Phase.FORWARD)
+        time.sleep(0.02)
     if what == "config":
         client.send({"config_error": "microbatches must be divisible [by=4]"})
         sys.exit(2)
