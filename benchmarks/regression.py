@@ -23,6 +23,7 @@ sys.path.insert(0, str(ROOT / "benchmarks"))
 
 from table import Report, add_markdown, markdown, shown, spread
 
+WHERE = "import json, holdfast.runtime as it; print(json.dumps(dict(file=it.__file__)))"
 ONE_KILL = """
 import json, pathlib, random, sys, tempfile, recovery
 with tempfile.TemporaryDirectory() as folder:
@@ -73,6 +74,8 @@ def main() -> None:
         sides = [("old", Path(folder)), ("new", ROOT)]
         for _, tree in sides:
             subprocess.run(["make", "-s", "links"], cwd=tree, check=True)
+            (tree / "build/links/holdfast/__init__.py").open("a").close()  # else an installed holdfast comes first
+            assert Path(run(tree, "-c", WHERE)["file"]).is_relative_to(tree)
         for number, measure in enumerate([recovery, overhead, recovery, engine] * arguments.rounds):
             for side, tree in sides if number // 4 % 2 else reversed(sides):
                 figures = measure(tree, number)
