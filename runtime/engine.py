@@ -244,7 +244,7 @@ class Engine:
         Buffers and the user's objects see only their own replica's microbatches; with ZeRO-1 each has other moments.
         """
         own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero)
-        return not own and not any(entry.early for entry in self.state.entries())
+        return not own and not any(map(self.state.buffers, self.state.modules))
 
     # ---- a generation -------------------------------------------------------------------------------
 
