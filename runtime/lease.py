@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Callable, Sequence
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import LeasePage, Phase, StepCommit, Word
+from holdfast.proto.lease import HELD, LeasePage, Phase, StepCommit, Word
 
 from .witness import Witness
 
@@ -30,6 +30,8 @@ class Lease:
         self._phase = Phase.STARTING
         self._witness = Witness(page)
         self.own_end: Callable[[], bool] = lambda: False
+        self.on_hold: Callable[[], None] = lambda: None
+        """Called at each beat while the job is being stopped."""
 
     def renew(self, phase: Phase) -> None:
         """Progress was made; `phase` is what comes now."""
@@ -78,6 +80,8 @@ class Lease:
         """The monitor thread is alive (its own call); if the training thread makes no progress, it tells why."""
         self.page.set(Word.OWN_END, int(self.own_end()))
         self.page.set(Word.BEAT_NS, time.monotonic_ns())
+        if self.page.get(Word.HOLD) == HELD:
+            self.on_hold()
         self._witness.look()
         if (request := self.page.get(Word.STACK_ASKED)) not in (0, self.page.get(Word.STACK_GIVEN)):
             # Not by the signal that a hung rank gets: that would interrupt system calls of a healthy one.

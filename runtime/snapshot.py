@@ -11,7 +11,8 @@ is computed from this rank's replica (replica.py), for as long as it does not ch
 reaches training: the snapshot is skipped and counted, and the arenas are offered again to the next manager. Not here:
 which half is overwritten (halves.py), reading them (recovery/memory.py). Invariants:
 
-* the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten;
+* the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten; only
+  a host that is stopped gives up the latter, for its last step;
 * a half is FILLING before its first byte changes, and COPIED only after its last one is in place.
 """
 
@@ -44,7 +45,7 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 from .arenas import DTYPES, arena_entry, as_cpu, tensor_of, whole_sizes
 from .comm.group import Group
 from .device import Device
-from .halves import SaverReservation, choose, former
+from .halves import SaverReservation, choose, choose_half, former
 from .owner import Entry, StateOwner, mark_of
 from .recovery.rejoin import Session
 from .redundancy import ParityClient, held_parity
@@ -108,6 +109,9 @@ class Snapshots:
         self._former: int | None = None
         """The half from which the job went over to this partition: kept until every rank holds a snapshot under it."""
         self._jobs: SimpleQueue[CopyJob | None] = SimpleQueue()
+        self._gate = threading.Condition()
+        self._waiting: CopyJob | None = None
+        """The copy of the live state, while no half is free for it."""
         self._idle = threading.Event()
         self._idle.set()
         atexit.register(_await_copy, self._idle, os.getpid())
@@ -138,7 +142,7 @@ class Snapshots:
         """Start the copy of the state after `step` over a half that recovery does not need. Never waits.
 
         Only every `every`-th step is kept, and what `must` be: the resume step, the last step. With parity that
-        lags behind both halves may be needed: then this snapshot is left out.
+        lags behind both halves may be needed: then this snapshot is left out, unless the job is stopped.
         """
         self.saver.tell(self._slot, self.steps(), self.durability)
         if not self.enabled or (step % self.every and not must):
@@ -148,8 +152,34 @@ class Snapshots:
         if half is None:
             self.skipped += 1
             self._session.lease.snapshot(max(self.steps()), self.skipped)
+            self._put_off(self._job(step))
             return
         self._start(half, self._job(step))
+
+    def _put_off(self, job: CopyJob) -> None:
+        self._waiting, self._session.lease.on_hold = job, self._stopped
+
+    def _stopped(self) -> None:
+        """The last checkpoint is to be of the live state; if some rank lacks that, of the sealed step (any thread)."""
+        with self._gate:
+            job, sealed = self._waiting, self.durability.sealed
+            if job is not None and NO_STEP < sealed == max(self.steps()):
+                self._start(choose_half(self.steps(), sealed), job)
+                self._waiting = None
+
+    def _leave_out(self) -> bool:
+        """Give up the copy that has no half; whether there was one."""
+        with self._gate:
+            job, self._waiting = self._waiting, None
+        if job is not None:
+            self._session.lease.owe(False)
+        return job is not None
+
+    @property
+    def settled(self) -> bool:
+        """Whether nothing is being copied, nor waits for it."""
+        with self._gate:
+            return self._waiting is None and self.whole(0)
 
     def _job(self, step: int) -> CopyJob:
         """What is to be copied of the state after `step`, which is the live one; what may change soon is copied now."""
@@ -182,6 +212,7 @@ class Snapshots:
 
     def fence(self) -> None:
         """Wait until the copy under way is whole, and end what else reads the live state: it is about to change."""
+        self._leave_out()
         self.whole()
         self.redundancy.let_go()
 
@@ -320,6 +351,7 @@ class Snapshots:
 
         A rank that dies after this is replaced alone and restores that state. Raises Fenced or PeerLost.
         """
+        self._leave_out()
         for _ in range(TRIES):
             self._session.lease.renew(Phase.WAITING)
             self.whole()

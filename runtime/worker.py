@@ -100,7 +100,7 @@ class Worker:
             engine.feed.begin(step + 1, engine.group)
         finally:  # this step was told: it is kept, whatever becomes of the next one's data
             snapshots.begin(step)
-        if snapshots.whole(0):
+        if snapshots.settled:
             lease.owe(False)
 
     def _ready(self) -> Holdings:

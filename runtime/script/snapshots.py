@@ -12,7 +12,6 @@ overwritten only if its step was decided on, and is not among those that are kep
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -62,8 +61,6 @@ class ScriptSnapshots(Snapshots):
         self._state = owner
         self._watched: CopyJob | None = None
         self._told = tell
-        self._gate = threading.Condition()
-        self._waiting: CopyJob | None = None
         self._keep = Keep()
         self._late = False  # a decision did not come soon: none is waited for until one has come
 
@@ -74,7 +71,7 @@ class ScriptSnapshots(Snapshots):
         self._told(self._holds(step - 1))
         self._watched = job = replace(self._job(step), changed=self._state.watch().changed)
         with self._gate:
-            self._waiting = job
+            self._put_off(job)
             self._go_on()
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
@@ -99,11 +96,6 @@ class ScriptSnapshots(Snapshots):
         if self._waiting is not None and half is not None:
             job, self._waiting, self._late = self._waiting, None, False
             self._start(half, job)
-
-    @property
-    def settled(self) -> bool:
-        """Whether nothing is being copied, nor waits for it."""
-        return self._waiting is None and self.whole(0)
 
     def copied(self, patience_s: float) -> bool:
         """Whether the last step that was committed is copied, within that time (any thread)."""
@@ -139,11 +131,9 @@ class ScriptSnapshots(Snapshots):
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
                 self._gate.wait(POLL_S)  # parity and the saver tell by pages in memory, and wake nobody
                 self._late = self._waiting is not None and time.monotonic() > until
-            left_out, self._waiting = self._waiting, None
-        if left_out is not None:
+        if self._leave_out():
             self.skipped += 1
             self._session.lease.snapshot(max(self.steps()), self.skipped)
-            self._session.lease.owe(False)
         super().fence()
         job, self._watched = self._watched, None
         if job is not None and (names := job.changed()):

@@ -108,17 +108,20 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
     assert max(committed_steps(folder)) == STEPS
 
 
+@pytest.mark.slow("two hosts on a slow link")
 def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: Path) -> None:
+    """Also while snapshots are left out, because parity lags behind on a slow link."""
     folder = tmp_path / "runs"
-    job = run(2, *saving(folder, 1000), "--redundancy", "none", step_s=0.2)
-    wait_for(lambda: steps_of(job) >= 3, START_S, "training")
-    step = steps_of(job)
+    job = run(2, *saving(folder, 1000), "--redundancy", "mirror", "--host-lease", "30", step_s=0.2)
+    if Hosts.can_shape() is None:
+        job.hosts[1].shape(rate_mbit=8)
+    wait_for(lambda: steps_of(job) >= 4, START_S, "training")
     for process in job.processes.values():
         process.send_signal(signal.SIGTERM)
     ended = job.wait(END_S)
     assert set(ended.codes.values()) == {75}, ended.err
     (path,) = committed_steps(folder).values()
-    assert max(committed_steps(folder)) >= step
+    assert max(committed_steps(folder)) >= steps_of(job), ended.err
     assert verify(path) == []
     assert {path.name for path in folder.iterdir()} == {".savers", "latest", path.name}
 
