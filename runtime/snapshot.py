@@ -12,7 +12,7 @@ reaches training: the snapshot is skipped and counted, and the arenas are offere
 which half is overwritten (halves.py), reading them (recovery/memory.py). Invariants:
 
 * the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten; only
-  a host that is stopped gives up the latter, for its last step;
+  a host that is stopped gives up the latter, or what it holds for the saver, for its last step;
 * a half is FILLING before its first byte changes, and COPIED only after its last one is in place.
 """
 
@@ -112,6 +112,7 @@ class Snapshots:
         self._gate = threading.Condition()
         self._waiting: CopyJob | None = None
         """The copy of the live state, while no half is free for it."""
+        self._given_up: dict[int, int] = {}
         self._idle = threading.Event()
         self._idle.set()
         atexit.register(_await_copy, self._idle, os.getpid())
@@ -129,11 +130,16 @@ class Snapshots:
         now = self._owner.partition
         return [step if self._under[half] == now else NO_STEP for half, step in self._steps.items()]
 
+    def _told_steps(self) -> list[int]:
+        """As steps(), with what a stop has overwritten: the hosts that stay must keep that step to decode ours."""
+        with self._gate:
+            return [self._given_up.get(half, step) for half, step in enumerate(self.steps())]
+
     def holdings(self) -> Holdings:
         """What this rank brings to the barrier."""
         placement, parity = self.redundancy.protected()
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
-        one, other = self.steps()
+        one, other = self._told_steps()
         return Holdings(one, other, placement, parity, self.saver.due(self.steps()), known)
 
     # ---- every step ---------------------------------------------------------------------------------
@@ -163,8 +169,10 @@ class Snapshots:
         """The last checkpoint is to be of the live state; if some rank lacks that, of the sealed step (any thread)."""
         with self._gate:
             job, sealed = self._waiting, self.durability.sealed
-            if job is not None and NO_STEP < sealed == max(self.steps()):
-                self._start(choose_half(self.steps(), sealed), job)
+            if job is not None and NO_STEP < sealed == max(told := self._told_steps()):
+                half = choose_half(told, sealed)
+                self._given_up[half] = told[half]
+                self._start(half, job)
                 self._waiting = None
 
     def _leave_out(self) -> bool:

@@ -193,7 +193,7 @@ class Worker:
         self._pace = PaceWindow()
         session.lease.owe(True)  # others may have told of this step
         snapshots.resumed(engine.step, told, formed.kept.number)
-        if snapshots.whole(0):
+        if snapshots.settled:
             session.lease.owe(False)
         session.announced = "; ".join(filter(None, (formed.inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))

@@ -6,7 +6,7 @@
 
 A rank may be steps ahead of another, so it never decides by itself what to overwrite: the newest step that all hold
 might be one that only it has dropped. Not here: the decision (launcher/coordinator/retention.py). Invariant: a half is
-overwritten only if its step was decided on, and is not among those that are kept.
+overwritten only if its step was decided on, and is not among those that are kept; but for a stop (snapshot.py).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class ScriptSnapshots(Snapshots):
     def _holds(self, step: int, *, last: bool = False) -> Holds:
         """What this rank has of the state up to `step`, and will not get more of."""
         now = self.holdings()
-        steps = frozenset(self.steps()) - {NO_STEP}
+        steps = frozenset({now.one, now.other}) - {NO_STEP}
         return Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
 
     def kept(self, keep: Keep) -> None:

@@ -403,10 +403,12 @@ def test_the_loop_waits_for_a_free_half_only_where_that_helps(
         snapshots.begin(number)
         snapshots.fence()
     assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], 1, waits)
-    snapshots.begin(4)
-    session.lease.on_hold()
-    snapshots.fence()
-    assert sorted(snapshots.steps()) == [2, 4], "a job that is stopped keeps its last step, and the one that all have"
+    for number in (4, 5):
+        snapshots.begin(number)
+        session.lease.on_hold()
+        snapshots.fence()
+        assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
+        assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts go on keeping the protected one"
 
 
 def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> None:
