@@ -122,6 +122,12 @@ def test_several_ranks_without_an_agent_are_told_to_use_holdfast_run(monkeypatch
 # ---- as jobs --------------------------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module", autouse=True)
+def imported(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The first job of a test process waits until torch is imported, which is no part of the times asked here."""
+    jobs.execute(tmp_path_factory.mktemp("help"), [sys.executable, "-m", "holdfast.launcher.cli", "--help"])
+
+
 @pytest.mark.parametrize(
     ("mistake", "words"),
     [
