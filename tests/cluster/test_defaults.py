@@ -16,6 +16,7 @@ from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.summary import summarize
 
 
+@pytest.mark.slow("three hosts start")
 def test_hosts_share_one_run_folder_and_an_idle_spare_joins_and_leaves_with_75(tmp_path: Path) -> None:
     command = [
         sys.executable, "-m", "holdfast.launcher.cli", "run", "--nnodes=2", "--rdzv-file=rendezvous",

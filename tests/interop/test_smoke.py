@@ -55,6 +55,7 @@ def check(expected: dict[str, Any], found: dict[str, Any]) -> None:
 
 @pytest.mark.usefixtures("deepspeed")
 @pytest.mark.parametrize("stage", [1, 2, 3])
+@pytest.mark.slow("DeepSpeed starts for each run")
 def test_deepspeed_goes_on_from_what_went_through_our_format(lab: Any, stage: int) -> None:
     folder, report = saved(lab, stage)
     ours = there_and_back(lab, f"smoke-zero{stage}-back", folder, f"deepspeed:zero{stage},dp=2")
