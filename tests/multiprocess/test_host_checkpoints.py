@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -81,9 +82,11 @@ def test_what_two_hosts_save_together_goes_on_on_one_in_another_layout(run: Any,
 
 @pytest.mark.slow("waits for the savers of lost hosts")
 def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_leaves_a_last_one(
-    run: Any, unbroken: Any, tmp_path: Path
+    run: Any, tmp_path: Path
 ) -> None:
-    folder = tmp_path / "runs"
+    folder, steps = tmp_path / "runs", 150  # the job must outlast the 10 s that savers wait for a lost host
+    unbroken = reference(tmp_path / "unbroken", SCRIPT, "--steps", str(steps), *WIDTH)
+    run = partial(run, layout=("--steps", str(steps)))
     job = run(3, *saving(folder, 4), *options_of("2+1", "spread"), step_s=0.3)
     wait_for(lambda: is_protected(job) and leftovers(folder), START_S, "an attempt, under parity")
     job.hosts[1].kill()
@@ -102,10 +105,10 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
     assert max(there) >= step, (there, ended.errs[2])
     assert [path for path in there.values() if verify(path)] == []
     assert [path for path in leftovers(folder) if path.name.startswith(".step-")] == []
-    again = run(2, *saving(folder, 100), "--redundancy", "none", "--resume", "latest", step_s=0.0).wait(END_S)
+    again = run(2, *saving(folder, 1000), "--redundancy", "none", "--resume", "latest", step_s=0.0).wait(END_S)
     assert again.code == 0, again.err
     assert compare(again, unbroken) == []
-    assert max(committed_steps(folder)) == STEPS
+    assert max(committed_steps(folder)) == steps
 
 
 @pytest.mark.slow("two hosts on a slow link")
