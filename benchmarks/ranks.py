@@ -39,8 +39,14 @@ class Rank:
         # A client of its own for waiting: one client serialises, and a get that waits would hold up every set. Made
         # once: a TCPStore looks the peer's name up at each connection, which may take seconds.
         self._reader = self.store.clone()
-        self._backend: Any = None
+        self.endpoint: Any = None
         self._group: Any = None
+
+    def meet(self, key: str) -> None:
+        """Wait until all ranks have come here."""
+        if self.store.add(key, 1) == self.world_size:
+            self.store.set(f"{key}/all", "")
+        self._reader.wait([f"{key}/all"])
 
     def torch_group(self) -> Any:
         """The default torch process group, on gloo."""
@@ -52,22 +58,23 @@ class Rank:
 
     def group(self, generation: int = 1) -> Any:
         """Our Group of one generation, its addresses exchanged through the store instead of a coordinator."""
-        from holdfast.runtime.comm.group import GlooBackend, Group
+        from holdfast.runtime.comm.endpoint import Endpoint
+        from holdfast.runtime.comm.group import Group
 
-        if self._backend is None:
-            self._backend = GlooBackend("127.0.0.1")
-        prefix = f"generation-{generation}/"
+        if self.endpoint is None:
+            self.endpoint = Endpoint("127.0.0.1", self.rank)
+            self.endpoint.listen()
+            self.store.set(f"address/{self.rank}", self.endpoint.address)
 
         def ask(who: tuple[int, ...]) -> None:
-            threading.Thread(target=lambda: group.deliver(addresses(who)), daemon=True).start()
+            threading.Thread(target=lambda: group.deliver(generation, addresses(who)), daemon=True).start()
 
         def addresses(who: tuple[int, ...]) -> dict[int, bytes]:
-            found = self._reader.multi_get([f"{prefix}{rank}" for rank in who]) if who else []
-            return dict(zip(who, found, strict=True))
+            return dict(zip(who, self._reader.multi_get([f"address/{rank}" for rank in who]), strict=True))
 
-        group = Group(generation=generation, rank=self.rank, world_size=self.world_size, backend=self._backend, ask=ask)
-        self.store.set(f"{prefix}{self.rank}", group.open())
-        group.form(range(self.world_size), addresses(self._group.talked if self._group is not None else ()))
+        group = Group(self.endpoint, generation, links=self._group.links if self._group is not None else (), ask=ask)
+        self.meet(f"generation/{generation}")
+        group.form(range(self.world_size), {})
         self._group = group
         return group
 

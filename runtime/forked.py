@@ -16,10 +16,9 @@ import gc
 import os
 import signal
 import socket
+import stat
 import threading
 from typing import Final
-
-from .comm.sockets import socket_inodes
 
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -46,6 +45,19 @@ def part_from_children() -> None:
                 _cut(fd)
 
     os.register_at_fork(before=before, after_in_child=in_child)
+
+
+def socket_inodes() -> dict[int, int]:
+    """inode -> fd of every socket this process has open now."""
+    found: dict[int, int] = {}
+    for name in os.listdir("/proc/self/fd"):
+        try:
+            status = os.fstat(int(name))
+        except OSError:
+            continue  # the listing's own descriptor, or one closed meanwhile
+        if stat.S_ISSOCK(status.st_mode):
+            found[status.st_ino] = int(name)
+    return found
 
 
 def _leads_out(fd: int) -> bool:

@@ -229,7 +229,7 @@ class Member:
             call.cancel()  # whoever was in charge may be cut off: its stream would stay silent for ever
 
     def _stalled(self) -> None:
-        """A message was lost, or gloo lost track: a new generation sends everything again."""
+        """A message was lost: a new generation sends everything again."""
         self.say(Suspect(self._protocol.current, "all ranks wait for each other"))
 
     def _session(self) -> None:
@@ -276,7 +276,7 @@ class Member:
                 self.interrupt()
                 if group is not None:
                     group.abort(Fenced(generation, reason))
-            case Addresses(_, values) if group is not None:
-                group.deliver(values)
+            case Addresses(generation, values) if group is not None:
+                group.deliver(generation, values)
             case Keep():
                 self.on_keep(news)

@@ -22,7 +22,7 @@ from holdfast.proto.messages import Form, HeldBefore, Join, Restored
 from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.durability import Holdings
 
-from .comm.group import GlooBackend, Group
+from .comm.group import Group
 from .config import TrainerConfig
 from .engine import Engine
 from .pace import PaceWindow
@@ -44,7 +44,6 @@ class Worker:
         self.until = 0
         """The last step that the script wants."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
-        session.use_backend(GlooBackend(identity.address))
         self.checkpoints = Checkpoints(engine, session)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
         self.snapshots.reserve()

@@ -127,9 +127,9 @@ end of programs: after an exception exit handlers are not run
 stopping: ranks are ended although some still copy their last step
     launcher/agent/detector.py ─▶ unit/test_ending.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
-gloo: an operation that an error has left behind is dropped at once
-    runtime/comm/group.py ─▶ unit/test_group_close.py
-    self._unfinished[id(work)] = work ─▶ pass
+transport: a message of an older generation is taken
+    runtime/comm/endpoint.py ─▶ unit/test_transport.py
+    mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
 optimizer: moments come back with other strides than their parameters
     runtime/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor

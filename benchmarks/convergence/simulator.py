@@ -24,7 +24,8 @@ import torch
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.neighbours import Average, Copy, NeighbourOptions, Recipe, UnitLayout, plan_rebuild
 from holdfast.runtime import rng
-from holdfast.runtime.comm.group import GlooBackend, Group
+from holdfast.runtime.comm.endpoint import Endpoint
+from holdfast.runtime.comm.group import Group
 from holdfast.runtime.config import TrainerConfig
 from holdfast.runtime.engine import Engine
 from holdfast.runtime.recovery.rebuild import combine
@@ -95,9 +96,7 @@ class Simulator(Engine):
         config = TrainerConfig(**arguments, **grid, neighbours=options or NeighbourOptions())
         super().__init__(config, session.identity, session.lease, session.injector)
         self._units = [[key for key in self.state.parameters if key[0] == unit] for unit in range(UNITS)]
-        backend = GlooBackend(session.identity.address)
-        alone = Group(generation=1, rank=0, world_size=1, backend=backend, ask=lambda who: None)
-        self.attach(alone, Holdings())
+        self.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
 
     def train_step(self) -> None:
         """A step without snapshots."""

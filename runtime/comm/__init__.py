@@ -1,1 +1,1 @@
-"""Communication of one generation: groups, waking them, framed point-to-point transfers."""
+"""Communication between ranks: connections that last, and groups of one generation over them."""

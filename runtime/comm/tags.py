@@ -1,4 +1,4 @@
-"""Which tags each kind of message between ranks has. Gloo tells messages of two ranks apart by them alone.
+"""Which tags each kind of message between ranks has. Messages of two ranks are told apart by them alone.
 
     activations and gradients of a step | exchange of gradients | ties | shadows | ZeRO-1 | parcels | what all tell all
 

@@ -1,13 +1,13 @@
 """Activations and gradients between the ranks of a path: what is sent, under which tag, in which shape.
 
-    tag = ((step parity, microbatch, hop), direction, tensor index)     gloo matches by it
+    tag = ((step parity, microbatch, hop), direction, tensor index)     messages are matched by it
     header      shapes, order in memory, dtypes and whether gradients flow: before every activation, since a microbatch
                 padded to its longest sample has a shape of its own
     room        elements to receive into before the header is here: the largest of that hop in earlier runs
     rest        what is beyond the room; all of it in a generation's first run
 
 Both ends know the room without asking, as they saw the same activations; a shorter tensor is sent filled up to it, as
-every message must have the size that is waited for (gloo accepts a shorter one silently). Per path, since two of them
+every message must have the size that is waited for. Per path, since two of them
 may hand on other things at one hop: one an embedding's output, the other a block's. Gradients need no header: both ends
 know the activation; which of several outputs were used goes with them. A receive is posted into fresh memory, one
 action ahead, so at most look-ahead + 1 buffers exist per direction.

@@ -44,8 +44,8 @@ from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.ladder import MODES, Mode
 
 from .. import uncaught
-from ..comm.group import GlooBackend, Group
-from ..comm.reaper import Reaper
+from ..comm.endpoint import Endpoint
+from ..comm.group import Group
 from ..forked import part_from_children
 from ..identity import Identity
 from ..inject import Injector
@@ -58,8 +58,6 @@ log = logging.getLogger(__name__)
 
 FENCE_S = 1.0
 """Longest wait for the news that a peer is lost, once communication has failed."""
-REAP_DEADLINE_S = 2.0
-"""At the end of a job: destructors of healthy groups take milliseconds, those of stuck ones are not waited for."""
 
 
 class StatefulRank(Protocol):
@@ -177,9 +175,8 @@ class Session:
         """What is not exact about the newest generation; empty if it is."""
         self._member = member
         self._group: Group | None = None
-        self._talked: tuple[int, ...] = ()  # to whom, in the last generation in which it did
-        self._backend: GlooBackend | None = None
-        self._reaper = Reaper()
+        self._links: tuple[int, ...] = ()  # of the last group
+        self._endpoint = Endpoint(identity.address, identity.rank)
 
     @staticmethod
     def from_environment(*, together: bool = False) -> Session:
@@ -288,10 +285,8 @@ class Session:
             self._seat.late = self.solo and self._overtaken
         if self._member is not None:
             self._member.goodbye(step, ledger)
-        if self._group is not None:
-            self._group.close()
-            self._group = None
-        self._reaper.wait(REAP_DEADLINE_S)
+        self._drop_group()
+        self._endpoint.close()
 
     def guarded(self, call: Callable[[], T]) -> T:
         """What `call` returns; a ConfigError ends the script, see refuse()."""
@@ -315,7 +310,7 @@ class Session:
         if self._member is None:
             if self._group is not None:
                 raise error
-            self._group = self._local_group()
+            self._group = Group(self._endpoint, 1)
             rank.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), self._group)
             return
         while True:
@@ -337,10 +332,11 @@ class Session:
         self._asks = False
         # Whatever comes of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
-        group, address = self._open(member, generation) if self._backend is not None else (None, b"")
-        incarnation = member.identity.incarnation
-        join = replace(rank.report(), generation=generation, incarnation=incarnation, address=address)
-        formed = member.join(replace(join, links=self._talked))
+        group, end = self._open(member, generation), self._endpoint
+        join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
+        formed = member.join(
+            replace(join, address=end.address, address_since=end.address_since, last_form=end.last_form)
+        )
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
         if formed.solo:
@@ -355,36 +351,18 @@ class Session:
 
     def _drop_group(self) -> None:
         if self._group is not None:
-            self._talked = self._group.talked or self._talked
+            self._links = self._group.links
             self._group.close()
             self._group = None
 
-    def _open(self, member: Member, generation: int) -> tuple[Group, bytes]:
-        """The next group, and where others reach it."""
-        self._group = group = Group(
-            generation=generation,
-            rank=self.identity.rank,
-            world_size=self.identity.places,
-            backend=self._need_backend(),
-            ask=lambda who: member.say(WhereAre(generation, who)),
-            reaper=self._reaper,
+    def _open(self, member: Member, generation: int) -> Group | None:
+        """The next group; None for ranks that communicate by themselves."""
+        if self.identity.together:
+            return None
+        if self.identity.places > 1:
+            self._endpoint.listen()
+        self._group = Group(
+            self._endpoint, generation, links=self._links, ask=lambda who: member.say(WhereAre(generation, who))
         )
-        member.attach(group)
-        return group, group.open()
-
-    def use_backend(self, backend: GlooBackend) -> None:
-        """What groups are made of; kept for the life of the process. Without it none is built."""
-        self._backend = backend
-
-    def _need_backend(self) -> GlooBackend:
-        assert self._backend is not None, "the worker sets the backend"
-        return self._backend
-
-    def _local_group(self) -> Group:
-        return Group(
-            generation=1,
-            rank=0,
-            world_size=1,
-            backend=self._need_backend(),
-            ask=lambda who: None,
-        )
+        member.attach(self._group)
+        return self._group

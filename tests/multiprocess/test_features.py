@@ -192,10 +192,11 @@ def stopped_in_the_middle(rank: Rank) -> dict[str, Any]:
     freed_s, why = 0.0, ""
     if rank.rank == 1:
         other = torch.ones(32 << 20)
-        pending = [group.irecv(tensor, 0, 7), group.isend(other, 2, 7)]
+        group.irecv(tensor, 0, 7)
+        group.isend(other, 2, 7)
         os.kill(os.getpid(), signal.SIGSTOP)
         group.abort(Fenced(2, "I was stopped"))
-        group.close(pending, tensor, other)
+        group.close()
     else:
         ordered: list[float] = []
 
@@ -211,7 +212,7 @@ def stopped_in_the_middle(rank: Rank) -> dict[str, Any]:
             group.wait(work)
         except Fenced as fenced:
             why = fenced.reason
-        group.close(work, tensor)
+        group.close()
         freed_s = time.monotonic() - ordered[0]
         rank.store.set(f"free/{rank.rank}", "yes")
     if rank.rank == 0:

@@ -22,10 +22,10 @@ import gpu  # noqa: E402
 from crew import Crew, assert_equal  # noqa: E402
 from elsewhere import Accelerator, Imagined  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
+from network import Network  # noqa: E402
 from protected import Host  # noqa: E402
 
 from holdfast.runtime import engine  # noqa: E402
-from holdfast.runtime.comm.group import GlooBackend, Group  # noqa: E402
 from holdfast.runtime.device import CudaDevice, Device  # noqa: E402
 
 Make = Callable[[], Device]
@@ -105,27 +105,25 @@ def test_ranks_on_an_accelerator_train_and_come_back_from_a_loss_with_the_bits_o
 
 @pytest.mark.parametrize("size", [3, 1 << 20])
 def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int, make: Make) -> None:
-    device, backend = make().device, GlooBackend("127.0.0.1")
-    groups = [Group(generation=1, rank=rank, world_size=2, backend=backend, ask=lambda who: None) for rank in (0, 1)]
-    addresses = {group.rank: group.open() for group in groups}
+    device, network = make().device, Network(2)
+    groups = network.form()
     found: list[Any] = [None, None]
 
     def work(rank: int) -> None:
         with Accelerator():
             group = groups[rank]
-            group.form((0, 1), addresses)
             sent, received = torch.full((size,), rank + 1.0, device=device), torch.zeros(size, device=device)
             for pending in (group.irecv(received, 1 - rank, 7), group.isend(sent, 1 - rank, 7)):
                 group.wait(pending)
             found[rank] = received.device, received.cpu().unique().tolist()
             group.allgather(torch.zeros(1))
-            group.close()
 
     threads = [threading.Thread(target=work, args=(rank,)) for rank in (0, 1)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
+    network.close()
     assert found == [(device, [2.0]), (device, [1.0])]
 
 

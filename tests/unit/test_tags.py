@@ -9,7 +9,7 @@ import pytest
 from holdfast.runtime.comm import tags
 
 
-def test_no_tag_is_of_two_kinds_of_messages_and_gloo_takes_all() -> None:
+def test_no_tag_is_of_two_kinds_of_messages_and_all_fit_in_a_header() -> None:
     kinds = sorted((one for one in vars(tags).values() if isinstance(one, tags.Tags)), key=lambda one: one.first)
     assert len(kinds) == 8
     assert all(one[one.count - 1] < other[0] for one, other in pairwise(kinds))

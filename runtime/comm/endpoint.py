@@ -1,0 +1,320 @@
+"""A process' end of the TCP connections between ranks. They outlive generations: a failure costs only what changed.
+
+    sender ══ secret, rank ══ | generation, tag, bytes | data | ... ══▶ a reader thread ──▶ the generation's Mailbox
+
+A connection carries one direction, and the sender makes it when it first has something to say. So the sender alone
+decides whether one is used again, and two ranks never have to agree on it. It is, unless the peer has another address,
+a message on it was cut off, or the kernel has trouble with it. Why not gloo: docs/adr/0015-connections-that-last.md.
+Not here: tensors and collectives (group.py). Invariants:
+
+* a message reaches the mailbox of the generation in which it was sent, or none;
+* nothing is taken from whoever does not know the address, which holds a secret and is told to members only;
+* no caller blocks on a socket: what is not sent at once a thread sends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import os
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from queue import SimpleQueue
+from typing import Final
+
+import numpy as np
+
+from holdfast.ckpt.sockets import listen
+from holdfast.proto.address import split
+from holdfast.proto.errors import PeerLost
+
+from .mailbox import Bytes, Mailbox, Message
+
+SECRET_BYTES: Final = 16
+CONNECT_S: Final = 30.0
+"""Longest wait for a peer's address, for its listener, and for the first bytes of whoever connects here."""
+CLOSE_S: Final = 2.0
+ACCEPT_AGAIN_S: Final = 0.1
+INLINE_BYTES: Final = 1 << 18
+"""Up to this size the caller writes a message itself: that takes less than to wake a thread."""
+_HELLO: Final = struct.Struct(f"<{SECRET_BYTES}sI")
+_HEADER: Final = struct.Struct("<QIQ")
+_KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 12))
+"""The connections of a host that vanished end after three minutes, and firewalls do not forget idle ones."""
+_ESTABLISHED: Final = 1
+
+
+class Endpoint:
+    """Of one trainer in one process. Any thread may send; the rest is the main thread's, but for `learn`."""
+
+    def __init__(self, host: str, rank: int) -> None:
+        """`host`: the address of this host that others reach. Nothing is opened before listen()."""
+        self.rank = rank
+        self.address = b""
+        self.address_since = 0
+        """First generation that was formed with this address; 0: none yet."""
+        self.last_form = 0
+        """Generation as of which the addresses of others are known."""
+        self.connects = 0
+        """Connections made so far."""
+        self._host = host
+        self._mailbox = Mailbox(0)
+        self._changed = threading.Condition()
+        self._known: dict[int, bytes] = {}
+        self._lacking: set[int] = set()
+        self._ask: Callable[[tuple[int, ...]], None] = lambda who: None
+        self._outgoing: dict[int, _Connection] = {}
+        self._reading: dict[socket.socket, threading.Thread] = {}
+        self._closed = threading.Event()
+
+    def listen(self) -> None:
+        """Take connections from now on, at `address`. Raises PeerLost if no socket can be had."""
+        if self.address:
+            return
+        try:
+            listener, where = listen(self._host, backlog=socket.SOMAXCONN)
+        except OSError as error:
+            raise PeerLost(f"cannot listen on {self._host}: {error}") from None
+        listener.settimeout(None)  # whatever default the script has set
+        self.address = os.urandom(SECRET_BYTES) + where.encode()
+        self._serve(listener, self._accept)
+
+    # ---- generations ----------------------------------------------------------------------------------
+
+    def begin(self, mailbox: Mailbox, links: Collection[int], ask: Callable[[tuple[int, ...]], None]) -> None:
+        """Messages are of that mailbox' generation from now on.
+
+        `links`: ranks whose addresses and connections are kept. `ask` has further addresses given to learn().
+        """
+        with self._changed:
+            self._mailbox, self._ask, self._lacking = mailbox, ask, set()
+            self._keep(links)
+
+    def form(self, ranks: Collection[int], addresses: Mapping[int, bytes]) -> None:
+        """The generation stands, of these ranks. `addresses`: those that are new since `last_form`."""
+        with self._changed:
+            self._known.update(addresses)
+            self._keep(ranks)
+            self.last_form = self._mailbox.generation
+            self.address_since = self.address_since or self.last_form
+
+    def learn(self, generation: int, addresses: Mapping[int, bytes]) -> None:
+        """Addresses that were asked for in that generation (any thread)."""
+        with self._changed:
+            if generation == self._mailbox.generation:
+                self._known.update(addresses)
+                self._lacking -= addresses.keys()
+                self._changed.notify_all()
+
+    def leave(self) -> None:
+        """The generation is over: what is still being sent is cut off, with its connection."""
+        with self._changed:
+            for rank in [rank for rank, connection in self._outgoing.items() if connection.busy]:
+                self._outgoing.pop(rank).close()
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """End all connections; what was sent is still delivered. Waits for the threads, which hold tensors."""
+        with self._changed:
+            self._closed.set()
+            threads = [*self._reading.values(), *(connection.thread for connection in self._outgoing.values())]
+            for sock in self._reading:
+                _shut(sock)
+            self._keep(())
+        deadline_s = time.monotonic() + CLOSE_S
+        for thread in threads:
+            thread.join(max(0.0, deadline_s - time.monotonic()))
+
+    def _keep(self, ranks: Collection[int]) -> None:
+        wanted = set(ranks)
+        self._known = {rank: address for rank, address in self._known.items() if rank in wanted}
+        for rank in [rank for rank, one in self._outgoing.items() if one.address != self._known.get(rank)]:
+            self._outgoing.pop(rank).close()
+
+    # ---- sending --------------------------------------------------------------------------------------
+
+    def send(self, mailbox: Mailbox, message: Message, peer: int, tag: int) -> None:
+        """Start sending; `mailbox` hears how it ends. Raises Fenced or PeerLost if that one is over."""
+        with self._changed:
+            mailbox.check()
+            connection = self._outgoing.get(peer)
+            if connection is not None and connection.mailbox is not mailbox and not connection.reuse(mailbox):
+                self._outgoing.pop(peer).close()
+            if peer not in self._outgoing:
+                self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._find(mailbox, peer))
+                self.connects += 1
+            connection = self._outgoing[peer]
+        connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
+
+    def _find(self, mailbox: Mailbox, peer: int) -> bytes:
+        """The address of that rank; waits for it. Raises TimeoutError."""
+        with self._changed:
+            if peer in self._known:
+                return self._known[peer]
+            self._lacking.add(peer)
+            self._ask(tuple(sorted(self._lacking)))
+            self._changed.wait_for(lambda: peer in self._known or mailbox.over, CONNECT_S)
+            if peer not in self._known:
+                raise TimeoutError("its address is not known")
+            return self._known[peer]
+
+    # ---- receiving ------------------------------------------------------------------------------------
+
+    def _serve(self, sock: socket.socket, work: Callable[[socket.socket], None]) -> None:
+        """Run `work` in a thread that owns the socket."""
+
+        def run() -> None:
+            try:
+                work(sock)
+            finally:
+                with self._changed:
+                    del self._reading[sock]
+                    sock.close()
+
+        with self._changed:
+            if self._closed.is_set():
+                return sock.close()
+            self._reading[sock] = threading.Thread(target=run, name="holdfast-receive", daemon=True)
+            self._reading[sock].start()
+
+    def _accept(self, listener: socket.socket) -> None:
+        while not self._closed.is_set():
+            try:
+                self._serve(listener.accept()[0], self._read)
+            except OSError:  # closed; or out of descriptors, which Linux tells no end of
+                self._closed.wait(ACCEPT_AGAIN_S)
+
+    def _read(self, sock: socket.socket) -> None:
+        """All messages of one connection."""
+        source = generation = -1
+        try:
+            sock.settimeout(CONNECT_S)
+            secret, source = _HELLO.unpack(_receive(sock, np.empty(_HELLO.size, np.uint8)).data)
+            if not hmac.compare_digest(secret, self.address[:SECRET_BYTES]):
+                return
+            _prepare(sock)
+            header: Bytes = np.empty(_HEADER.size, np.uint8)
+            while True:
+                generation, tag, nbytes = _HEADER.unpack(_receive(sock, header).data)
+                self._take(sock, source, generation, tag, nbytes)
+        except (OSError, MemoryError) as error:
+            if (mailbox := self._mailbox).generation == generation:
+                mailbox.end_of(source, f"from rank {source}: {error}")
+
+    def _take(self, sock: socket.socket, source: int, generation: int, tag: int, nbytes: int) -> None:
+        # No message is of a later generation: that is formed only after this rank has begun it.
+        mailbox = self._mailbox if self._mailbox.generation == generation else None
+        receive = mailbox.claim(source, tag, nbytes) if mailbox is not None else None
+        data = _receive(sock, receive.data if receive is not None else np.empty(nbytes, np.uint8))
+        if mailbox is not None and receive is not None:
+            mailbox.finish(receive)
+        elif mailbox is not None:
+            mailbox.deliver(source, tag, data)
+
+
+class _Connection:
+    """To one rank. Its thread connects, and then sends what could not be sent at once, in order."""
+
+    def __init__(self, mailbox: Mailbox, rank: int, peer: int, find: Callable[[], bytes]) -> None:
+        self.mailbox = mailbox
+        """Of the generation that used it last."""
+        self.address = b""
+        self._peer = peer
+        self._socket: socket.socket | None = None
+        self._lock = threading.Lock()
+        self._queue: SimpleQueue[tuple[Mailbox, bytes, Message, int] | None] = SimpleQueue()
+        self._queued = 0
+        self._closed = False
+        self.thread = threading.Thread(target=self._run, args=(rank, find), name="holdfast-send", daemon=True)
+        self.thread.start()
+
+    @property
+    def busy(self) -> bool:
+        """Whether a message is not wholly written yet."""
+        return self._queued > 0
+
+    def reuse(self, mailbox: Mailbox) -> bool:
+        """Go on in that generation, unless the peer has closed it or the kernel waits for a sign of life."""
+        with self._lock:
+            if self._socket is None or self._queued:
+                return False
+            state, _, retransmits, probes = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+            self.mailbox = mailbox
+            return state == _ESTABLISHED and not retransmits and not probes
+
+    def send(self, mailbox: Mailbox, header: bytes, message: Message) -> None:
+        """After all that was given before."""
+        with self._lock:
+            sent = 0
+            if self._socket is not None and not self._queued and len(message.data) <= INLINE_BYTES:
+                with contextlib.suppress(OSError):  # no room, or an error that the thread will meet too
+                    flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+                    sent = self._socket.sendmsg([header, message.data.data], (), flags)
+            if sent == len(header) + len(message.data):
+                message.done = True
+            else:
+                self._queued += 1
+                self._queue.put((mailbox, header, message, sent))
+
+    def close(self) -> None:
+        """Its thread ends, whatever it waits for in the socket."""
+        with self._lock:
+            self._closed = True
+            self._queue.put(None)
+            if self._socket is not None:
+                _shut(self._socket)
+
+    def _run(self, rank: int, find: Callable[[], bytes]) -> None:
+        mailbox = self.mailbox
+        try:
+            address = find()
+            sock = socket.create_connection(split(address[SECRET_BYTES:].decode()), CONNECT_S)
+            try:
+                _prepare(sock)
+                sock.sendall(_HELLO.pack(address[:SECRET_BYTES], rank), socket.MSG_NOSIGNAL)
+                with self._lock:
+                    self._socket, self.address = sock, address
+                while not self._closed and (item := self._queue.get()) is not None:
+                    mailbox = item[0]
+                    self._write(sock, *item)
+                    del item
+            finally:
+                with self._lock:
+                    self._socket = None
+                    sock.close()
+        except OSError as error:
+            mailbox.fail(f"to rank {self._peer}: {error}")
+
+    def _write(self, sock: socket.socket, mailbox: Mailbox, header: bytes, message: Message, sent: int) -> None:
+        while sent < len(header) + len(message.data):
+            rest = [memoryview(header)[sent:], message.data[max(0, sent - len(header)) :].data]
+            sent += sock.sendmsg(rest, (), socket.MSG_NOSIGNAL)
+        with self._lock:
+            self._queued -= 1
+        mailbox.finish(message)
+
+
+def _prepare(sock: socket.socket) -> None:
+    sock.settimeout(None)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in ((socket.TCP_NODELAY, 1), *_KEEPALIVE):
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def _receive(sock: socket.socket, into: Bytes) -> Bytes:
+    """Fill it; as a rule in one call, during which the GIL is free. Raises OSError."""
+    rest = into.data
+    while rest:
+        count = sock.recv_into(rest, 0, socket.MSG_WAITALL)
+        if not count:
+            raise ConnectionError("connection closed")
+        rest = rest[count:]
+    return into
+
+
+def _shut(sock: socket.socket) -> None:
+    with contextlib.suppress(OSError):  # the peer was faster
+        sock.shutdown(socket.SHUT_RDWR)
