@@ -34,6 +34,12 @@ def tensor_of(view: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Ten
     return torch.frombuffer(view, dtype=TORCH[dtype]).view(shape)
 
 
+def bytes_of(tensor: torch.Tensor) -> Any:
+    """The memory of a contiguous tensor on the host, as a numpy array of bytes (shared, not copied)."""
+    assert tensor.is_contiguous(), "its memory would be other elements than its own"
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+
+
 def as_cpu(tensor: Any) -> torch.Tensor:
     """A copy in host memory."""
     assert isinstance(tensor, torch.Tensor)

@@ -111,21 +111,21 @@ class Engine:
 
     # ---- building -----------------------------------------------------------------------------------
 
-    def _host(self, built: Mapping[int, torch.nn.Module]) -> None:
+    def _host(self, built: Mapping[int, torch.nn.Module], *, filled: bool = True) -> None:
         """Make the layers that the plan gives this rank, but for those that are `built`, and their optimizer."""
         config, identity, layers, device = self.config, self._identity, self.layers, self.device.device
         hosted = self.plan.hosted(self.rank)
         makes = any(not isinstance(layers[unit], torch.nn.Module) for unit in hosted)  # proven, if it replaces another
         first = not identity.incarnation and self.division is AT_FIRST
         before = {id(p) for p in living(torch.nn.Parameter)} if makes and first else None
-        modules = {unit: build_unit(built.get(unit, layers[unit]), unit, config.seed, device) for unit in hosted}
+        modules = {u: build_unit(built.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
         if before is not None:
             refuse_parts(layers, modules, before, config.seed)
         self.ties = find_ties(layers, modules)
         separate(layers, modules)
         self._resting = resting(layers, modules)
         # ZeRO-1 cuts each layer for its own holders: there every place keeps its memory.
-        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero)
+        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
         self.state = ModelState(modules, config.optimizer, config.scheduler, config.state, same)
         self.outside = Outside(modules)
         if config.zero:
@@ -149,11 +149,11 @@ class Engine:
             self._validation.prepare(self.feed.source.names, self._make_executor)
         self._origin = self._unchanging()
 
-    def follow(self, division: Partition) -> bool:
+    def follow(self, division: Partition, step: int = 0) -> bool:
         """Be a rank of that partition from now on. Whether it is another one.
 
-        Only layers that come are built. If any come or go there is no state until load(): but for that of step 0, which
-        is the same wherever it is made.
+        Only layers that come are built. If any come or go there is no state until load() of `step`: but for that of
+        step 0, which is the same wherever it is made.
         """
         if division.number == self.division.number:
             return False
@@ -163,10 +163,10 @@ class Engine:
             self._validation.follow(division)
         mine, same = self.plan.hosted(self.rank), self.plan.hosted(self.rank) == before.hosted(self.rank)
         if not same or (self.config.zero and any(self.plan.workers(u) != before.workers(u) for u in mine)):
-            if self.step:
+            if self.step or step:
                 self.forget()
             adjustments = self.adjustments
-            self._host(self._let_go(mine))
+            self._host(self._let_go(mine), filled=not step)
             self._proven.update(self.plan.hosted(self.rank))
             self.adjustments.take_over(adjustments)
         self._lay_out()
@@ -530,10 +530,10 @@ class Engine:
             **self.lossy.metadata(),
         }
 
-    def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
-        """Become the state after `step`."""
+    def load(self, step: int, tensors: Tensors, metadata: Any, *, moments: bool = True) -> None:
+        """Become the state after `step`. `moments` False: the caller loads them, before the next update."""
         self.forget()
-        self.state.load(tensors, metadata)
+        self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
         self.scaler.load_state_dict(metadata["scaler"])
         self.feed.load(step, metadata)

@@ -16,11 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
 
 import torch
 from torch import nn
-from torch.overrides import TorchFunctionMode
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import AT_FIRST, Partition, Plan, longest_run, staged_plan
@@ -30,11 +28,6 @@ from holdfast.proto.recovery.ladder import Mode
 from .config import TrainerConfig
 from .pipeline.swap import alone, swap_costs, swap_split, swapped_plan
 from .state import LayerSpec, build_unit, kind_of
-
-RANDOM_FILLS: Final = frozenset(
-    getattr(torch.Tensor, name)
-    for name in ("normal_", "uniform_", "random_", "bernoulli_", "exponential_", "cauchy_", "log_normal_", "geometric_")
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,20 +123,11 @@ def _given(blocks: tuple[int, int], units: int) -> tuple[int, ...]:
 def kinds_of(layers: Sequence[LayerSpec]) -> list[str]:
     """The kind of every layer, hosted here or not; a function is called once for all its places in the list."""
     known: dict[int, str] = {}
-    with _Unfilled():
-        for unit, layer in enumerate(layers):
-            if id(layer) not in known:
-                # A module stays where it is.
-                made = layer if isinstance(layer, nn.Module) else build_unit(layer, unit, 0, torch.device("cpu"))
-                known[id(layer)] = kind_of(made)
+    for unit, layer in enumerate(layers):
+        if id(layer) not in known:
+            # A module stays where it is.
+            made = (
+                layer if isinstance(layer, nn.Module) else build_unit(layer, unit, 0, torch.device("cpu"), filled=False)
+            )
+            known[id(layer)] = kind_of(made)
     return [known[id(layer)] for layer in layers]
-
-
-class _Unfilled(TorchFunctionMode):
-    """Leaves out initial values: memory that nobody writes to is none, and drawing them is most of a layer's making."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        named = kwargs or {}
-        if func in RANDOM_FILLS or getattr(func, "__module__", "") == "torch.nn.init":
-            return args[0] if args else named["tensor"]
-        return func(*args, **named)

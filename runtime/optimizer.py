@@ -103,12 +103,20 @@ class OptimizerState:
         self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], groups: Sequence[Mapping[str, Any]]
     ) -> None:
         """Undo entries(), scalars() and groups(). Tensors are copied, in place where the optimizer has one."""
+        self.load_groups(groups)
+        self.load_moments(tensors, scalars)
+
+    def load_groups(self, groups: Sequence[Mapping[str, Any]]) -> None:
+        """Undo groups()."""
+        for group, saved in zip(self.optimizer.param_groups, groups, strict=False):
+            group.update({key: value for key, value in saved.items() if key != "names"})
+
+    def load_moments(self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], *, keep: bool = False) -> None:
+        """Undo entries() and scalars(). `keep`: the tensors are nobody else's, and are copied only where they must."""
         by_name: dict[str, dict[str, torch.Tensor]] = {}
         for (name, state), tensor in tensors.items():
             if state not in MODEL_STATES:
                 by_name.setdefault(name, {})[state] = tensor
-        for group, saved in zip(self.optimizer.param_groups, groups, strict=False):
-            group.update({key: value for key, value in saved.items() if key != "names"})
         for group in self.optimizer.param_groups:
             step_apart = not (group.get("fused") or group.get("capturable"))
             for parameter in group["params"]:
@@ -117,8 +125,10 @@ class OptimizerState:
                 kept: dict[str, Any] = dict(scalars.get(name, {}))
                 for key, tensor in by_name.get(name, {}).items():
                     # torch's optimizers keep `step` on the CPU, unless a kernel reads it.
-                    apart = key == "step" and step_apart
-                    kept[key] = _placed(tensor, old.get(key), parameter, torch.device("cpu") if apart else None)
+                    device = torch.device("cpu") if key == "step" and step_apart else parameter.device
+                    fits = tensor.stride() == parameter.stride() if tensor.shape == parameter.shape else True
+                    as_it_is = keep and fits and key not in old and tensor.device == device
+                    kept[key] = tensor if as_it_is else _placed(tensor, old.get(key), parameter, device)
                 if kept:
                     self.optimizer.state[parameter] = kept
                 else:
@@ -134,8 +144,8 @@ def _same(these: list[Any], those: list[Any]) -> bool:
     return len(these) == len(those) and all(map(is_, these, those))
 
 
-def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device: torch.device | None) -> torch.Tensor:
-    """`tensor` in place of `current`, or as the optimizer would have made it, on `device` or the parameter's.
+def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device: torch.device) -> torch.Tensor:
+    """`tensor` in place of `current`, or as the optimizer would have made it, on `device`.
 
     What is kept for each element of a part comes as a flat range.
     """
@@ -147,7 +157,7 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
         return current
     # With the parameter's strides (channels_last): fused kernels pair the elements as they lie in memory.
     model = part if part.shape == tensor.shape else tensor
-    made = torch.empty_like(model, dtype=tensor.dtype, device=device or part.device).copy_(tensor)
+    made = torch.empty_like(model, dtype=tensor.dtype, device=device).copy_(tensor)
     return like(made, parameter) if tensor.dim() else made
 
 

@@ -55,7 +55,8 @@ def number(generator: torch.Generator | None = None) -> int:
     return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
 
 
-def _states(device: torch.device) -> dict[str, torch.Tensor]:
+def states(device: torch.device) -> dict[str, torch.Tensor]:
+    """Of torch's generators for `device`, by name."""
     with _one_at_a_time:
         return {name: generator.get_state() for name, generator in generators(device).items()}
 
@@ -78,14 +79,14 @@ def preserved(device: torch.device) -> Iterator[None]:
 
 
 def _found(device: torch.device) -> tuple[Any, Any, dict[str, torch.Tensor]]:
-    return random.getstate(), np.random.get_state(), _states(device)
+    return random.getstate(), np.random.get_state(), states(device)
 
 
 def _put(found: tuple[Any, Any, Mapping[str, Any]], device: torch.device) -> None:
-    python, numpy_state, states = found
+    python, numpy_state, torchs = found
     random.setstate(python)
     np.random.set_state(numpy_state)
-    _set_states(states, device)
+    _set_states(torchs, device)
 
 
 @contextmanager
@@ -113,7 +114,7 @@ def capture(device: torch.device) -> dict[str, Any]:
             "has_gauss": int(has_gauss),
             "cached": float(cached),
         },
-        **_states(device),
+        **states(device),
     }
 
 

@@ -21,7 +21,8 @@ from holdfast.proto.plan import Plan
 
 from . import rng
 from .optimizer import OptimizerState
-from .owner import Entry, needed
+from .owner import Entry, Tensors, needed
+from .unfilled import unfilled
 from .zero import Shards, make_shards
 
 LayerSpec = nn.Module | Callable[[], nn.Module]
@@ -29,18 +30,26 @@ Key = tuple[int, str]
 """A parameter: its unit, and its path in the module."""
 
 
-def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device) -> nn.Module:
-    """The module of a unit, on its device. Factories run under generators seeded by (seed, unit)."""
-    return (layer if isinstance(layer, nn.Module) else make_layer(layer, unit, seed, device)).to(device)
+def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
+    """The module of a unit, on its device. Factories run under generators seeded by (seed, unit).
+
+    `filled` False: its parameters may have any values.
+    """
+    made = layer if isinstance(layer, nn.Module) else make_layer(layer, unit, seed, device, filled=filled)
+    return made.to(device)
 
 
-def make_layer(layer: Callable[[], nn.Module], unit: int, seed: int, device: torch.device) -> nn.Module:
+def make_layer(
+    layer: Callable[[], nn.Module], unit: int, seed: int, device: torch.device, *, filled: bool = True
+) -> nn.Module:
     """What a factory gives for a unit, where it puts it. Raises ConfigError."""
     with rng.seeded(device, rng.key(seed, 0x1A7E5, unit)):
         try:
-            module = layer()
+            module = layer() if filled else unfilled(layer, device)
         except (RuntimeError, ValueError, TypeError) as error:
             raise ConfigError(f"layer {unit} cannot be built: {one_line(error)}") from error
+    if module is None and not filled:
+        return make_layer(layer, unit, seed, device)
     if not isinstance(module, nn.Module):
         raise ConfigError(f"layer {unit} is neither a module nor a function that returns one", got=type(module))
     return module
@@ -204,8 +213,8 @@ class ModelState:
         for name in self._own.keys() & extra.keys():
             self._own[name].set_extra_state(extra[name])
 
-    def load(self, tensors: Mapping[tuple[str, str], torch.Tensor], metadata: Mapping[str, Any]) -> None:
-        """Put a captured state in place. `tensors` maps (name, state) to tensors, which are copied.
+    def load(self, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
+        """Put a captured state in place; tensors are copied. `moments` False: load_moments() follows.
 
         Raises ConfigError if a tensor is missing: the snapshot is of another model.
         """
@@ -218,11 +227,18 @@ class ModelState:
                     buffer.copy_(needed(tensors, f"{unit}.{name}", "buffer"))
         self.load_extra(metadata.get("extra", {}))
         if self._kept is not None:
-            self._kept.load(tensors, metadata.get("scalars", {}), metadata.get("groups", []))
+            self._kept.load_groups(metadata.get("groups", []))
+        if moments:
+            self.load_moments(tensors, metadata)
         if self.scheduler is not None and "scheduler" in metadata:
             self.scheduler.load_state_dict(metadata["scheduler"])
         for name, value in self.user.items():
             value.load_state_dict(metadata["user"][name])
+
+    def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
+        """What the optimizer keeps for each parameter. `keep`: it may have these very tensors."""
+        if self._kept is not None:
+            self._kept.load_moments(tensors, metadata.get("scalars", {}), keep=keep)
 
     def apply_gradients(self, gradients: Mapping[tuple[int, str], torch.Tensor | None]) -> None:
         """Set the gradients, step the optimizer and the scheduler, clear the gradients."""

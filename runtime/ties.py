@@ -18,6 +18,7 @@ import copy
 import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -204,21 +205,23 @@ def equalise(
     device: torch.device,
     *,
     one_memory: bool,
+    filled: bool = True,
 ) -> dict[Key, Key]:
     """Give every hosted copy the first place's initial value; which copies have the memory of which.
 
-    `one_memory`: copies on this rank are to have the memory of the first of them. Raises ConfigError for a declared tie
-    between things that are not alike.
+    `one_memory`: copies on this rank are to have the memory of the first of them. `filled` False: any value will do.
+    Raises ConfigError for a declared tie between things that are not alike.
     """
     same: dict[Key, Key] = {}
     built: dict[int, nn.Module] = {}
+    build = partial(build_unit, seed=seed, device=device, filled=filled)
     for tie in ties:
         first, here = tie.places[0], [place for place in tie.places if place[0] in modules]
         if not here:
             continue
         if first[0] not in modules and first[0] not in built:
             layer = layers[first[0]] if 0 <= first[0] < len(layers) else nn.Module()
-            built[first[0]] = layer if isinstance(layer, nn.Module) else build_unit(layer, first[0], seed, device)
+            built[first[0]] = layer if isinstance(layer, nn.Module) else build(layer, first[0])
         value = _parameter(built | dict(modules), first, tie).detach()
         owner = _parameter(modules, here[0], tie)
         for place in here:

@@ -183,7 +183,16 @@ class Trainer:
 
         With ZeRO-1 "unit.name@state[start:stop]": the elements that this rank keeps, in row-major order.
         """
-        return {_label(entry): entry.tensor.clone() for entry in self._worker.engine.entries()}
+        worker, step = self._worker, self.step
+
+        def whole() -> None:  # between two steps moments may be on their way here
+            worker.advance(step)
+            worker.settle()
+
+        if worker.is_moving:
+            self._session.guarded(lambda: worker.survive(whole))
+            self._session.lease.renew(Phase.USER)
+        return {_label(entry): entry.tensor.clone() for entry in worker.engine.entries()}
 
     # ---- inside -------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, HeldBefore, Join, Restored
+from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
 from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.durability import Holdings
 
@@ -28,6 +28,7 @@ from .engine import Engine
 from .pace import PaceWindow
 from .recovery.disk import Checkpoints
 from .recovery.memory import Memory
+from .recovery.migration import Live, Migration
 from .recovery.rebuild import restore_state
 from .recovery.rejoin import Session
 from .snapshot import Snapshots
@@ -49,6 +50,8 @@ class Worker:
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
+        self._migration: Migration | None = None
+        """Until the moments of layers that have moved are in place."""
         self._pace = PaceWindow()
         self._first = True
         """Whether the next step is the first of its generation."""
@@ -103,11 +106,24 @@ class Worker:
             lease.owe(False)
 
     def _ready(self) -> Holdings:
-        """The optimizer may change the state: the copy of it is whole."""
+        """The optimizer may change the state: it is all here, and the copy of it is whole."""
+        self.settle()
         self.session.lease.renew(Phase.SNAPSHOT)  # the manager's own deadlines bound it
         self.snapshots.fence()
         self.session.injector.at("commit", self.step + 1)
         return self.snapshots.holdings()
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether settle() has something to wait for."""
+        return self._migration is not None
+
+    def settle(self) -> None:
+        """Wait until all of the layers that move has left and come. Raises Fenced or PeerLost."""
+        if self._migration is not None:
+            self.session.lease.renew(Phase.WAITING)
+            self._migration.finish()
+            self._migration = None
 
     def _validate(self) -> None:
         validated = self.engine.validate_if_due() if not self.session.solo else None
@@ -138,6 +154,9 @@ class Worker:
         """What this rank tells when it joins a generation, once the copy under way is whole."""
         engine, snapshots, lossy = self.engine, self.snapshots, self.engine.lossy
         snapshots.fence()
+        if (migration := self._migration) is not None:
+            self._migration = None
+            migration.end()
         held = snapshots.held()
         under = max(held, default=0)
         return Join(
@@ -177,14 +196,15 @@ class Worker:
         engine, session, snapshots = self.engine, self.session, self.snapshots
         snapshots.redundancy.placement = formed.placement
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
-        if engine.follow(formed.partition):
-            snapshots.relaid()
-        restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease)
+        moved = self._follow(formed, group)
+        restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease, moved)
         session.lease.joined(formed.generation, formed.resume_step)
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, told = engine.attach(group, snapshots.holdings())
+        if self._migration is not None:
+            self._migration.start()
         if engine.step == 0:
             start_alike(engine, group)
             engine.shadows.start(group)
@@ -198,6 +218,20 @@ class Worker:
         note = "; ".join(filter(None, (restored.note, ahead)))
         return replace(restored, note=note, inexact_since=engine.lossy.since)
 
+    def _follow(self, formed: Form, group: Group | None) -> list[Fetched] | None:
+        """Take up the generation's partition. What this rank's state came from, if layers have moved here."""
+        engine, step = self.engine, formed.resume_step
+        moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
+        own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
+        if engine.follow(formed.partition, step):
+            self.snapshots.relaid()
+        if group is None or not moves:
+            return None
+        self._migration = Migration(engine, self.memory, group, formed)
+        self.session.lease.renew(Phase.WAITING)
+        moved = self._migration.switch(own)
+        return moved if self._migration.takes else None
+
     # ---- the end ------------------------------------------------------------------------------------
 
     def finish(self) -> list[str]:
@@ -206,6 +240,7 @@ class Worker:
 
         def attempt() -> None:
             self.advance(self.until)  # a rank that died now may have taken everybody back a step
+            self.settle()
             if session.solo:
                 recall(engine, self.memory)
             elif session.managed:

@@ -21,8 +21,9 @@ import torch
 
 from holdfast.proto.errors import Fenced
 
+from ..arenas import bytes_of
 from .endpoint import Endpoint
-from .mailbox import Bytes, Mailbox, Message
+from .mailbox import Mailbox, Message
 from .tags import GATHER, REDUCE
 
 
@@ -162,12 +163,6 @@ class Group:
         """Drop what is under way."""
         self._mailbox.fail("the group is closed")
         self._endpoint.leave()
-
-
-def bytes_of(tensor: torch.Tensor) -> Bytes:
-    """The memory of a contiguous tensor on the host, shared."""
-    assert tensor.is_contiguous(), "its memory would be other elements than its own"
-    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 
 def _host_memory(like: torch.Tensor) -> torch.Tensor:

@@ -1,6 +1,7 @@
 """Which tags each kind of message between ranks has. Messages of two ranks are told apart by them alone.
 
-    activations and gradients of a step | exchange of gradients | ties | shadows | ZeRO-1 | parcels | what all tell all
+    activations and gradients of a step | exchange of gradients | ties | shadows | ZeRO-1 | parcels |
+    layers that move | what all tell all
 
 Each kind numbers its own messages from 0: what the number means stands there. Invariant: no tag is of two kinds.
 """
@@ -31,6 +32,6 @@ def _in_a_row(*counts: int) -> Iterator[Tags]:
         first += count
 
 
-STEP, EXCHANGE, TIES, SHADOWS, ZERO, PARCELS, GATHER, REDUCE = _in_a_row(
-    1 << 29, 1 << 20, 1 << 20, 1 << 28, 1 << 20, 1 << 24, 1, 1
+STEP, EXCHANGE, TIES, SHADOWS, ZERO, PARCELS, MOVES, GATHER, REDUCE = _in_a_row(
+    1 << 29, 1 << 20, 1 << 20, 1 << 28, 1 << 20, 1 << 24, 4, 1, 1
 )

@@ -30,7 +30,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 
-from ..arenas import TORCH, arena_entry
+from ..arenas import TORCH, arena_entry, bytes_of
 from ..owner import MODEL_STATES, StateOwner
 from .rejoin import Session
 from .remap import Old, compose, trained, wanted
@@ -197,8 +197,3 @@ def _own(checkpoint: Checkpoint, old: Old, origin: dict[str, Any], name: str, st
     """What this replica had for itself, if the job has as many replicas as it had."""
     same = origin["replicas"] == old.replicas
     return _find(checkpoint, name, of_replica(state, origin["replica"])) if same else None
-
-
-def bytes_of(tensor: torch.Tensor) -> Any:
-    """The memory of a contiguous tensor, as a buffer of bytes."""
-    return tensor.view(-1).view(torch.uint8).numpy() if tensor.numel() else bytearray()

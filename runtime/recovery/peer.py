@@ -18,7 +18,7 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.messages import Fetched, Form
 
-from ..comm.group import Group
+from ..comm.group import Group, Work
 from ..comm.tags import PARCELS
 from ..owner import StateOwner
 
@@ -52,32 +52,38 @@ def send_parcel(group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[s
     meta, extra = blob.encode(metadata, is_tensor=lambda value: isinstance(value, torch.Tensor))
     listed = [*tensors, *((path, "extra", tensor) for path, tensor in extra)]
     kinds = [(name, state, str(t.dtype).removeprefix("torch."), list(t.shape)) for name, state, t in listed]
-    header = json.dumps({"metadata": meta, "tensors": kinds}).encode()
-    _send_tensor(group, torch.tensor([len(header)]), dst, 0)
-    _send_tensor(group, torch.frombuffer(bytearray(header), dtype=torch.uint8), dst, 1)
+    for work in send_json(group, {"metadata": meta, "tensors": kinds}, dst, PARCELS[0]):
+        group.wait(work)
     for index, (_, _, tensor) in enumerate(listed):
         if tensor.numel():
-            _send_tensor(group, tensor.contiguous(), dst, 2 + index)
+            group.wait(group.isend(tensor.contiguous(), dst, PARCELS[1 + index]))
 
 
-def _send_tensor(group: Group, tensor: torch.Tensor, dst: int, index: int) -> None:
-    group.wait(group.isend(tensor, dst, PARCELS[index]))
+def send_json(group: Group, value: Any, dst: int, tag: int) -> list[Work]:
+    """Start sending plain values: their length, then their text."""
+    text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+    return [group.isend(torch.tensor([len(text)]), dst, tag), group.isend(text, dst, tag)]
+
+
+def receive_json(group: Group, src: int, tag: int) -> Any:
+    """What `src` sends so. Raises Fenced or PeerLost."""
+    length = torch.zeros(1, dtype=torch.int64)
+    group.wait(group.irecv(length, src, tag))
+    text = torch.empty(int(length.item()), dtype=torch.uint8)
+    group.wait(group.irecv(text, src, tag))
+    return json.loads(text.numpy().tobytes())
 
 
 def receive_parcel(group: Group, src: int) -> Parcel:
     """What `src` sends. Raises Fenced or PeerLost."""
-    length = torch.zeros(1, dtype=torch.int64)
-    group.wait(group.irecv(length, src, PARCELS[0]))
-    message = torch.empty(int(length.item()), dtype=torch.uint8)
-    group.wait(group.irecv(message, src, PARCELS[1]))
-    header = json.loads(message.numpy().tobytes())
+    header = receive_json(group, src, PARCELS[0])
     received: dict[tuple[str, str], torch.Tensor] = {}
     extra: list[Any] = []
     size = 0
     for index, (name, state, dtype, shape) in enumerate(header["tensors"]):
         tensor = torch.empty(shape, dtype=getattr(torch, dtype))
         if tensor.numel():
-            group.wait(group.irecv(tensor, src, PARCELS[2 + index]))
+            group.wait(group.irecv(tensor, src, PARCELS[1 + index]))
         size += tensor.numel() * tensor.element_size()
         if state == "extra":
             extra.append(tensor)

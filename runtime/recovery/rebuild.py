@@ -43,9 +43,15 @@ Tensors = dict[tuple[str, str], torch.Tensor]
 
 
 def restore_state(
-    engine: Engine, memory: Memory, checkpoints: Checkpoints, group: Group | None, formed: Form, lease: Lease
+    engine: Engine,
+    memory: Memory,
+    checkpoints: Checkpoints,
+    group: Group | None,
+    formed: Form,
+    lease: Lease,
+    moved: list[Fetched] | None = None,
 ) -> Restored:
-    """Become the state after formed.resume_step. Raises Fenced, PeerLost, SnapshotError."""
+    """Become the state after formed.resume_step, unless it has `moved` here. Raises Fenced, PeerLost, SnapshotError."""
     step, rolled = formed.resume_step, engine.roll_forward
     mine = formed.sources[engine.rank]
     lossy = sorted(rank for rank, source in formed.sources.items() if source.rung in INEXACT)
@@ -56,7 +62,9 @@ def restore_state(
             engine.apply_pending(told, born)
     rolled.pending = None  # what others have not applied is done again
     lease.renew(Phase.RECOVERING)
-    sources = [] if mine.rung == "stale" else memory.restore(formed) + checkpoints.restore(formed)
+    sources = moved or []
+    if moved is None and mine.rung != "stale":
+        sources = memory.restore(formed) + checkpoints.restore(formed)
     if group is None:
         return Restored(formed.generation, step, tuple(sources))
     lease.renew(Phase.WAITING)

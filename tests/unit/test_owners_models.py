@@ -155,12 +155,15 @@ def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) ->
 
 @pytest.mark.parametrize("name", models())
 def test_every_layout_gives_the_bits_of_one_rank_and_the_losses_of_a_plain_loop(name: str) -> None:
-    expected = plain(models()[name])
+    # A plain loop adds in another order. In float32 what that is worth depends on the processor's kernels.
+    precise = [layer.double() for layer in models()[name]]
+    ranks = crew(precise, LAYOUTS[0])
+    ranks.train(STEPS)
+    assert list(ranks.losses.values()) == pytest.approx(plain(precise), rel=1e-12)
     alone: dict[int, float] = {}
     for layout in LAYOUTS:
         ranks = crew(models()[name], layout)
         ranks.train(STEPS)
-        assert list(ranks.losses.values()) == pytest.approx(expected, rel=1e-6), layout  # some units in the last place
         alone = alone or ranks.losses
         assert ranks.losses == alone, layout
         assert {engine.report.lr for engine in ranks.engines if engine.report} == {0.02}, "every rank tells the rate"
