@@ -4,9 +4,10 @@
 
 Each rank is a device that computes one thing at a time: a layer waits for its forward, twice as long for its backward,
 and computes real, small numbers, so two cores show what so many devices would do. One job is measured before the loss,
-from it to the next new step, with the layers as they were, divided anew, and with the rank back. Beside it, as torchft
-answers the same loss: the whole pipeline is dropped, and its part of the batch; that is measured as a job with one
-replica less and as much less to do. Ratios are of samples a second. Prints JSON lines.
+from it to the next new step, with the layers as they were, divided anew, and with the rank back. Then torchft trains
+the same layers (emulated.py, torchft_pipeline.py) and loses the same rank: it drops the whole pipeline, and its part of
+the batch. It is installed once, in an environment of its own (environments.py). Ratios are of samples a second, over
+Holdfast's before the loss; `over_torchft` is Holdfast's over torchft's, both after it. Prints JSON lines.
 
 Goals: 2x2: at once >= 0.5, within 10 s >= 0.70 (at most 0.75); 4x2: >= 0.82 (at most 0.875); back: >= 0.98; >= 1.35
 times torchft's answer. Layers move inside the switch: `pause_s` is what that step takes beyond a step (goal 0.3 s), and
@@ -25,6 +26,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -33,9 +35,11 @@ HERE = Path(__file__).resolve()
 ROOT = HERE.parents[1]
 sys.path[:0] = [str(HERE.parent), str(ROOT / "tests" / "helpers" / "scripts")]
 
+from environments import environment
+from recovery import await_line, lines
 from table import Report, add_markdown, shown, spread
 
-MICROBATCHES, LOST_AT, BACK_AT, STEPS = 16, 20, 40, 65
+LAYERS, MICROBATCHES, LOST_AT, BACK_AT, STEPS = 4, 16, 20, 40, 65
 SLOWDOWN, SLOW_AT = 3, 12
 DEADLINE_S = 300.0
 BALLAST = "SHRINK_LAYER_MB"
@@ -46,52 +50,18 @@ BALLAST = "SHRINK_LAYER_MB"
 
 def train(arguments: argparse.Namespace) -> None:
     """One rank of it. Rank 0 writes when each step was done, and its processor time until then."""
-    import torch
+    import emulated
     from elastic import obey
-    from torch import nn
 
     from holdfast.runtime import Trainer
 
-    forward_s = arguments.layer_ms / 1e3
-
-    class Busy(torch.autograd.Function):
-        """The same tensor, later."""
-
-        @staticmethod
-        def forward(ctx: Any, tensor: torch.Tensor) -> torch.Tensor:
-            time.sleep(forward_s)
-            return tensor.clone()
-
-        @staticmethod
-        def backward(ctx: Any, *gradients: Any) -> Any:
-            time.sleep(2 * forward_s)
-            return gradients[0]
-
-    class Layer(nn.Module):
-        """Computes next to nothing, and takes its time."""
-
-        def __init__(self) -> None:
-            super().__init__()
-            self.linear = nn.Linear(8, 8)
-            if size := int(float(os.environ.get(BALLAST, "0")) * 1e6 / 4):
-                self.ballast = nn.Parameter(torch.randn(size), requires_grad=False)
-
-        def forward(self, h: torch.Tensor) -> torch.Tensor:
-            slow: torch.Tensor = Busy.apply(self.linear(h))  # type: ignore[no-untyped-call]
-            return h + torch.tanh(slow)
-
-    class Pairs:
-        def __len__(self) -> int:
-            return 4096
-
-        def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
-            return torch.full((8,), index / 4096), torch.ones(8)
-
+    device = emulated.Device(arguments.layer_ms / 1e3)
     trainer = Trainer(
-        layers=[Layer] * arguments.layers,
-        loss=nn.functional.mse_loss,
-        optimizer=lambda parameters: torch.optim.AdamW(parameters),
-        data=Pairs(),
+        layers=[partial(emulated.Layer, device, float(os.environ.get(BALLAST, "0")))] * arguments.layers,
+        loss=emulated.loss,
+        optimizer=emulated.adamw,
+        data=emulated.Pairs(),
+        shuffle=False,
         microbatch_size=1,
         microbatches=arguments.microbatches,
         stages=arguments.stages,
@@ -103,7 +73,7 @@ def train(arguments: argparse.Namespace) -> None:
             if trainer.rank == 0 and str(step.number) in orders:
                 obey(orders[str(step.number)])
             if step.number == arguments.slow_at and trainer.rank == 1:
-                forward_s *= SLOWDOWN
+                device.forward_s *= SLOWDOWN
             step.run()
             if trainer.rank == 0:
                 print(json.dumps([step.number, time.monotonic_ns(), time.process_time_ns()]), file=log, flush=True)
@@ -120,7 +90,7 @@ def run(
     steps: int,
     orders: dict[int, str],
     *,
-    layers: int = 4,
+    layers: int = LAYERS,
     slow_at: int = 0,
 ) -> Any:
     """Times of the steps, and the event record. `layers`: of each stage."""
@@ -130,8 +100,8 @@ def run(
         command += ["--replicas", str(replicas), "--layers", str(layers * stages), "--layer-ms", str(layer_ms)]
         command += ["--microbatches", str(microbatches), "--steps", str(steps), "--orders", json.dumps(orders)]
         command += ["--slow-at", str(slow_at)]
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": folder}
-        subprocess.run(command, cwd=folder, env=environment, check=True, timeout=DEADLINE_S, capture_output=True)
+        variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": folder}
+        subprocess.run(command, cwd=folder, env=variables, check=True, timeout=DEADLINE_S, capture_output=True)
         found = [[json.loads(line) for line in Path(folder, name).read_text().splitlines()]
                  for name in ("steps.jsonl", "events.jsonl")]  # fmt: skip
     return found
@@ -143,8 +113,40 @@ def step_s(times: dict[int, int], first: int, last: int) -> float:
     return statistics.median(each)
 
 
+def torchft(stages: int, replicas: int, layer_ms: float) -> tuple[float, float, float]:
+    """Samples a second before and after SIGKILL to the last rank, and seconds from that to the next step."""
+    each = MICROBATCHES // replicas
+    command = [str(environment("torchft")), str(HERE.with_name("torchft_pipeline.py")), f"--stages={stages}"]
+    command += [f"--replicas={replicas}", f"--layers={LAYERS}", f"--microbatches={each}", f"--layer-ms={layer_ms}"]
+    command += [f"--layer-mb={os.environ.get(BALLAST, '0')}"]
+    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w+", errors="replace") as log:
+        start = partial(subprocess.Popen, cwd=folder, env=os.environ | {"OMP_NUM_THREADS": "1"}, stdout=log, stderr=log)
+        ranks = [start([*command, f"--rank={rank}"]) for rank in range(stages * replicas)]
+        path = Path(folder, "steps.jsonl")
+        done = partial(await_line, path, process=ranks[0])
+        try:
+            first = done(lambda line: line["replicas"] == replicas)["step"]
+            last = done(lambda line: line["replicas"] == replicas and line["step"] >= first + LOST_AT)["step"]
+            killed_ns = time.monotonic_ns()
+            # The rest of its pipeline too, without the moment that torchrun would take to end it.
+            for rank in reversed(ranks[-stages:]):
+                rank.kill()
+            after = done(lambda line: line["replicas"] < replicas and line["ns"] > killed_ns)
+            end = done(lambda line: line["step"] >= after["step"] + BACK_AT - LOST_AT)["step"]
+        except RuntimeError as error:
+            log.seek(0)
+            raise RuntimeError(f"{log.read()[-2000:]}\ntorchft: {error}") from None
+        finally:
+            for rank in ranks:
+                rank.kill()
+                rank.wait()
+        times = {line["step"]: line["ns"] for line in lines(path)}
+    whole_s, dropped_s = step_s(times, first + 5, last), step_s(times, after["step"] + 1, end)
+    return each * replicas / whole_s, each * (replicas - 1) / dropped_s, (after["ns"] - killed_ns) / 1e9
+
+
 def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
-    """One job that loses its last rank, and gets it back."""
+    """One job that loses its last rank, and gets it back; then torchft with the same loss."""
     lost = stages * replicas - 1
     orders = {LOST_AT: f"gone {lost}", BACK_AT: f"back {lost},await {lost}"}
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, STEPS, orders)
@@ -153,9 +155,7 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     over = [event for event in events if event["event"] == "repartition"]
     divided, back = over[0]["first_step"], over[-1]["first_step"]
     before = step_s(times, 5, LOST_AT - 1)
-    alone, _ = run(stages, replicas - 1, layer_ms, MICROBATCHES * (replicas - 1) // replicas, 12, {})
-    dropped = step_s({step: at for step, at, _ in alone}, 3, 12)
-    halves = (replicas - 1) / replicas
+    whole, dropped, next_step_s = torchft(stages, replicas, layer_ms)
     after = step_s(times, divided + 1, BACK_AT - 1)
     return {
         "step_s": before,
@@ -169,8 +169,10 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
         "divided": before / after,
         "back": before / step_s(times, back + 1, STEPS),
         "back_cpu": step_s(cpu, back + 1, STEPS) / step_s(cpu, 5, LOST_AT - 1),
-        "torchft": halves * before / dropped,
-        "over_torchft": dropped / after / halves,
+        "torchft_before": whole * before / MICROBATCHES,
+        "torchft_recovery_ms": next_step_s * 1e3,
+        "torchft": dropped * before / MICROBATCHES,
+        "over_torchft": MICROBATCHES / after / dropped,
     }
 
 
@@ -216,7 +218,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--grids", default="2x2,4x2", help="stages x replicas")
     parser.add_argument("--layer-ms", type=float, default=1.5, help="forward of one layer")
-    parser.add_argument("--layer-mb", type=float, default=0.0, help="frozen state of a layer, which has to move too")
+    parser.add_argument("--layer-mb", type=float, default=0.0, help="trained weights of a layer; moments: twice that")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--case", choices=CASES, default="loss")
     parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
