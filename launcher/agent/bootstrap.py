@@ -32,6 +32,8 @@ KEY: Final = "holdfast/bootstrap"
 PHASE: Final = "holdfast/phase"
 PLAIN, MANAGED, MEETING = b"plain", b"managed", b"meeting"
 """No rank has protected its state so far; ranks have, and the job takes spares; torchrun gathers the hosts again."""
+ALONE, AWAITED = b"alone", b"awaited"
+"""As PLAIN, on a single host; another host has come, and the ranks are to start again with it."""
 PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
 RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
@@ -73,10 +75,10 @@ class Bootstrap:
         return replace(told, token=token)
 
 
-def publish(store: Any, bootstrap: Bootstrap) -> None:
+def publish(store: Any, bootstrap: Bootstrap, phase: bytes) -> None:
     """Tell the hosts of this rendezvous, and those that come when it is over."""
     text = bootstrap.encoded()
-    announce(store, PLAIN)
+    announce(store, phase)
     store.set(KEY, text)
     _base(store).set(KEY, text)
 
@@ -85,6 +87,11 @@ def announce(store: Any, phase: bytes) -> None:
     """Tell hosts that come later how to take part."""
     with contextlib.suppress(RuntimeError):  # the store has gone with its host, and none of them asks there
         _base(store).set(PHASE, phase)
+
+
+def is_awaited(store: Any) -> bool:
+    """Whether a host waits to take part in a job that is ALONE."""
+    return bool(_base(store).get(PHASE) == AWAITED)
 
 
 def _base(store: Any) -> Any:
@@ -102,8 +109,11 @@ def receive(store: Any) -> Bootstrap:
     return told
 
 
-def running(endpoint: str) -> Bootstrap | None:
-    """The job that already runs at this rendezvous, if there is one that takes spares; waits until that is known."""
+def running(endpoint: str, *, spare: bool = False) -> Bootstrap | None:
+    """The job that already runs at this rendezvous, if there is one that takes spares; waits until that is known.
+
+    A job that is ALONE is asked to start again, unless by a `spare`. Raises ConfigError if the job is out of reach.
+    """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     try:
@@ -116,10 +126,13 @@ def running(endpoint: str) -> Bootstrap | None:
         if store.get(PHASE) == PLAIN:
             tell(f"a job runs at {endpoint}: this host joins when its ranks protect their state, or start again")
         with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would not hear signals
-            while (phase := store.get(PHASE)) == PLAIN:
+            while (phase := store.get(PHASE)) not in (MANAGED, MEETING):
+                if phase == ALONE and not spare:
+                    # Not by torch's wait list: ranks that protect their state just then would leave us there for good.
+                    store.compare_set(PHASE, ALONE.decode(), AWAITED.decode())
                 if readable(line, PHASE_POLL_S):
                     return None  # the job has ended
-        return Bootstrap.decoded(store.get(KEY)) if phase == MANAGED else None
+        return receive(store) if phase == MANAGED else None
     except (OSError, ValueError, RuntimeError):
         return None
 

@@ -51,7 +51,7 @@ class Restarts:
 
     def begin(self, host: HostServices) -> None:
         """Give the ranks of all hosts the same checkpoint in HOLDFAST_MEMORY. Collective. Raises JobFailed."""
-        if not host.site.several and host.run.memory is None:
+        if host.site.hosts == 1 and host.run.memory is None:
             return
         if host.memory is not None:
             self._mirror = self._mirror or MemoryMirror(host.memory, Key(host.job, host.token), host.site.address)

@@ -76,6 +76,7 @@ class Site:
     capacity: int  # ranks it is meant for
     address: str  # where the other hosts reach it
     python: bool  # whether standbys can run the program
+    max_hosts: int = 0  # that an elastic job may have
 
     @property
     def leads(self) -> bool:
@@ -84,8 +85,8 @@ class Site:
 
     @property
     def several(self) -> bool:
-        """Whether the job has other hosts."""
-        return self.hosts > 1 or self.index < 0
+        """Whether the job has other hosts, or may get some. If not, everything listens on loopback."""
+        return max(self.hosts, self.max_hosts) > 1 or self.index < 0
 
 
 class HostServices:
@@ -99,7 +100,7 @@ class HostServices:
         run.use_folder_of(self.job)
         self.token = bootstrap.token if bootstrap is not None else run.token
         self.saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
-        missing = max(0, run.options.max_hosts - site.hosts) if site.several else 0
+        missing = max(0, site.max_hosts - site.hosts)
         self._max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
         self.name = socket.gethostname()
         self.directory = Path(tempfile.mkdtemp(prefix="holdfast-"))
@@ -228,7 +229,8 @@ class HostServices:
                 f"{self.job}-protect-{self._label}",
                 smp=self._smp.name,
                 bind=join(site.address, 0),
-                on_refused=lambda why: self.supervisor.refuse(why),
+                # A job that began alone gets its first parity in mid-run, which is no time to refuse it.
+                on_refused=tell if site.hosts == 1 else lambda why: self.supervisor.refuse(why),
             )
         self._smp.child.await_up()
         if self._saver is not None:
@@ -248,7 +250,7 @@ class HostServices:
         founds = self.site.index >= 0
         try:
             self.memory = memory = self.run.memory or MemoryFolder(self.job, number=max(0, self.site.index))
-            memory.kept, memory.hosts = KEPT if self.site.several else 1, self.site.hosts
+            memory.kept, memory.hosts = 1 if self.site.hosts == 1 else KEPT, self.site.hosts
             if self.run.memory is None and self.saving.folder is not None and self.saving.asked == LATEST and founds:
                 _resume_own(memory, self.saving.folder)
         except OSError as error:
@@ -362,7 +364,7 @@ class HostServices:
         self._session.moved(address)
         if self.site.several:
             self.supervisor.relay_by(address)
-        else:
+        if self.site.hosts == 1 and self._session.address == address:
             self._led_from(address)
 
     def _led_from(self, address: str) -> None:
@@ -449,7 +451,7 @@ class HostServices:
             run.saved = self._saver.finish(patience_s, finished=finished)
         elif self._idle:
             run.saved = True  # a spare that was not needed has lost nothing
-        elif finished or self.site.several:
+        elif finished or self._has_others():
             return  # who ended well has had the time to save what it wants to keep
         elif self.saving.rescue and run.folder is not None and run.events is not None and (halves := smp.halves()):
             run.saved = True  # if there is no new step
@@ -457,6 +459,9 @@ class HostServices:
                 saver = self._make_saver(self.saving.into(run.folder))
                 saver.child.start()
                 run.saved = saver.finish(patience_s)
+
+    def _has_others(self) -> bool:
+        return self.site.hosts != 1 or (self._session is not None and len(self._session.liveness_ports) > 1)
 
     def _save_own(self) -> None:
         if self.memory is not None and (saved := save_own(self.memory, self.saving, self.run.folder)) is not None:

@@ -50,7 +50,7 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
 
 def _await_job(endpoint: str) -> Bootstrap:
     told = False
-    while (found := running(endpoint)) is None:
+    while (found := running(endpoint, spare=True)) is None:
         if not told:
             tell(f"a spare: waits for the job of the rendezvous {endpoint}")
             told = True

@@ -19,13 +19,14 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any, Final
 
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
-from .bootstrap import MANAGED, MEETING, announce, own_address, publish, receive
+from .bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
 from .localrun import LocalRun
 from .program import Assignment
 from .restarts import Restarts
@@ -65,7 +66,11 @@ class HoldfastAgent(LocalElasticAgent):
         handler = self._worker_group.spec.rdzv_handler
         waiting = handler.num_nodes_waiting
         # torch restarts all workers when a node waits; a managed job keeps its survivors.
-        handler.num_nodes_waiting = lambda: 0 if self._managed() else waiting()  # type: ignore[method-assign]
+        handler.num_nodes_waiting = lambda: 0 if self._managed() else waiting() or self._awaited()  # type: ignore[method-assign]
+
+    def _awaited(self) -> bool:
+        site = self._host.site if self._host is not None else None
+        return site is not None and site.several and site.hosts == 1 and is_awaited(self._restarts.store)
 
     def _managed(self) -> bool:
         return self._host is not None and self._host.supervisor.view().managed
@@ -82,7 +87,7 @@ class HoldfastAgent(LocalElasticAgent):
             self._host = None
         self._host = self._host or self._open_host(worker_group)
         if self._host.site.leads and self._host.site.several:
-            publish(self._restarts.store, self._host.bootstrap())
+            publish(self._restarts.store, self._host.bootstrap(), ALONE if self._host.site.hosts == 1 else PLAIN)
         self._restarts.begin(self._host)
         supervisor, ours = self._host.supervisor, self._host.environment(self._epoch)
         supervisor.attached = False
@@ -100,15 +105,17 @@ class HoldfastAgent(LocalElasticAgent):
     def _open_host(self, worker_group: WorkerGroup) -> HostServices:
         spec, options = worker_group.spec, self._local_run.options
         assert isinstance(spec.entrypoint, str)
-        hosts = int(worker_group.group_world_size or 1)
         site = Site(
             index=int(worker_group.group_rank or 0),
-            hosts=hosts,
+            hosts=int(worker_group.group_world_size or 1),
             world_size=int(worker_group.workers[0].world_size),
             capacity=spec.local_world_size,
-            address=own_address(options.local_address, options.endpoint) if hosts > 1 else "127.0.0.1",
+            address="127.0.0.1",
             python=python_argv(spec.entrypoint, tuple(spec.args)) is not None and spec.numa_options is None,
+            max_hosts=options.max_hosts,
         )
+        if site.several:
+            site = replace(site, address=own_address(options.local_address, options.endpoint))
         return HostServices(self._local_run, site, None if site.leads else receive(self._restarts.store))
 
     def _leave_rendezvous(self) -> None:

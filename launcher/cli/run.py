@@ -117,6 +117,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
     if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
+        most = 1 if arguments.standalone else most  # nobody could find its rendezvous
         options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)
     _check_script(arguments)
     if any(one.job == options.job for one in registry.list_jobs()):
@@ -288,10 +289,8 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
     rendezvous = FileRendezvous(path, run_id, run.options, lambda: run.host)
     code = None
     try:
-        # At least two: a job that starts on one host listens on loopback, where nobody could join it.
-        met = rendezvous.meet(
-            max(least, 2), most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare
-        )
+        least = least if run.options.max_hosts else max(least, 2)  # only an elastic job grows from one host
+        met = rendezvous.meet(least, most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare)
         if isinstance(met, int):
             tell(f"job {run_id} has ended already, with exit code {met}; another --rdzv-id starts a new one")
             raise Stopped(met)

@@ -92,7 +92,8 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
         "min_ranks": asked.min_ranks,
         "max_ranks": arguments.max_ranks,
     }
-    leads = not arguments.standby and not (generation and arguments.hosts > 1)
+    several = arguments.hosts > 1 or arguments.max_ranks > arguments.world_size  # it may have grown
+    leads = not arguments.standby and not (generation and several)
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
     if job is not None:
         job.book.reserved = arguments.hosts

@@ -157,6 +157,14 @@ def test_a_protected_script_goes_on_without_a_device_and_survives_a_kill_afterwa
 # ---- more ranks than the job started with ---------------------------------------------------------------------------
 
 
+def on_one(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> HostJob:
+    """A job that may have all of the hosts, and trains on the first."""
+    given = [*OPTIONS, "--rdzv-conf", "last_call_timeout=1", *options]
+    job = start_job(hosts, script, arguments, nnodes=f"1:{len(hosts)}", options=given, on=(0,))
+    wait_for(lambda: count(job, "formed"), DEADLINE_S, "the first generation")
+    return job
+
+
 def on_two(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> HostJob:
     """A job that may have all of the hosts, and trains on the first two."""
     given = [*OPTIONS, "--rdzv-conf", "last_call_timeout=1", *saving(hosts), *options]
@@ -214,6 +222,62 @@ def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits
     assert compare(resumed, expected) == []
 
 
+def restart_coordinator(job: HostJob) -> None:
+    """Kill the first host's, and wait until one is in charge again."""
+    before = count(job, "coordinator_took_over")
+    pid = (events(job, "coordinator_started") + events(job, "coordinator_restarted"))[-1]["pid"]
+    assert pid in job.hosts[0].pids()
+    os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: count(job, "coordinator_took_over") > before, DEADLINE_S, "an election")
+
+
+@pytest.mark.parametrize("by_file", [False, True], ids=["c10d", "file, coordinators killed"])
+def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank(
+    hosts: Hosts, tmp_path: Path, by_file: bool
+) -> None:
+    steps = ("--steps", "600")
+    slow = [*steps, "--step-seconds", "0.4", "--hurry", str(hosts.folder / "hurry")]
+    options = ["--rdzv-file", str(hosts.folder / "rendezvous")] if by_file else []
+    job = on_one(hosts, SCRIPT, slow, *saving(hosts), "--checkpoint-every", "10", *options)
+    saved_after(job, 0)
+    for index in (1, 2):
+        if by_file:
+            restart_coordinator(job)
+        job.start(index)
+        saved_after(job, settles(job, index + 1))
+    assert count(job, "recovery") == 0
+    hosts[0].kill()
+    settles(job, 2)
+    (hosts.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S, only={1, 2})
+    assert ended.code == 0, ended.err
+    assert [(one["exact"], "disk" in one["sources"]) for one in events(job, "recovery")] == [(True, False)]
+    assert compare(ended, jobs.reference(tmp_path, SCRIPT, *steps)) == []
+
+
+def test_a_job_that_is_still_alone_saves_when_it_is_stopped_without_a_checkpoint_folder(hosts: Hosts) -> None:
+    job = on_one(hosts, SCRIPT, ["--steps", "600", "--step-seconds", "0.2"])
+    wait_for(lambda: steps_of(job) >= 3, DEADLINE_S, "training")
+    job.processes[0].send_signal(signal.SIGTERM)
+    ended = job.wait(GRACE_S / 2)
+    assert ended.code == 75, ended.err
+    (folder,) = (job.folder / "host0" / "holdfast-runs").iterdir()
+    assert max(committed_steps(folder)) >= steps_of(job)
+
+
+def test_a_plain_script_on_one_host_starts_again_with_a_second_as_under_torchrun(hosts: Hosts, tmp_path: Path) -> None:
+    script = tmp_path / "plain.py"
+    script.write_text(
+        "import os, signal\nprint('of', n := os.environ['WORLD_SIZE'], flush=True)\nn == '2' or signal.pause()"
+    )
+    options = ["--rdzv-conf", "last_call_timeout=5"]
+    job = start_job(hosts, script, nnodes="1:2", options=options, on=(0,))
+    wait_for(lambda: "of 1" in job.tails(), DEADLINE_S, "the first start")
+    job.start(1)
+    ended = job.wait(DEADLINE_S)
+    assert (ended.code, ended.outs) == (0, {0: "of 1\nof 2\n", 1: "of 2\n"}), ended.err
+
+
 def test_a_new_rank_goes_on_to_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
     script, first = SCRIPTS / "twice.py", ("--first", "200")
     fault = ("--faults", "rank=2,step=2,at=applied,kind=kill")
@@ -233,6 +297,22 @@ def test_a_new_rank_goes_on_to_the_next_trainer_and_is_replaced_there(hosts: Hos
     for key, tensor in ended.state_by_rank().items():
         # As in a job of fixed size, a replacement lacks what other hosts trained with the first trainer.
         assert key.startswith("rank-2.safetensors first") or tensor.equal(wanted[key.partition(" ")[2]]), key
+
+
+def test_a_protected_script_grows_from_one_host_as_it_would_through_a_checkpoint(hosts: Hosts, tmp_path: Path) -> None:
+    script = ("--steps", "300")
+    slow = [*script, "--until", str(hosts.folder / "hurry")]
+    job = on_one(hosts, SCRIPTS / "ddpjob.py", slow, *saving(hosts), "--checkpoint-every", "10")
+    saved_after(job, 0)
+    job.start(1)
+    grown = settles(job, 2)
+    (hosts.folder / "hurry").touch()
+    ended = job.wait(DEADLINE_S)
+    assert ended.code == 0, ended.err
+    disk = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "1000", "--resume", "latest")
+    for ranks, end in ((1, grown), (2, 300)):
+        expected = run(tmp_path, *disk, ranks=ranks, arguments=(*script, "--end", str(end)))
+    assert different(left_in(job.folder / "out", 2, ended.err, ended.events).states, expected.states) == []
 
 
 @pytest.mark.parametrize("sharded", [False, True])
