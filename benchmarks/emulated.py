@@ -50,7 +50,7 @@ class Layer(nn.Module):
     def __init__(self, device: Device, ballast_mb: float) -> None:
         super().__init__()
         self.device, self.linear = device, nn.Linear(WIDTH, WIDTH - 1)
-        self.ballast = nn.Parameter(torch.randn(int(ballast_mb * 1e6 / 4))) if ballast_mb else None
+        self.ballast = nn.Linear(1000, int(ballast_mb * 250), bias=False).weight if ballast_mb else None
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
         ballast = self.ballast if self.ballast is not None and h[0, 0] else None

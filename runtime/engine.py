@@ -173,19 +173,14 @@ class Engine:
         return True
 
     def _let_go(self, staying: Collection[int]) -> dict[int, torch.nn.Module]:
-        """Free memory before that of other layers is taken. Returns what factories made and is still needed."""
+        """Make room on the device for other layers. Returns what factories made and is still needed."""
         tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
-        built = {}
         if self.state.optimizer is not None:
             self.state.optimizer.state.clear()
-        for unit, module in self.state.modules.items():
-            if isinstance(self.layers[unit], torch.nn.Module):
-                module.to("cpu")  # the script's own
-            elif unit in staying and unit not in tied:
-                built[unit] = module
-            else:
-                module.to("meta")
-        return built
+        for unit in self.state.modules.keys() - staying:
+            self.state.modules[unit].to("cpu")  # it may be the script's, also if a function gave it, and come back
+        made = {unit for unit in staying if not isinstance(self.layers[unit], torch.nn.Module)} - tied
+        return {unit: module for unit, module in self.state.modules.items() if unit in made}
 
     def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
         if self.rank >= plan.world_size:  # the job has grown by this rank, which has no layers until follow()

@@ -153,13 +153,17 @@ def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) ->
     return losses
 
 
+def assert_as_a_plain_loop(layers: list[nn.Module], optimizer: Make = adamw) -> None:
+    """In float64: a plain loop adds in another order, and in float32 what that is worth depends on the processor."""
+    precise = [layer.double() for layer in copy.deepcopy(layers)]
+    ranks = crew(precise, LAYOUTS[0], optimizer=optimizer)
+    ranks.train(STEPS)
+    assert list(ranks.losses.values()) == pytest.approx(plain(precise, optimizer), rel=1e-12)
+
+
 @pytest.mark.parametrize("name", models())
 def test_every_layout_gives_the_bits_of_one_rank_and_the_losses_of_a_plain_loop(name: str) -> None:
-    # A plain loop adds in another order. In float32 what that is worth depends on the processor's kernels.
-    precise = [layer.double() for layer in models()[name]]
-    ranks = crew(precise, LAYOUTS[0])
-    ranks.train(STEPS)
-    assert list(ranks.losses.values()) == pytest.approx(plain(precise), rel=1e-12)
+    assert_as_a_plain_loop(models()[name])
     alone: dict[int, float] = {}
     for layout in LAYOUTS:
         ranks = crew(models()[name], layout)
@@ -240,13 +244,12 @@ def test_stages_may_have_other_groups_and_rates_and_an_optimizer_meets_the_users
     optimizer: Make,
 ) -> None:
     layers = models()["one block four times"]
-    expected = plain(layers, optimizer)
+    assert_as_a_plain_loop(layers, optimizer)
     alone: dict[int, float] = {}
     for layout in LAYOUTS[:4]:
         Both.made.clear()
         ranks = crew(layers, layout, optimizer=optimizer)
         ranks.train(STEPS)
-        assert list(ranks.losses.values()) == pytest.approx(expected, rel=1e-6), layout  # some units in the last place
         alone = alone or ranks.losses
         assert ranks.losses == alone, layout
         assert all(engine.state.future_entries(at_most=True) for engine in ranks.engines), "room for its state"

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+import random
 import sys
+import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +18,20 @@ from torch import nn
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"
 sys.path[:0] = [str(HELPERS), str(HELPERS / "scripts")]
 
-from crew import Crew, assert_equal  # noqa: E402
+from crew import Crew, PostGroup, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 from protected import Host  # noqa: E402
 
+from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
 from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
+from holdfast.proto.planner import grid_plan, share  # noqa: E402
+from holdfast.runtime.comm.tags import MOVES  # noqa: E402
+from holdfast.runtime.recovery import migration  # noqa: E402
+
+LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
+UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))
+"""Of two ranks with three layers each, the first takes the fourth layer."""
 
 
 def arguments(**more: Any) -> dict[str, Any]:
@@ -37,9 +50,9 @@ def arguments(**more: Any) -> dict[str, Any]:
     }
 
 
-def go_over(crew: Crew, now: Partition, before: Partition, rungs: dict[int, str]) -> None:
+def go_over(crew: Crew, now: Partition, before: Partition, rungs: dict[int, str], step: int = 0) -> None:
     """A new generation in which the job is divided as `now`."""
-    step = max(worker.step for worker in crew.workers)
+    step = step or max(worker.step for worker in crew.workers)
     for rank in crew.present:
         crew.workers[rank].snapshots.fence()
     members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))  # type: ignore[arg-type]
@@ -67,3 +80,217 @@ def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(h
     assert crew.losses == alone.losses
     if not zero:
         assert_equal(crew, alone)
+
+
+# ---- how layers move ------------------------------------------------------------------------------------------
+
+
+class Image(nn.Module):
+    """A weight that does not lie in row-major order, and a table that no snapshot holds."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.conv = nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last)
+        self.register_buffer("table", torch.rand(DIM), persistent=False)
+
+    def forward(self, h: torch.Tensor) -> torch.Tensor:
+        return h + self.conv((h * self.table).reshape(len(h), 2, 2, -1)).reshape(h.shape)
+
+
+def tied() -> list[Any]:
+    torch.manual_seed(0)
+    one = Block()
+    return [nn.Embedding(WORDS, DIM), one, Block().requires_grad_(False), one, Block(), one]
+
+
+def made_before() -> list[Any]:
+    """Functions that give what the script has made."""
+    return [lambda layer=layer: layer for layer in (nn.Embedding(WORDS, DIM), *(Block() for _ in range(5)))]
+
+
+MODELS: dict[str, Callable[[], dict[str, Any]]] = {
+    "made by functions": dict,
+    "ZeRO-1": lambda: {"zero": 1},
+    "the script's own modules, tied and frozen": lambda: {"layers": tied()},
+    "the same with ZeRO-1": lambda: {"layers": tied(), "zero": 1},
+    "channels last, fused": lambda: {
+        "layers": [lambda: nn.Embedding(WORDS, DIM), *[Image] * 5],
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01, fused=True),
+    },
+    "moments from the start": lambda: {"optimizer": lambda parameters: torch.optim.Adagrad(parameters, lr=0.1)},
+    "no moments": lambda: {"optimizer": lambda parameters: torch.optim.SGD(parameters, lr=0.1)},
+}
+
+
+def any_partition(number: int, draw: random.Random) -> Partition:
+    ranks = [0, *draw.sample([1, 2, 3], draw.randint(1, 3))]
+    draw.shuffle(ranks)
+    stages = draw.randint(1, len(ranks))
+    cuts = [0, *sorted(draw.sample(range(1, 6), stages - 1)), 6]
+    holders = [tuple(sorted(ranks[at::stages])) for at in range(stages)]
+    dealt = [tuple(map(len, share(8, len(some)))) for some in holders]
+    return Partition(number, tuple(map(Stage, [b - a for a, b in itertools.pairwise(cuts)], holders, dealt)))
+
+
+@pytest.mark.parametrize("seed", range(LONG))
+@pytest.mark.parametrize("model", MODELS)
+def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
+    host: Host, model: str, seed: int
+) -> None:
+    draw, now = random.Random(f"{model} {seed}"), AT_FIRST
+    alone = Crew(1, "exact", **arguments(**MODELS[model]()))
+    alone.train(12)
+    crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, **MODELS[model]()))
+    crew.train(2)
+    for step in range(4, 13, 2):
+        before, now = now, any_partition(step, draw)
+        ranks = [rank for stage in now.stages for rank in stage.ranks]
+        crew.leave()
+        for rank in [rank for rank in ranks if rank not in crew.present or draw.random() < 0.2]:
+            crew.workers[rank] = crew._worker(rank, 1)
+        go_over(crew, now, before, dict.fromkeys(ranks, "snapshot"), step - 2)
+        crew.train(step)
+    assert crew.losses == alone.losses
+    if "ZeRO" not in model:
+        assert_equal(crew, alone)
+
+
+@pytest.fixture
+def two(host: Host) -> Crew:
+    """A pipeline after its third step."""
+    crew = Crew(2, "exact", smp=host.smp, **arguments())
+    crew.train(3)
+    return crew
+
+
+def assert_ends_as_one_rank(crew: Crew) -> None:
+    alone = Crew(1, "exact", **arguments())
+    for one in (alone, crew):
+        one.train(6)
+    assert_equal(crew, alone)
+
+
+def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(two: Crew) -> None:
+    def memory() -> dict[tuple[str, str], int]:
+        return {
+            (e.name, e.state): e.tensor.data_ptr() for one in two.engines for e in one.entries() if e.name[0] != "3"
+        }
+
+    before, moving = memory(), [entry.tensor.nbytes for entry in two.engines[1].entries() if entry.name[0] == "3"]
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    assert {one.rung: one.nbytes for one in two.restored[0].sources}["peer"] == sum(moving)
+    assert [one.rung for one in two.restored[1].sources] == ["live"]
+    assert_ends_as_one_rank(two)
+    assert memory() == before
+
+
+def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) -> None:
+    run = migration.Migration._run
+    monkeypatch.setattr(migration.Migration, "_run", lambda *arguments: (until(), run(*arguments)))
+
+
+def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+    computed, waited = threading.Event(), list[bool]()
+    delay_moments(monkeypatch, lambda: waited.append(computed.wait(30)))
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    two.engines[0].injector.at = lambda point, *where: computed.set() if point == "exchange" else None  # type: ignore[method-assign]
+    assert_ends_as_one_rank(two)
+    assert waited == [True, True]
+
+
+def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots(
+    two: Crew, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def giver_is_dead() -> None:
+        with two.post.changed:
+            two.post.changed.wait_for(lambda: two.post.broken, 30)
+
+    with monkeypatch.context() as patched:
+        delay_moments(patched, giver_is_dead)
+        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        two.groups[1].isend = lambda *message: lambda: None  # type: ignore[method-assign]
+        two.post.shut()
+        assert two.workers[0].report().live_step == NO_STEP
+    two.workers[1] = two._worker(1, 1)
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    assert [one.rung for one in two.restored[0].sources] == ["snapshot"]
+    assert_ends_as_one_rank(two)
+
+
+def test_a_rank_whose_moments_came_before_a_failure_has_its_state(two: Crew) -> None:
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    assert [worker.report().live_step for worker in two.workers] == [3, 3]
+    go_over(two, UNEVEN, AT_FIRST, {0: "live", 1: "live"})
+    assert_ends_as_one_rank(two)
+
+
+@pytest.mark.parametrize("thread", ["Thread", "holdfast-migration"], ids=["weights", "moments"])
+def test_a_bit_that_flips_on_the_way_is_never_trained_with(
+    two: Crew, monkeypatch: pytest.MonkeyPatch, thread: str
+) -> None:
+    isend = PostGroup.isend
+
+    def flipping(group: PostGroup, tensor: torch.Tensor, dst: int, tag: int) -> Any:
+        hit = tag == MOVES[migration._DATA] and threading.current_thread().name.startswith(thread)
+        return isend(group, tensor ^ 1 if hit else tensor, dst, tag)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(PostGroup, "isend", flipping)
+        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        if thread != "Thread":
+            two.train(4)
+    taker, _ = (worker.report() for worker in two.workers)
+    assert taker.live_step == NO_STEP
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    assert_ends_as_one_rank(two)
+
+
+def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host: Host) -> None:
+    def halving(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        for parameter in parameters:
+            parameter.detach().mul_(0.5)
+        return torch.optim.AdamW(parameters)
+
+    crew, alone = (Crew(n, "exact", smp=smp, **arguments(optimizer=halving)) for n, smp in ((2, host.smp), (1, "")))
+    crew.train(3)
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(5)
+    assert_equal(crew, alone)
+
+
+def test_layers_that_functions_only_hand_out_can_leave_and_come_back(host: Host) -> None:
+    def handing_out() -> list[Any]:
+        torch.manual_seed(0)
+        return made_before()
+
+    alone, crew = Crew(1, "exact", **arguments(layers=handing_out())), Crew(2, "exact", smp=host.smp, **arguments())
+    for rank in crew.present:
+        crew.arguments["layers"] = handing_out()
+        crew.workers[rank] = crew._worker(rank, 0)
+    go_over(crew, AT_FIRST, AT_FIRST, {0: "live", 1: "live"})
+    crew.train(2)
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    crew.train(4)
+    go_over(crew, Partition(3), UNEVEN, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(6)
+    assert_equal(crew, alone)
+
+
+@pytest.mark.parametrize(
+    ("live", "alike", "zero", "expected"),
+    [
+        ({0, 1, 2, 3}, True, False, [3]),
+        ({0, 1, 2}, True, False, [1]),
+        ({0, 2}, True, False, [3, 1]),
+        ({0, 1, 2}, False, False, [3, 1]),
+        ({0, 1, 2, 3}, False, True, [3, 1]),
+    ],
+    ids=["its own replica", "any live one", "all snapshots", "buffers of its replica", "all parts"],
+)
+def test_who_gives_a_layer(live: set[int], alike: bool, zero: bool, expected: list[int]) -> None:
+    before, after = (
+        grid_plan(units=4, stages=2, replicas=2, microbatches=4, split=split) for split in ([2, 2], [3, 1])
+    )
+    assert migration.givers(before, after, 2, 2, live, alike=alike, zero=zero) == expected

@@ -1,0 +1,92 @@
+"""A layer whose weights are overwritten is made without drawing them, and is the same in all else."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+from holdfast.runtime.state import make_layer
+from holdfast.runtime.unfilled import unfilled
+
+CPU = torch.device("cpu")
+
+
+def linear(then: Callable[[nn.Linear], Any]) -> Callable[[], nn.Module]:
+    """A layer that keeps what `then` gives where no snapshot looks."""
+
+    def make() -> nn.Module:
+        layer = nn.Linear(4, 4)
+        layer.kept = then(layer)
+        return layer
+
+    return make
+
+
+def as_hugging_face_does(layer: nn.Linear) -> None:
+    layer.weight.data.normal_(std=0.02)
+    layer.bias.data.zero_()
+
+
+def forked() -> nn.Module:
+    with torch.random.fork_rng():
+        return linear(lambda _: torch.rand(3))()
+
+
+def careful() -> nn.Module:
+    layer = nn.Linear(4, 4)
+    try:
+        layer.kept = layer.weight.sum().item()
+    except Exception:
+        layer.kept = 0.0
+    return layer
+
+
+QUICK = {
+    "linear": lambda: nn.Linear(4, 4),
+    "embedding": lambda: nn.Embedding(4, 4, padding_idx=0),
+    "transformer": lambda: nn.TransformerEncoderLayer(8, 2, 16),
+    "convolution in bfloat16": lambda: nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(torch.bfloat16),
+    "initialised again": linear(as_hugging_face_does),
+    "pretrained": linear(lambda layer: bool(layer.load_state_dict({"weight": torch.eye(4), "bias": torch.ones(4)}))),
+    "a table": linear(lambda _: torch.arange(4.0).cos()),
+    "a generator of its own": linear(lambda _: torch.rand(3, generator=torch.Generator().manual_seed(1))),
+}
+IN_FULL = {
+    "a random table": linear(lambda _: torch.rand(3)),
+    "a table filled at random": linear(lambda _: torch.empty(3).normal_()),
+    "a random number": linear(lambda _: torch.rand(()).item()),
+    "a copy of the weight": linear(lambda layer: layer.weight.detach().clone()),
+    "a converted copy": linear(lambda layer: layer.weight.detach().to(torch.float64)),
+    "some of its rows": linear(lambda layer: layer.weight.data[[0, 1]]),
+    "copied into a table": linear(lambda layer: torch.empty(4, 4).copy_(layer.weight.data)),
+    "its values": linear(lambda layer: layer.weight.tolist()),
+    "the weight of a layer that is dropped": linear(lambda _: nn.Linear(2, 2).weight.data),
+    "generators that are set back": forked,
+    "errors that are swallowed": careful,
+}
+
+
+@pytest.mark.parametrize("name", [*QUICK, *IN_FULL])
+def test_all_but_the_parameters_is_as_in_a_layer_that_is_made_in_full(name: str) -> None:
+    make = (QUICK | IN_FULL)[name]
+    full, quick = (make_layer(make, 3, 0, CPU, filled=filled) for filled in (True, False))
+    assert [(p.shape, p.dtype) for p in quick.parameters()] == [(p.shape, p.dtype) for p in full.parameters()]
+    kept = [[getattr(layer, "kept", None), *layer.buffers()] for layer in (quick, full)]
+    torch.testing.assert_close(*kept, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", QUICK)
+def test_ordinary_layers_draw_nothing(name: str) -> None:
+    before = torch.get_rng_state()
+    assert unfilled(QUICK[name], CPU) is not None
+    assert torch.get_rng_state().equal(before)
+
+
+def test_a_function_that_fails_says_why() -> None:
+    with pytest.raises(ConfigError, match=r"layer 3 cannot be built: .*negative dimension"):
+        make_layer(lambda: nn.Linear(-1, 2), 3, 0, CPU, filled=False)
