@@ -56,12 +56,17 @@ class Rank:
             dist.init_process_group("gloo", store=self.store, rank=self.rank, world_size=self.world_size)
         return dist.group.WORLD
 
-    def group(self, generation: int = 1) -> Any:
-        """Our Group of one generation, its addresses exchanged through the store instead of a coordinator."""
+    def group(self, generation: int = 1, new: int | None = None) -> Any:
+        """Our Group of one generation, its addresses exchanged through the store instead of a coordinator.
+
+        `new`: that rank begins without connections and at another address, as a replacement does.
+        """
         from holdfast.runtime.comm.endpoint import Endpoint
         from holdfast.runtime.comm.group import Group
 
-        if self.endpoint is None:
+        if self.endpoint is not None and new == self.rank:
+            self.endpoint.close()
+        if self.endpoint is None or new == self.rank:
             self.endpoint = Endpoint("127.0.0.1", self.rank)
             self.endpoint.listen()
             self.store.set(f"address/{self.rank}", self.endpoint.address)
@@ -72,7 +77,8 @@ class Rank:
         def addresses(who: tuple[int, ...]) -> dict[int, bytes]:
             return dict(zip(who, self._reader.multi_get([f"address/{rank}" for rank in who]), strict=True))
 
-        group = Group(self.endpoint, generation, links=self._group.links if self._group is not None else (), ask=ask)
+        links = {*self._group.links} - {new} if self._group is not None else ()
+        group = Group(self.endpoint, generation, links=links, ask=ask)
         self.meet(f"generation/{generation}")
         group.form(range(self.world_size), {})
         self._group = group

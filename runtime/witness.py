@@ -39,7 +39,7 @@ OWN_GRPC_THREADS: Final = 2
 OWN_NATIVE_THREADS: Final = frozenset(
     {"gloo_tcp_loop", "pt_gloo_runloop", "grpc_global_tim", "event_engine", "lifeguard"}
 )
-"""gloo's and grpc's, by the names that the kernel shows."""
+"""gloo's (of a protected script) and grpc's, by the names that the kernel shows."""
 
 _HARMLESS: Final = ("NOP", "RESUME", "EXTENDED_ARG", "LOAD_CONST", "LOAD_SMALL_INT", "POP_TOP", "COPY", "SWAP")
 _HARMLESS_KINDS: Final = ("LOAD_FAST", "STORE_FAST", "JUMP", "POP_JUMP", "NOT_TAKEN", "COMPARE_OP", "BINARY_OP")
