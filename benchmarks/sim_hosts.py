@@ -1,4 +1,4 @@
-"""Many more histories of simulated hosts than CI has time for (tests/sim/test_hosts.py): which seeds break a rule?
+"""Many more histories of simulated hosts than CI has time for (tests/sim): which seeds break a rule?
 
     .venv/bin/python benchmarks/sim_hosts.py --first 0 --count 5000 --scenario anything
 
@@ -17,13 +17,16 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).parents[1] / "tests" / part) for part in ("sim", "helpers")]
 
+from test_elastic import dwindling, growing_and_dwindling, troubled
 from test_hosts import anything, promised, simulate
+
+SCENARIOS = {one.__name__: one for one in (anything, promised, dwindling, growing_and_dwindling, troubled)}
 
 
 def verdict(seed: int, scenario: str) -> tuple[str, str]:
     """How that history ended; and what is wrong with that, or nothing."""
     try:
-        world = simulate(seed, promised if scenario == "promised" else anything)
+        world = simulate(seed, SCENARIOS[scenario])
     except (AssertionError, KeyError) as error:
         return "broken", f"{type(error).__name__}: {error}".splitlines()[0]
     end = "done" if world.done else "stopped" if world.stopped is not None else "no quorum is left"
@@ -35,7 +38,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--count", type=int, default=1000)
-    parser.add_argument("--scenario", choices=("anything", "promised"), default="anything")
+    parser.add_argument("--scenario", choices=SCENARIOS, default="anything")
     parser.add_argument("--seconds", type=float, default=540.0, help="stop after so long")
     arguments = parser.parse_args()
     ends: Counter[str] = Counter()

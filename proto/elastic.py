@@ -40,6 +40,8 @@ from .planner import to_ticks
 
 WORTH_MOVING: Final = 1.02
 """A plan that moves fewer bytes is taken if its step is at most this much longer than the shortest."""
+WORTH_MOVING_FEW: Final = 1.006
+"""The same for FEW ranks, of which not many can be disturbed: their plan is within 1 % of the best."""
 PRECISION: Final = 1.003
 """The shortest step is searched to this."""
 SMALLEST: Final = 4
@@ -101,8 +103,9 @@ def repartition(
     shortest = search.shortest()
     if shortest == math.inf:
         return None
+    worth = WORTH_MOVING if len(members) > FEW else WORTH_MOVING_FEW
     # Both times: where the shorter one moves no more bytes, it is the better.
-    cuts = chain(search.cuts(shortest * WORTH_MOVING), search.cuts(shortest))
+    cuts = chain(search.cuts(shortest * worth), search.cuts(shortest))
     plans = [_staffed(stages, cut, line, costs, speeds) for cut in cuts]
     stayed = reroute(stages, members, speeds=speeds)
     if stayed and _ranks(stayed) == set(line) and _has_room(stayed, costs, room):
@@ -110,7 +113,7 @@ def repartition(
     # Measured again: with speeds that differ, or stages that do, a plan may be better or worse than it was found.
     steps = [step_seconds(plan, costs, speeds=speeds) for plan in plans]
     good = [(_moved(stages, plan, costs), step, plan) for plan, step in zip(plans, steps, strict=True)]
-    return min((plan for plan in good if plan[1] <= WORTH_MOVING * min(steps)), key=lambda plan: plan[:2])[2]
+    return min((plan for plan in good if plan[1] <= worth * min(steps)), key=lambda plan: plan[:2])[2]
 
 
 def step_seconds(stages: Sequence[Stage], costs: Costs, *, speeds: Mapping[int, float] = EQUAL) -> float:
@@ -297,6 +300,11 @@ class _Search:
         # By units: how many ranks of the line the first of them need.
         needed = np.full(len(takes), self._ranks + 1)
         needed[0] = 0
+        if len(self._speed) == 1:  # as a rule; then it does not matter where in the line a stage begins
+            need = np.ceil(self._microbatches / np.maximum(takes[..., 0], 1e-9))
+            for end in range(1, len(takes)):
+                needed[end] = min(needed[end], (needed[:end] + need[:end, end]).min())
+            return bool(needed[-1] <= self._ranks)
         for end in range(1, len(takes)):
             begins = np.flatnonzero((needed[:end] <= self._ranks) & takes[:end, end].any(axis=1))
             if len(begins):

@@ -3,12 +3,12 @@
     rank=2,step=5,at=backward:3,kind=kill          fires once, when rank 2 in step 5 comes to backward of
                                                    microbatch 3; several are separated by ';'
 
-Points (`at=`): forward:M and backward:M (before microbatch M), exchange (gradient exchange), commit
-(before the barrier), optimizer (gradients final everywhere, update about to run), applied (updated, snapshot
-not begun), gather (ZeRO-1: the updated weights of a layer are here, of another one not), snapshot (first half of
-the state copied), user (between steps); in a recovery: join, build, restore (there `step` is the step of the rank's
-live state, so that a survivor can be hit: 0 for a replacement). A script with a loop of its own may name loading (of a
-batch) and evaluation.
+Points (`at=`): forward:M and backward:M (before microbatch M), exchange (gradient exchange), commit (before the
+barrier), optimizer (gradients final everywhere, update about to run), applied (updated, snapshot not begun), gather
+(ZeRO-1: the updated weights of a layer are here, of another one not), snapshot (first half of the state copied), user
+(between steps); move (layers have moved, their moments not yet); in a recovery: join, build, restore (there `step` is
+the step of the rank's live state, so that a survivor can be hit: 0 for a replacement). A script with a loop of its own
+may name loading (of a batch) and evaluation.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ POINTS: Final = (
     "join",
     "build",
     "restore",
+    "move",
     "loading",
     "evaluation",
 )

@@ -256,25 +256,30 @@ class Engine:
         self._lease.renew(Phase.USER)
         data = self.feed.tell(self.step)
         names = [f"{unit}.{name}" for unit, name in self._worked]
-        mine = {"names": names, "parts": self._take_parts(), "gate": self.gate(), "holdings": holdings}
-        mine |= {"data": data, "outside": self.outside.names}
-        mine |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
+        layers: dict[str, Any] = {"names": names, "parts": self._take_parts(), "gate": self.gate()}
+        layers |= {"outside": self.outside.names}
+        layers |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
         self._lease.renew(Phase.WAITING)
-        told = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
-        everybody = list(told.values())
+        rows = group.allgather_bytes(json.dumps(layers).encode())
+        own = {
+            rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps([data, holdings]).encode()).items()
+        }
         self._lease.renew(Phase.RECOVERING)
+        first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage say the same
+        told = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
+        everybody = list(told.values())
         self._trained_ties = agree([row["ties"] for row in everybody], [row["names"] for row in everybody])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
-        self._counted = self._first_with(told, tied)
+        self._counted = self._first_with(told, tied) if self.rank in told else set()
         check_position({rank: row["gate"] for rank, row in told.items()})
         check_settings({rank: row["groups"] for rank, row in told.items()}, self._trained_ties)
-        other = self.feed.agree(self.step, {rank: row["data"] for rank, row in told.items()})
+        other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
         if forgotten := sorted({name for row in everybody for name in row["outside"]}):
             other = "; ".join([*filter(None, [other]), f"no snapshot keeps {', '.join(forgotten)}"])
         if other:
             self.lossy.began(self.step + 1)
-        return other, [Holdings(*row["holdings"]) for row in everybody]
+        return other, [Holdings(*held) for _, held in own.values()]
 
     def _first_with(self, told: Mapping[int, Any], tied: set[str]) -> set[tuple[int, str]]:
         """Parameters, or parts of them, that no rank before this one has. A tied one counts in its first place."""

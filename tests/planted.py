@@ -1,4 +1,4 @@
-"""Does `make test` find what a tired colleague breaks? Two dozen bugs, one a subsystem, each planted in a copy.
+"""Does `make test` find what a tired colleague breaks? Some dozen bugs, over all subsystems, each planted in a copy.
 
     sources ── copy, one line changed ──▶ a few tests of the short run ──▶ found by TEST, which passes on a sound copy
                                                                        └─▶ NOT FOUND: exit code 1
@@ -130,6 +130,15 @@ stopping: ranks are ended although some still copy their last step
 transport: a message of an older generation is taken
     runtime/comm/endpoint.py ─▶ unit/test_transport.py
     mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
+migration: the update does not wait for moments that are on their way
+    runtime/worker.py ─▶ unit/test_partition.py
+    self._migration.finish() ─▶ pass
+migration: what comes from another rank is not compared with its digest
+    runtime/recovery/migration.py ─▶ unit/test_partition.py
+    if not digest.equal(_joined(digests)): ─▶ if not digest.numel():
+migration: a layer that is made without its weights draws other tables
+    runtime/unfilled.py ─▶ unit/test_unfilled.py
+    self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: moments come back with other strides than their parameters
     runtime/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor

@@ -14,11 +14,14 @@ dead peer is the same with and without GPUs. Why not NCCL: docs/adr/0003-one-gro
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 
+from holdfast.ckpt.memory.digest import digest_of
 from holdfast.proto.errors import Fenced
 
 from ..arenas import bytes_of
@@ -146,14 +149,29 @@ class Group:
             self.wait(work)
 
     def allgather_bytes(self, data: bytes) -> dict[int, bytes]:
-        """`data` of every rank, by rank, ascending; lengths may differ."""
-        lengths = self.allgather(torch.tensor([len(data)], dtype=torch.int64))
-        sizes = [int(length.item()) for length in lengths]
-        padded = torch.zeros(max(1, *sizes), dtype=torch.uint8)
-        if data:
-            padded[: len(data)] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        gathered = zip(self.ranks, self.allgather(padded), sizes, strict=True)
-        return {rank: row[:size].numpy().tobytes() for rank, row, size in gathered}
+        """`data` of every rank, by rank, ascending; lengths may differ. What many say alike comes to each rank once."""
+        size, place = len(self.ranks), self.ranks.index(self.rank)
+        head = torch.tensor([len(data), *struct.unpack("<2q", digest_of(data))])
+        heads = [tuple(row) for row in torch.stack(self.allgather(head)).tolist()] * 2  # places wrap around
+        known, have = {heads[place]: data}, 1
+
+        def lacking(at: int, more: int) -> list[tuple[int, ...]]:
+            """What the rank at that place gets in this round of allgather()."""
+            has = set(heads[at : at + have])
+            return [head for head in dict.fromkeys(heads[at + have : at + have + more]) if head not in has]
+
+        while have < size:
+            more, before = min(have, size - have), (place - have) % size
+            coming, going = lacking(place, more), b"".join(known[head] for head in lacking(before, more))
+            room = torch.empty(sum(head[0] for head in coming), dtype=torch.uint8)
+            self._wait_for(
+                self.irecv(room, self.ranks[(place + have) % size], GATHER[0]),
+                self.isend(torch.from_numpy(np.frombuffer(going, np.uint8).copy()), self.ranks[before], GATHER[0]),
+            )
+            parts = room.split([head[0] for head in coming])
+            known |= {head: part.numpy().tobytes() for head, part in zip(coming, parts, strict=False)}
+            have += more
+        return {rank: known[head] for rank, head in zip(self.ranks, heads, strict=False)}
 
     def abort(self, fenced: Fenced) -> None:
         """Free whoever waits. At any time, idempotent."""

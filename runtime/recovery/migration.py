@@ -249,6 +249,7 @@ class Migration:
 
     def start(self) -> None:
         """Have the moments move. Call it when all ranks have switched: it takes the network that those need."""
+        self._engine.injector.at("move", self._formed.resume_step)
         self._arrived = Future()
         threading.Thread(target=self._run, args=(self._arrived,), name="holdfast-migration", daemon=True).start()
 

@@ -73,6 +73,16 @@ def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> Non
     assert saved[:2] == [4, 8], "three ranks save what four did"
 
 
+@pytest.mark.parametrize(("dies", "zero"), [(0, 0), (1, 1)], ids=["the taker", "the giver, with ZeRO-1"])
+def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, zero: int) -> None:
+    out = ("--out", str(tmp_path / "out"), "--stages", "2", "--replicas", "2", "--orders", "3:drain 3;9:drain 1")
+    faults = [f"rank={dies},at=move,kind=kill"]
+    run = jobs.job(tmp_path, 4, ELASTIC, *out, faults=faults, options=("--min-ranks", "2", "--zero", str(zero)))
+    same(run, undisturbed)
+    assert [event["rank"] for event in run.events if event["event"] == "rank_lost"] == [dies], run.err
+    assert any("peer" in event["sources"] for event in run.events if event["event"] == "repartition"), run.err
+
+
 @dataclass
 class History:
     """What happens to a job."""
@@ -106,6 +116,8 @@ def history(seed: int, steps: int) -> History:
             orders.append(f"{number}:kill {rank}")
         else:
             orders.append(f"{number}:kill {rank}")
+    if seed % 2 == 0:  # one dies while the moments of layers that have moved are on their way
+        faults.append(f"rank={draw.choice(ranks)},at=move,kind=kill")
     if seed % 4 == 1:
         orders.append(f"2:slow {draw.choice(ranks)}")
     return History(stages, replicas, seed % 3 == 0, ";".join(orders), faults)

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise, product
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.proto.elastic import PRECISION, WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.elastic import WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.plan import Stage, staged_plan, stages_of
 from holdfast.proto.planner import grid_plan, share
 
@@ -56,13 +56,13 @@ def check(plan: tuple[Stage, ...], full: tuple[Stage, ...], members: frozenset[i
 
 @settings(deadline=None, max_examples=60)
 @given(jobs(ranks_max=4, layers_max=5, microbatches_max=7))
-def test_no_plan_of_few_ranks_has_a_step_that_is_shorter_than_allowed_for_fewer_bytes(job: Job) -> None:
+def test_no_plan_of_few_ranks_has_a_step_that_is_more_than_a_hundredth_shorter(job: Job) -> None:
     full, members, costs = job
     found = repartition(full, members, costs)
     assert found is not None
     check(found, full, members)
     shortest = min(step_seconds(plan, costs) for plan in every_plan(full, members))
-    assert step_seconds(found, costs) <= shortest * PRECISION * WORTH_MOVING + 1e-6
+    assert step_seconds(found, costs) <= shortest * 1.01 + 1e-6
 
 
 @settings(deadline=None, max_examples=60)

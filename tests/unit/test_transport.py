@@ -133,9 +133,8 @@ def test_a_connection_that_broke_while_nobody_used_it_is_made_anew(network: Netw
     one, other, *_ = network.form()
     cross(one, other, torch.zeros(1))
     sock = network.ends[0]._outgoing[1]._socket
-    for theirs in network.ends[1]._reading:
-        if not theirs.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            theirs.shutdown(socket.SHUT_RDWR)
+    _listener, theirs = network.ends[1]._reading
+    theirs.shutdown(socket.SHUT_RDWR)
     assert sock is not None
     assert sock.recv(1) == b""
     one, other, *_ = network.form()
@@ -188,6 +187,20 @@ def test_links_are_kept_until_a_step_shows_which_are_used(network: Network) -> N
     assert group.links == (1, 2, 3)
     group.reduce(torch.zeros(1), torch.add)
     assert group.links == (3,)
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3, 7, 8])
+def test_all_hear_what_all_say_and_what_many_say_alike_crosses_to_each_once(
+    ranks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said = [[b"a" * 10_000, b"b" * 10_000, b""][rank % 3] for rank in range(ranks)]
+    network, sent, isend = Network(ranks), list[int](), Group.isend
+    monkeypatch.setattr(Group, "isend", lambda *given: (sent.append(given[1].nbytes), isend(*given))[1])
+    with ThreadPoolExecutor(ranks) as pool:
+        heard = list(pool.map(Group.allgather_bytes, network.form(), said))
+    network.close()
+    assert heard == [dict(enumerate(said))] * ranks
+    assert sum(size // 10_000 for size in sent) == sum(len({*said} - {b"", own}) for own in said)
 
 
 def test_a_stranger_is_not_heard(network: Network) -> None:
