@@ -149,11 +149,11 @@ class Engine:
             self._validation.prepare(self.feed.source.names, self._make_executor)
         self._origin = self._unchanging()
 
-    def follow(self, division: Partition, step: int = 0) -> bool:
+    def follow(self, division: Partition, step: int = 0, warn: Callable[[Collection[int]], None] | None = None) -> bool:
         """Be a rank of that partition from now on. Whether it is another one.
 
         Only layers that come are built. If any come or go there is no state until load() of `step`: but for that of
-        step 0, which is the same wherever it is made.
+        step 0, which is the same wherever it is made. `warn` is told the new units before that.
         """
         if division.number == self.division.number:
             return False
@@ -165,6 +165,8 @@ class Engine:
         if not same or (self.config.zero and any(self.plan.workers(u) != before.workers(u) for u in mine)):
             if self.step or step:
                 self.forget()
+            if warn is not None:
+                warn(mine)
             adjustments = self.adjustments
             self._host(self._let_go(mine), filled=not step)
             self._proven.update(self.plan.hosted(self.rank))

@@ -40,9 +40,13 @@ def part_from_children() -> None:
         gc.freeze()
         if lasting:  # the kernel means the thread that forked, not the process
             libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        # With a default timeout, Python makes a socket that it wraps non-blocking: for the rank too, which shares it.
+        timeout_s = socket.getdefaulttimeout()
+        socket.setdefaulttimeout(None)
         for inode, fd in socket_inodes().items():
             if inode not in scripts and _leads_out(fd):
                 _cut(fd)
+        socket.setdefaulttimeout(timeout_s)
 
     os.register_at_fork(before=before, after_in_child=in_child)
 

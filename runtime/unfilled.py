@@ -49,7 +49,7 @@ class _Unfilled(TorchFunctionMode):
         super().__init__()
         self._device = device
         self._generators: dict[str, torch.Tensor] = {}  # as they were when the first fill was left out
-        self._derived: list[weakref.ref[torch.Tensor]] = []  # tensors that show values which were not drawn
+        self._seen: list[weakref.ref[torch.Tensor]] = []
         self._of_parameters: dict[int, object] = {}  # memory by its identity, which stays taken
         self._unfilled: dict[int, object] = {}
 
@@ -58,6 +58,7 @@ class _Unfilled(TorchFunctionMode):
         tensors = [one for one in tree_leaves((args, named)) if isinstance(one, torch.Tensor)]
         memory = [_memory(tensor) for tensor in tensors]
         self._of_parameters |= {id(m): m for m, t in zip(memory, tensors, strict=True) if isinstance(t, nn.Parameter)}
+        self._seen += map(weakref.ref, tensors)
         if name in _FILLS and named.get("generator") is None and memory and id(memory[0]) in self._of_parameters:
             self._generators = self._generators or rng.states(self._device)
             self._show(tensors[0])
@@ -77,15 +78,16 @@ class _Unfilled(TorchFunctionMode):
         return result
 
     def _show(self, tensor: torch.Tensor) -> None:
+        """It shows values that were not drawn."""
         memory = _memory(tensor)
         self._unfilled[id(memory)] = memory
-        self._derived.append(weakref.ref(tensor))
+        self._seen.append(weakref.ref(tensor))
 
     def left_outside(self, module: nn.Module) -> bool:
         """Whether values that were not drawn live on in anything but its parameters."""
-        return not {id(tensor) for ref in self._derived if (tensor := ref()) is not None} <= {
-            id(parameter) for parameter in module.parameters()
-        }
+        own = {id(parameter) for parameter in module.parameters()}
+        others = [tensor for ref in self._seen if (tensor := ref()) is not None and id(tensor) not in own]
+        return any(id(_memory(tensor)) in self._unfilled for tensor in others)
 
 
 def _memory(tensor: torch.Tensor) -> object:

@@ -223,12 +223,11 @@ class Worker:
         engine, step = self.engine, formed.resume_step
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
         own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
-        if engine.follow(formed.partition, step):
+        if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
             self.snapshots.relaid()
         if group is None or not moves:
             return None
-        self._migration = Migration(engine, self.memory, group, formed)
-        self.session.lease.renew(Phase.WAITING)
+        self._migration = Migration(engine, self.memory, group, formed, self.session.lease)
         moved = self._migration.switch(own)
         return moved if self._migration.takes else None
 

@@ -27,11 +27,11 @@ from typing import Final
 
 import numpy as np
 
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.sockets import listen, readable
 from holdfast.proto.address import split
 from holdfast.proto.errors import PeerLost
 
-from .mailbox import Bytes, Mailbox, Message
+from .mailbox import WAIT_S, Bytes, Mailbox, Message
 
 SECRET_BYTES: Final = 16
 CONNECT_S: Final = 30.0
@@ -60,7 +60,7 @@ class Endpoint:
         """Generation as of which the addresses of others are known."""
         self.connects = 0
         """Connections made so far."""
-        self._host = host
+        self._host, self._secret = host, os.urandom(SECRET_BYTES)
         self._mailbox = Mailbox(0)
         self._changed = threading.Condition()
         self._known: dict[int, bytes] = {}
@@ -76,11 +76,10 @@ class Endpoint:
             return
         try:
             listener, where = listen(self._host, backlog=socket.SOMAXCONN)
+            self._serve(listener, self._accept)
         except OSError as error:
             raise PeerLost(f"cannot listen on {self._host}: {error}") from None
-        listener.settimeout(None)  # whatever default the script has set
-        self.address = os.urandom(SECRET_BYTES) + where.encode()
-        self._serve(listener, self._accept)
+        self.address = self._secret + where.encode()
 
     # ---- generations ----------------------------------------------------------------------------------
 
@@ -144,7 +143,10 @@ class Endpoint:
             if connection is not None and connection.mailbox is not mailbox and not connection.reuse(mailbox):
                 self._outgoing.pop(peer).close()
             if peer not in self._outgoing:
-                self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._find(mailbox, peer))
+                try:
+                    self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._find(mailbox, peer))
+                except RuntimeError as error:  # no thread
+                    raise PeerLost(f"cannot connect to rank {peer}: {error}") from None
                 self.connects += 1
             connection = self._outgoing[peer]
         connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
@@ -164,7 +166,7 @@ class Endpoint:
     # ---- receiving ------------------------------------------------------------------------------------
 
     def _serve(self, sock: socket.socket, work: Callable[[socket.socket], None]) -> None:
-        """Run `work` in a thread that owns the socket."""
+        """Run `work` in a thread that owns the socket. Raises OSError."""
 
         def run() -> None:
             try:
@@ -177,14 +179,21 @@ class Endpoint:
         with self._changed:
             if self._closed.is_set():
                 return sock.close()
-            self._reading[sock] = threading.Thread(target=run, name="holdfast-receive", daemon=True)
-            self._reading[sock].start()
+            thread = threading.Thread(target=run, name="holdfast-receive", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                sock.close()
+                raise OSError(str(error)) from None
+            self._reading[sock] = thread
 
     def _accept(self, listener: socket.socket) -> None:
         while not self._closed.is_set():
             try:
-                self._serve(listener.accept()[0], self._read)
-            except OSError:  # closed; or out of descriptors, which Linux tells no end of
+                if readable(listener, WAIT_S):  # accept() takes a descriptor before it waits
+                    self._serve(listener.accept()[0], self._read)
+            except OSError as error:  # closed; or out of descriptors or threads, which Linux tells no end of
+                self._mailbox.fail(f"cannot take a connection: {error}")
                 self._closed.wait(ACCEPT_AGAIN_S)
 
     def _read(self, sock: socket.socket) -> None:
@@ -193,7 +202,7 @@ class Endpoint:
         try:
             sock.settimeout(CONNECT_S)
             secret, source = _HELLO.unpack(_receive(sock, np.empty(_HELLO.size, np.uint8)).data)
-            if not hmac.compare_digest(secret, self.address[:SECRET_BYTES]):
+            if not hmac.compare_digest(secret, self._secret):
                 return
             _prepare(sock)
             header: Bytes = np.empty(_HEADER.size, np.uint8)
@@ -298,7 +307,7 @@ class _Connection:
 
 
 def _prepare(sock: socket.socket) -> None:
-    sock.settimeout(None)
+    sock.settimeout(None)  # whatever default the script has set
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in ((socket.TCP_NODELAY, 1), *_KEEPALIVE):
         sock.setsockopt(socket.IPPROTO_TCP, option, value)

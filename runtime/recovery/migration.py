@@ -1,7 +1,7 @@
 """Layers move from rank to rank when the job is divided anew: weights at the switch, moments behind the next step.
 
     the switch      who has the resume step live? ▸ givers list their pieces ▸ takers ask by name and range ▸ weights
-    the next step   forward and backward, while a thread sends and receives the optimizer's state
+    the next step   forward and backward, while two threads send and receive the optimizer's state
     its barrier     finish(): all has come, with the right digests, and is in place before the update
 
 Non-blocking migration, as in ElasWave (arXiv 2510.00606). Layers that stay are not copied. What no live rank has
@@ -16,11 +16,11 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import astuple, replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import torch
 
@@ -28,6 +28,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.digest import DIGEST_BYTES, digest_of
 from holdfast.ckpt.pieces import Piece
 from holdfast.proto.errors import PeerLost, SnapshotError
+from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 from holdfast.proto.plan import Plan
 
@@ -35,6 +36,7 @@ from ..arenas import TORCH, arena_entry, as_cpu, bytes_of
 from ..comm.group import Group, Work
 from ..comm.tags import MOVES
 from ..engine import Engine
+from ..lease import Lease
 from ..owner import MODEL_STATES, Entry
 from .assemble import Keeper, Pieces, Region, old_of
 from .memory import Memory, Snapshot
@@ -42,9 +44,11 @@ from .peer import receive_json, send_json
 from .remap import compose, wanted
 
 Key = tuple[str, str]
+T = TypeVar("T")
 CHUNK_BYTES: Final = 2 << 20
 """Activations go over the same connections, and wait for at most one chunk."""
 _LISTING, _REQUEST, _DATA, _DIGEST = range(4)
+_INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def givers(
@@ -58,7 +62,7 @@ def givers(
     old, new = before.workers(unit), after.workers(unit)
     usable = [other for other in old if other in live] if alike else []
     among = usable or old
-    first = rank if rank in among and (alike or len(old) != len(new)) else among[new.index(rank) % len(among)]
+    first = rank if rank in among and (usable or len(old) != len(new)) else among[new.index(rank) % len(among)]
     return [first] if first in live and not zero else [first, *(other for other in old if other != first)]
 
 
@@ -80,12 +84,20 @@ class Live(Keeper):
         super().__init__(engine.rank, pieces, encoded)
         self.alike = engine.replicates()
         self._tensors = {piece: entry.tensor for piece, entry in zip(pieces, entries, strict=True)}
-        self._versions = [tensor._version for tensor in self._tensors.values()]
+        self._checksums: dict[Piece, int] = {}
+
+    def set_aside(self, staying: Collection[int]) -> None:
+        """The engine is about to make layers and an optimizer. What leaves waits on the host, out of their way."""
+        for piece, tensor in self._tensors.items():
+            if piece.state != "extra" and _unit(piece.name) not in staying:
+                self._tensors[piece] = tensor.cpu()
+            elif piece.state == "weight":
+                self._checksums[piece] = _checksum(tensor)
 
     @property
     def is_intact(self) -> bool:
-        """Whether nothing has written to it since: the script's function that makes an optimizer could."""
-        return self._versions == [tensor._version for tensor in self._tensors.values()]
+        """Whether the weights are what they were: the script's function that makes an optimizer may write to them."""
+        return all(_checksum(self._tensors[piece]) == before for piece, before in self._checksums.items())
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
         """See Keeper."""
@@ -130,8 +142,8 @@ class _Shipment:
             works = [group.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
             self._incoming[giver] = chunks, digest, [*works, group.irecv(digest, giver, MOVES[_DIGEST])]
 
-    def complete(self) -> None:
-        """Send, and wait for what comes. Raises Fenced, or PeerLost, also for a wrong digest."""
+    def send(self) -> None:
+        """Raises Fenced or PeerLost."""
         group = self._group
         while self.outgoing:
             taker, tensors = self.outgoing.popitem()
@@ -141,6 +153,10 @@ class _Shipment:
                 digests.append(digest_of(bytes_of(chunk).data))
                 group.wait(work)
             group.wait(group.isend(_joined(digests), taker, MOVES[_DIGEST]))
+
+    def receive(self) -> None:
+        """Wait for what comes. Raises Fenced, or PeerLost, also for a wrong digest."""
+        group = self._group
         for giver, (chunks, digest, works) in self._incoming.items():
             digests = []
             for chunk, work in zip(chunks, works, strict=False):
@@ -152,10 +168,10 @@ class _Shipment:
 
 
 class Migration:
-    """One rank's part in one change of the partition. Main thread only; the thread for the moments is inside."""
+    """One rank's part in one change of the partition. Main thread only; the threads for the moments are inside."""
 
-    def __init__(self, engine: Engine, memory: Memory, group: Group, formed: Form) -> None:
-        self._engine, self._memory, self._group, self._formed = engine, memory, group, formed
+    def __init__(self, engine: Engine, memory: Memory, group: Group, formed: Form, lease: Lease) -> None:
+        self._engine, self._memory, self._group, self._formed, self._lease = engine, memory, group, formed, lease
         self.takes = formed.sources[engine.rank].rung in ("snapshot", "parity")
         """Whether this rank's state comes by it."""
         self._opened = ExitStack()
@@ -164,7 +180,8 @@ class Migration:
         self._regions: dict[Key, Region] = {}
         self._metadata: Any = None
         self._moments = _Shipment(group, {})
-        self._arrived: Future[dict[Key, torch.Tensor]] | None = None
+        self._under_way: tuple[Future[None], Future[dict[Key, torch.Tensor]]] | None = None
+        """The moments: that they are sent, and those that have come."""
 
     # ---- the switch -----------------------------------------------------------------------------------
 
@@ -175,11 +192,13 @@ class Migration:
         """
         group, rank = self._group, self._engine.rank
         own = own if own is not None and own.is_intact else None
+        self._lease.renew(Phase.WAITING)
         sources, takers, live = self._routes(own)
         listings = [send_json(group, own.listing(units), to, MOVES[_LISTING]) for to, units in takers.items() if own]
         slots = {slot for unit in sources for slot in sources[unit]}
         others = [_Remote(slot, receive_json(group, slot, MOVES[_LISTING])) for slot in sorted(slots & live - {rank})]
         rung, self._snapshots = self._memory.open(self._formed, slots - live, self._opened)
+        self._lease.renew(Phase.RECOVERING)
         keepers: list[Keeper] = [*others, *self._snapshots, *([own] if own is not None and rank in slots else [])]
         parts = self._choose(keepers, sources) if self.takes else []
         for keeper, piece, part in parts:
@@ -188,12 +207,15 @@ class Migration:
         weights, self._moments = (_Shipment(group, _coming(others, late=late)) for late in (False, True))
         asked = {one.slot: [(astuple(p), astuple(part)) for p, (part, _) in one.asked.items()] for one in others}
         requests = [send_json(group, rows, giver, MOVES[_REQUEST]) for giver, rows in asked.items()]
+        self._lease.renew(Phase.WAITING)
         if own is not None:
             self._serve(own, takers, weights)
             own.keep([piece for keeper, piece, _ in parts if keeper is own])
-        weights.complete()
+        weights.send()
+        weights.receive()
         for work in (work for works in (*listings, *requests) for work in works):
             group.wait(work)
+        self._lease.renew(Phase.RECOVERING)
         if self.takes:
             self._load(keepers)
         for other in others:
@@ -250,21 +272,17 @@ class Migration:
     def start(self) -> None:
         """Have the moments move. Call it when all ranks have switched: it takes the network that those need."""
         self._engine.injector.at("move", self._formed.resume_step)
-        self._arrived = Future()
-        threading.Thread(target=self._run, args=(self._arrived,), name="holdfast-migration", daemon=True).start()
+        self._under_way = _in_background(self._moments.send), _in_background(self._receive)
 
-    def _run(self, arrived: Future[dict[Key, torch.Tensor]]) -> None:
+    def _receive(self) -> dict[Key, torch.Tensor]:
+        self._moments.receive()
         try:
-            self._moments.complete()
             found = {key: self._owned(key, region) for key, region in self._regions.items() if _is_late(key[1])}
             for snapshot in self._snapshots:
                 snapshot.confirm()
         except SnapshotError as error:
-            arrived.set_exception(PeerLost(f"layers could not move: {error}"))
-        except BaseException as error:  # for the main thread, which raises it
-            arrived.set_exception(error.with_traceback(None))
-        else:
-            arrived.set_result(found)
+            raise PeerLost(f"layers could not move: {error}") from None
+        return found
 
     def _owned(self, key: Key, region: Region) -> torch.Tensor:
         """In memory that the optimizer can keep: an update may depend on where a tensor begins."""
@@ -278,20 +296,47 @@ class Migration:
 
     def finish(self) -> None:
         """Wait until all is sent and received, and put it in place. Raises Fenced or PeerLost."""
-        assert self._arrived is not None
-        moments = self._arrived.result()
-        if self.takes:
-            self._engine.state.load_moments(moments, self._metadata, keep=True)
-        self._opened.close()
+        assert self._under_way is not None
+        sent, received = self._under_way
+        sent.result()
+        self._put_in_place(received.result())
 
     def end(self) -> None:
-        """Its group is closed: this rank has its state if all has come, and else none."""
-        if self._arrived is not None and self._arrived.exception() is None:
-            return self.finish()
+        """Its group is closed: this rank has its state if all has come, whatever became of what it sent; else none."""
+        if self._under_way is not None:
+            sent, received = self._under_way
+            sent.exception()  # until nothing reads this rank's tensors any more
+            if received.exception() is None:
+                return self._put_in_place(received.result())
         self._opened.close()
         if self.takes:
             self._engine.forget()
             self._engine.roll_forward.forget()
+
+    def _put_in_place(self, moments: Mapping[Key, torch.Tensor]) -> None:
+        if self.takes:
+            self._engine.state.load_moments(moments, self._metadata, keep=True)
+        self._opened.close()
+
+
+def _in_background(work: Callable[[], T]) -> Future[T]:
+    """In a daemon thread: an executor's would keep a process from ending while it waits for a peer."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:  # for the main thread, which raises it
+            future.set_exception(error.with_traceback(None))
+
+    threading.Thread(target=run, name="holdfast-migration", daemon=True).start()
+    return future
+
+
+def _checksum(tensor: torch.Tensor) -> int:
+    """Of its bits, computed where it lies."""
+    kind = _INTEGERS[tensor.element_size()]
+    return int(tensor.view(kind).sum(dtype=kind).cpu())
 
 
 def _is_late(state: str) -> bool:

@@ -22,6 +22,7 @@ from crew import Crew, PostGroup, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 from protected import Host  # noqa: E402
 
+from holdfast.proto.errors import PeerLost  # noqa: E402
 from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
 from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
@@ -185,8 +186,8 @@ def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(tw
 
 
 def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) -> None:
-    run = migration.Migration._run
-    monkeypatch.setattr(migration.Migration, "_run", lambda *arguments: (until(), run(*arguments)))
+    start = migration._in_background
+    monkeypatch.setattr(migration, "_in_background", lambda work: start(lambda: (until(), work())[1]))
 
 
 def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +196,7 @@ def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, mo
     go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
     two.engines[0].injector.at = lambda point, *where: computed.set() if point == "exchange" else None  # type: ignore[method-assign]
     assert_ends_as_one_rank(two)
-    assert waited == [True, True]
+    assert waited == [True] * 4
 
 
 def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots(
@@ -215,6 +216,33 @@ def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots
     go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
     assert [one.rung for one in two.restored[0].sources] == ["snapshot"]
     assert_ends_as_one_rank(two)
+
+
+def test_a_giver_keeps_its_state_when_the_taker_dies(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused(shipment: Any) -> None:
+        raise PeerLost("the taker is dead")
+
+    delay_moments(monkeypatch, lambda: monkeypatch.setattr(two.groups[1], "wait", refused))
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    with pytest.raises(PeerLost):
+        two.workers[1].settle()
+    assert two.workers[1].report().live_step == 3
+    two.post.shut()
+
+
+@pytest.mark.parametrize("back", [0, 1], ids=["from live ranks", "from snapshots"])
+def test_buffers_follow_the_place_of_a_replica(host: Host, back: int) -> None:
+    """Rank 2 was the second replica, and becomes the first."""
+    layers = [lambda: nn.Embedding(WORDS, DIM), lambda: nn.BatchNorm1d(Pairs(words=True)[0][0].numel()), *[Block] * 4]
+    crew, plain = (
+        Crew(4, "exact", smp=smp, **arguments(layers=layers, stages=2, replicas=2)) for smp in (host.smp, "")
+    )
+    crew.train(3 + back)
+    plain.train(3)
+    go_over(crew, Partition(2, (Stage(6, (2, 3), (4, 4)),)), AT_FIRST, {2: "snapshot", 3: "snapshot"}, 3)
+    for now, before in ((2, 0), (3, 2)):
+        found, expected = (one.workers[rank].engine.state.buffers(1) for one, rank in ((crew, now), (plain, before)))
+        assert all(map(torch.equal, found, expected))
 
 
 def test_a_rank_whose_moments_came_before_a_failure_has_its_state(two: Crew) -> None:
@@ -248,7 +276,7 @@ def test_a_bit_that_flips_on_the_way_is_never_trained_with(
 def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host: Host) -> None:
     def halving(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         for parameter in parameters:
-            parameter.detach().mul_(0.5)
+            parameter.data.mul_(0.5)
         return torch.optim.AdamW(parameters)
 
     crew, alone = (Crew(n, "exact", smp=smp, **arguments(optimizer=halving)) for n, smp in ((2, host.smp), (1, "")))

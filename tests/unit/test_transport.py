@@ -6,8 +6,11 @@ import os
 import random
 import socket
 import struct
+import subprocess
 import sys
+import textwrap
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,15 +19,17 @@ from queue import SimpleQueue
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
+HELPERS = Path(__file__).resolve().parents[1] / "helpers"
+sys.path.insert(0, str(HELPERS))
 
-from network import Network
+from network import Network  # noqa: E402
 
-from holdfast.proto.address import split
-from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
-from holdfast.runtime.comm import mailbox
-from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES
-from holdfast.runtime.comm.group import Group
+from holdfast.proto.address import split  # noqa: E402
+from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation  # noqa: E402
+from holdfast.runtime import witness  # noqa: E402
+from holdfast.runtime.comm import mailbox  # noqa: E402
+from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES  # noqa: E402
+from holdfast.runtime.comm.group import Group  # noqa: E402
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 
@@ -212,16 +217,50 @@ def test_a_stranger_is_not_heard(network: Network) -> None:
     assert cross(one, other, torch.ones(1)).item() == 1.0
 
 
-def test_a_scripts_default_timeout_does_not_reach_our_sockets() -> None:
-    socket.setdefaulttimeout(5.0)
-    try:
+def test_a_scripts_default_timeout_does_not_reach_our_sockets_also_not_by_a_fork() -> None:
+    script = """
+        import os, socket, torch
+        from network import Network
+        from holdfast.runtime.forked import part_from_children
+        socket.setdefaulttimeout(5.0)
+        part_from_children()
         network = Network(2)
-        all_to_all(network.form())
-    finally:
-        socket.setdefaulttimeout(None)
-    end = network.ends[0]
-    assert {sock.gettimeout() for sock in (*end._reading, end._outgoing[1]._socket) if sock} == {None}
-    network.close()
+        one, other = network.form()
+        one.isend(torch.zeros(1), 1, 0)
+        other.wait(other.irecv(torch.zeros(1), 0, 0))
+        os.waitpid(os.fork() or os._exit(0), 0)
+        ours = network.ends[0]._outgoing[1]._socket, list(network.ends[1]._reading)[1]
+        assert all(sock.gettimeout() is None and os.get_blocking(sock.fileno()) for sock in ours)
+    """
+    text = f"import sys; sys.path.insert(0, {str(HELPERS)!r})\n{textwrap.dedent(script)}"
+    subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
+
+
+def test_a_rank_that_has_no_thread_for_a_connection_says_so_and_takes_the_next(
+    network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, other, *_ = network.form()
+    start = threading.Thread.start
+
+    def refused(thread: threading.Thread) -> None:
+        if thread.name == "holdfast-receive":
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(threading.Thread, "start", refused)
+        with pytest.raises(PeerLost, match="cannot take a connection: can't start new thread"):
+            cross(one, other, torch.zeros(1))
+    network.replace(0)
+    all_to_all(network.form())
+
+
+def test_our_threads_are_not_taken_for_ones_that_could_end_a_deadlock(network: Network) -> None:
+    all_to_all(network.form())
+    ours = {thread.ident for thread in threading.enumerate() if thread.name in ("holdfast-receive", "holdfast-send")}
+    deadline_s = time.monotonic() + 10  # each has to come back to its wait
+    while witness._may_wake([frame for ident, frame in sys._current_frames().items() if ident in ours]):
+        assert time.monotonic() < deadline_s
 
 
 def test_no_thread_and_no_descriptor_is_left() -> None:

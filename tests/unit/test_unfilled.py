@@ -32,6 +32,12 @@ def as_hugging_face_does(layer: nn.Linear) -> None:
     layer.bias.data.zero_()
 
 
+def unregistered(_: nn.Linear) -> list[nn.Parameter]:
+    parameter = nn.Parameter(torch.zeros(3))
+    parameter.data.normal_()
+    return [parameter]
+
+
 def forked() -> nn.Module:
     with torch.random.fork_rng():
         return linear(lambda _: torch.rand(3))()
@@ -66,6 +72,7 @@ IN_FULL = {
     "copied into a table": linear(lambda layer: torch.empty(4, 4).copy_(layer.weight.data)),
     "its values": linear(lambda layer: layer.weight.tolist()),
     "the weight of a layer that is dropped": linear(lambda _: nn.Linear(2, 2).weight.data),
+    "a parameter that is not registered": linear(unregistered),
     "generators that are set back": forked,
     "errors that are swallowed": careful,
 }
