@@ -125,9 +125,13 @@ class Join:
     address: bytes = b""
     """Where others reach it in that generation."""
     links: tuple[int, ...] = ()
-    """Ranks that it talked to in the last one."""
+    """Ranks that it talked to, whose addresses it keeps."""
     replicates: bool = False
     """Ranks with the same layers have the same state: no buffers of their own, no ZeRO-1."""
+    address_since: int = 0
+    """Generation of the first Form that it got with this address; 0: none yet."""
+    last_form: int = 0
+    """Generation of the last Form that it got with this address: what it knows of `links` is of then."""
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps wholly copied under that partition."""
@@ -320,9 +324,9 @@ class Form:
     spans: tuple[int, ...] = ()
     """First and last rank of each run of those that are in it, as a rank is told; empty: `members` lists them all."""
     addresses: Mapping[int, bytes] = field(default_factory=dict)
-    """Of those that the rank which is told talks to."""
-    links: tuple[frozenset[int], ...] = local(())
-    """Whose addresses each of `members` is told."""
+    """Of those that the rank which is told talks to, as far as they are new to it."""
+    links: Mapping[int, frozenset[int]] | None = local(None)
+    """Rank -> whose addresses it is told, if any."""
 
     @property
     def ranks(self) -> tuple[int, ...]:

@@ -1,8 +1,8 @@
 """A Form as each rank is told it: what concerns that rank, and no list of all others. Pure.
 
-    Form(members, ...) ──▶ told(form) ──▶ rank -> its own source, whoever takes state from it, addresses of its links
+    Form(members, ...) ──▶ told(form) ──▶ rank -> its own source, whoever takes state from it, addresses that are new to it
 
-Most ranks are told the same but for addresses: whoever is not named has its state in its own memory, or needs nothing
+Most ranks are told the very same: whoever is not named has its state in its own memory, or needs nothing
 of anybody who is told. So a message does not grow with the number of ranks. Invariants:
 
 * a rank that is to send state, or to get it, finds both ends in its message;
@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 from holdfast.proto.codec import envelope, to_proto
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Addresses, Form, Participant
+from holdfast.proto.messages import Addresses, Form, Join, Participant
 from holdfast.proto.recovery.ladder import INEXACT
 
 
@@ -28,11 +29,11 @@ def told(form: Form) -> Iterator[tuple[int, Any]]:
     both = replace(form, members=common, spans=spans(form.ranks), addresses={})
     message = envelope(pb.RankOrder, both)
     # Protobuf merges messages that are concatenated: each address is encoded once, not once for each who needs it.
-    shared, addresses = message.SerializeToString(), form.addresses.items()
-    entries = {rank: pb.RankOrder(form={"addresses": {rank: at}}).SerializeToString() for rank, at in addresses}
-    links = form.links or (frozenset[int](),) * len(form.members)
-    for member, wanted in zip(form.members, links, strict=True):
-        mine = concerned.get(member.rank, ())
+    shared, links = message.SerializeToString(), form.links or {}
+    addresses = {rank: form.addresses[rank] for rank in frozenset[int]().union(*links.values())}
+    entries = {rank: pb.RankOrder(form={"addresses": {rank: at}}).SerializeToString() for rank, at in addresses.items()}
+    for member in form.members:
+        mine, wanted = concerned.get(member.rank, ()), links.get(member.rank, ())
         if not mine and not wanted:
             yield member.rank, message
             continue
@@ -70,14 +71,22 @@ def spans(ranks: Iterable[int]) -> tuple[int, ...]:
     return tuple(found)
 
 
-def links(talked: Mapping[int, Iterable[int]]) -> dict[int, frozenset[int]]:
-    """Rank -> those whose addresses it needs: one of the two named the other. A new process knows nobody, others it."""
-    there = frozenset(talked)
-    found = {rank: set(others) & there for rank, others in talked.items()}
-    for rank, others in found.items():
-        others.discard(rank)
-        for other in others:
-            found[other].add(rank)
+def links(joins: Mapping[int, Join]) -> dict[int, frozenset[int]]:
+    """Rank -> those whose addresses it is told: one of the two named the other, and the address is new to it.
+
+    A new process knows nobody, others it. Ranks that are told none are left out.
+    """
+    since = {rank: joined.address_since or inf for rank, joined in joins.items()}
+    newest = max((generation for generation in since.values() if generation < inf), default=0)
+    # Of two ranks of which neither is one of these, each knows where the other is: after one loss that is nearly all.
+    new = {rank for rank, joined in joins.items() if since[rank] == inf or joined.last_form < newest}
+    found: dict[int, set[int]] = {}
+    for rank, joined in joins.items():
+        for other in (joins.keys() & joined.links if rank in new else new.intersection(joined.links)) - {rank}:
+            if since[other] > joined.last_form:
+                found.setdefault(rank, set()).add(other)
+            if since[rank] > joins[other].last_form:
+                found.setdefault(other, set()).add(rank)
     return {rank: frozenset(others) for rank, others in found.items()}
 
 

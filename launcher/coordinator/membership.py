@@ -380,7 +380,6 @@ class Membership:
         record = formed_event(self.generation, self.members, division, formation, solo=bool(finished))
         joins, self._joins = self._joins, {}
         addresses = {rank: joined.address for rank, joined in joins.items() if joined.address}
-        talked = links({rank: joins[rank].links for rank in ranks}) if len(addresses) == len(ranks) else {}
         self._addresses = AddressBook(self.generation, addresses)
         actions = [Record(record), *self._before_form(joins, division.partition)]
         form = Form(
@@ -395,7 +394,7 @@ class Membership:
             partition=division.partition,
             kept=division.kept,
             addresses=addresses,
-            links=tuple(talked.values()),
+            links=links(joins) if len(addresses) == len(ranks) else None,
         )
         return [*actions, *self._send(now_ns, form)]
 

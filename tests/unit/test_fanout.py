@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
 from holdfast.launcher.coordinator.fanout import AddressBook, links, spans, told
 from holdfast.proto.codec import body_of
-from holdfast.proto.messages import Addresses, Form, Participant, RankOrder, Source
+from holdfast.proto.messages import Addresses, Form, Join, Participant, RankOrder, Source
 
 
 def formed(sources: dict[int, Source], ranks: range = range(64), **more: object) -> dict[int, Form]:
@@ -34,16 +39,47 @@ def test_all_know_all_sources_when_stages_are_rebuilt_from_others() -> None:
     assert len(forms[3].members) == 64
 
 
+def joins(talked: dict[int, tuple[tuple[int, ...], int, int]]) -> dict[int, Join]:
+    """Of rank -> its links, the first and the last Form that it got."""
+    return {
+        rank: Join(rank, 7, (rank,), {}, links=others, address_since=since, last_form=last)
+        for rank, (others, since, last) in talked.items()
+    }
+
+
 def test_a_rank_is_told_the_addresses_of_those_that_it_talked_to_and_of_those_that_talked_to_its_place() -> None:
-    talked = {0: (1, 2), 1: (0,), 2: ()}  # 2 is a new process
-    wanted = links(talked)
+    wanted = links(joins({0: ((1, 2), 0, 0), 1: ((0,), 0, 0), 2: ((), 0, 0)}))  # 2 is a new process
     assert wanted == {0: {1, 2}, 1: {0}, 2: {0}}
-    where = {rank: bytes([rank]) for rank in talked}
-    forms = formed({}, range(3), addresses=where, links=tuple(wanted.values()))
+    where = {rank: bytes([rank]) for rank in wanted}
+    forms = formed({}, range(3), addresses=where, links=wanted)
     assert {rank: form.addresses for rank, form in forms.items()} == {
         0: {1: b"\1", 2: b"\2"},
         1: {0: b"\0"},
         2: {0: b"\0"},
+    }
+
+
+def test_an_address_that_a_rank_has_is_not_told_again() -> None:
+    assert links(joins({0: ((1, 2), 1, 4), 1: ((0,), 4, 4), 2: ((), 0, 0)})) == {0: {2}, 2: {0}}
+
+
+def test_a_rank_that_missed_a_form_is_told_who_came_with_it() -> None:
+    assert links(joins({0: ((1, 2), 1, 3), 1: ((), 4, 4), 2: ((0, 1), 1, 4)})) == {0: {1}}
+
+
+FORMS = st.tuples(st.integers(0, 3), st.integers(0, 3))
+
+
+@given(st.dictionaries(st.integers(0, 5), st.tuples(st.lists(st.integers(0, 6)).map(tuple), FORMS), min_size=1))
+def test_an_address_is_told_exactly_if_one_of_the_two_names_the_other_and_it_is_new(
+    talked: dict[int, tuple[tuple[int, ...], tuple[int, int]]],
+) -> None:
+    joined = joins({rank: (others, *forms) for rank, (others, forms) in talked.items()})
+    assert {(rank, other) for rank, others in links(joined).items() for other in others} == {
+        (one.rank, other.rank)
+        for one, other in permutations(joined.values(), 2)
+        if other.rank in one.links or one.rank in other.links
+        if not other.address_since or other.address_since > one.last_form
     }
 
 
