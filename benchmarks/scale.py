@@ -1,8 +1,8 @@
 """(g) One rank of many is lost: what it costs the coordinator until the last rank knows how to go on.
 
-    python benchmarks/scale.py [--ranks 64 256 1024] [--rounds 10] [--processes 2]
+    python benchmarks/scale.py [--ranks 64 256 1024] [--rounds 10] [--processes 2] [--markdown FILE]
 
-    this process ── lose rank r ──▶ a few processes: emulated agents and ranks, each with a connection of its own
+    this process ── lose rank r ──▶ a few processes: emulated hosts, each with an agent's stream and a relay's
                                          ║ gRPC
                                     python -m holdfast.launcher.coordinator, as agents start it
 
@@ -10,82 +10,71 @@ An emulated rank computes nothing: it joins when it is fenced, and is told when 
 it needs. A round begins when an agent says that a rank ended, and its replacement says hello at once. Counted are bytes
 of messages, without the framing of HTTP/2, and the processor time of all the coordinator's threads (`alone_ms`): on few
 cores the emulated ranks take most of `wall_ms`, and on a machine of its own the coordinator needs about that time.
-Prints one JSON line per number of ranks. Goals at 1,024: 150 ms, 4 kB a rank.
+`start_ms` is its processor time until the first generation stands. Prints one JSON line per number of ranks.
+Goals at 1,024: 150 ms, 4 kB a rank.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import json
 import multiprocessing
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from itertools import pairwise
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
 import grpc.aio
 
-from holdfast.launcher.coordinator.relay import TOGETHER_S
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+
+from table import Report, add_markdown, shown, spread
+
+from holdfast.launcher.coordinator.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.channel import CHANNEL, TOKEN_HEADER
-from holdfast.proto.codec import envelope, of_proto
+from holdfast.proto.codec import envelope
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import (
-    Beat,
-    Committed,
-    Hello,
-    Join,
-    Learnt,
-    RankExited,
-    RankStarted,
-    Restored,
-    Term,
-)
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Committed, Hello, Join, RankExited, RankStarted, Restored, UnitCost
+from holdfast.proto.plan import Stage
 
 ON_HOST: Final = 8
 REPLICAS: Final = 8
+UNITS: Final = 2
+"""Of each stage."""
 STEP: Final = 1000
 TOKEN: Final = "scale"
-ADDRESS_BYTES: Final = 60
+ADDRESS_BYTES: Final = 30
 """What a rank says of where it is."""
-DEADLINE_S: Final = 120.0
 
 
 class Stream:
     """One emulated process' connection. Counts what it hears and says."""
 
-    def __init__(self, address: str, method: str, kind: Any, traffic: Counter[str]) -> None:
+    def __init__(self, address: str, method: str, traffic: Counter[str]) -> None:
         own = ("grpc.use_local_subchannel_pool", 1)
         self._channel = grpc.aio.insecure_channel(address, options=[*CHANNEL, own])
         self._call = self._channel.stream_stream(f"/holdfast.v1.Control/{method}")(metadata=[(TOKEN_HEADER, TOKEN)])
-        self._kind, self._name, self._traffic = kind, method, traffic
+        self._name, self._traffic = method, traffic
         self._closed, self._writing = False, asyncio.Lock()
-        self.batch: list[Any] = []
 
     async def say(self, message: Any) -> None:
         """Send it."""
-        data = envelope(self._kind, message).SerializeToString()
+        data = message.SerializeToString()
         self._traffic[f"{self._name} up"] += len(data)
         async with self._writing:  # gRPC takes one at a time
             await self._call.write(data)
-
-    async def flush(self) -> None:
-        """Of a host: send what its ranks have said, as its relay does."""
-        await asyncio.sleep(TOGETHER_S)
-        async with self._writing:
-            if self.batch:
-                data, self.batch = pb.HostSaid(said=self.batch).SerializeToString(), []
-                self._traffic[f"{self._name} up"] += len(data)
-                await self._call.write(data)
 
     async def hear(self, kind: Any) -> Any:
         """The next order; None at the end."""
@@ -106,30 +95,54 @@ class Stream:
         await self._channel.close()
 
 
+class Relayed:
+    """The stream of all ranks of a host, fed as its relay does."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream, self._said, self._numbers = stream, Batch(), itertools.count(1)
+        self.lines: dict[int, Rank] = {}
+
+    def open(self, rank: Rank) -> Line:
+        """A rank connects."""
+        number = next(self._numbers)
+        self.lines[number] = rank
+        return Line(self, number)
+
+    def put(self, number: int, message: Any) -> None:
+        """Send it soon; None ends the line."""
+        self._said.put(pb.RankSaid(line=number, message=message))
+
+    async def send(self) -> None:
+        """What its ranks say, for ever."""
+        while True:
+            said = await self._said.taken()
+            await asyncio.sleep(TOGETHER_S)
+            await self._stream.say(pb.HostSaid(said=[*said, *self._said.rest()]))
+
+    async def receive(self) -> None:
+        """What they are told."""
+        while (batch := await self._stream.hear(pb.HostTold)) is not None:
+            for told in batch.told:
+                for number in told.lines:
+                    if number in self.lines and (answer := self.lines[number].hear(told.order)) is not None:
+                        self.put(number, answer)
+
+
+@dataclass(frozen=True)
 class Line:
     """One rank of a host, in its host's stream."""
 
-    def __init__(self, host: Stream, number: int, lines: dict[int, Line]) -> None:
-        self._host, self._number, self._lines = host, number, lines
-        self.orders: asyncio.Queue[Any] = asyncio.Queue()
-        lines[number] = self
+    host: Relayed
+    number: int
 
     async def say(self, message: Any) -> None:
         """Send it, with what the others have to say meanwhile."""
-        self._host.batch.append(pb.RankSaid(line=self._number, message=envelope(pb.RankMessage, message)))
-        await self._host.flush()
-
-    async def hear(self, kind: Any) -> Any:
-        """The next order; None at the end."""
-        del kind
-        return await self.orders.get()
+        self.host.put(self.number, message)
 
     async def close(self) -> None:
         """As a process that is killed does."""
-        del self._lines[self._number]
-        self.orders.put_nowait(None)
-        self._host.batch.append(pb.RankSaid(line=self._number))
-        await self._host.flush()
+        del self.host.lines[self.number]
+        self.host.put(self.number, None)
 
 
 def linked(rank: int, peers: tuple[int, ...], world_size: int) -> tuple[int, ...]:
@@ -138,42 +151,81 @@ def linked(rank: int, peers: tuple[int, ...], world_size: int) -> tuple[int, ...
     return tuple(sorted(other for other in others - {rank} if 0 <= other < world_size))
 
 
+def report(rank: int, incarnation: int, world_size: int) -> Join:
+    """The Join of a rank that has trained, in a pipeline of stages with 8 replicas each."""
+    stage, host = rank // REPLICAS, rank // ON_HOST
+    replicas = [tuple(range(first, first + REPLICAS)) for first in range(0, 1 if rank else world_size, REPLICAS)]
+    peers = tuple(range(stage * REPLICAS, (stage + 1) * REPLICAS))
+    return Join(
+        rank,
+        STEP,
+        peers,
+        held={slot: frozenset({STEP - 1, STEP}) for slot in range(host * ON_HOST, (host + 1) * ON_HOST)},
+        told_step=STEP,
+        incarnation=incarnation,
+        plan="0" * 64,
+        compute="cpu",
+        until=1 << 20,
+        stages=() if rank else tuple(Stage(UNITS, ranks, (4,) * REPLICAS) for ranks in replicas),
+        costs={stage * UNITS + unit: UnitCost(0.01 + rank / 1e7, 1 << 30) for unit in range(UNITS)},
+        address=os.urandom(ADDRESS_BYTES),
+        links=linked(rank, peers, world_size),
+        replicates=True,
+    )
+
+
+class Rank:
+    """One process of a rank. Its Join is written beforehand: real ranks do that side by side, on their own cores."""
+
+    def __init__(self, trained: Join, told: Callable[[int, int], None]) -> None:
+        """`told` is given its rank and the generation of each Form."""
+        new = replace(trained, live_step=NO_STEP if trained.incarnation else STEP, told_step=NO_STEP, links=())
+        self._next, self._trained = envelope(pb.RankMessage, new), envelope(pb.RankMessage, trained)
+        self._rank, self._told = trained.rank, told
+
+    def hear(self, order: Any) -> Any:
+        """Its answer to an order, or None."""
+        match order.WhichOneof("body"):
+            case "fence":
+                self._next.join.generation = order.fence.generation
+                return self._next
+            case "form":
+                self._next, join = self._trained, self._trained.join
+                join.last_form = order.form.generation
+                join.address_since = join.address_since or join.last_form
+                self._told(self._rank, join.last_form)
+        return None
+
+
 class Crowd:
     """Some hosts with their agents and ranks, in one process."""
 
     def __init__(self, address: str, world_size: int, hosts: range, *, direct: bool) -> None:
         """`direct`: every rank has a connection of its own, as those of the first host do."""
-        self._direct, self._lines = direct, dict[int, dict[int, Line]]()
-        self._streams: dict[int, Stream] = {}
-        self._address, self._world_size, self._hosts = address, world_size, hosts
+        self._address, self._world_size, self._hosts, self._direct = address, world_size, hosts, direct
         self.traffic: Counter[str] = Counter()
         self._agents: dict[int, Stream] = {}
+        self._relays: dict[int, Relayed] = {}
         self._ranks: dict[int, Stream | Line] = {}
         self._incarnations = dict.fromkeys(range(hosts.start * ON_HOST, hosts.stop * ON_HOST), 0)
         self._tasks: set[asyncio.Task[None]] = set()
         self._told: dict[int, int] = {}
-        self._changed = asyncio.Event()
+        self._all_told = asyncio.Event()
         self.generation = 0
-        self._blob = os.urandom(ADDRESS_BYTES)
 
     async def start(self) -> None:
         """Every agent says hello, then every rank."""
         for host in self._hosts:
-            self._agents[host] = agent = Stream(self._address, "AgentSession", pb.AgentMessage, self.traffic)
-            own = range(host * ON_HOST, (host + 1) * ON_HOST)
-            where = {
-                "address": "127.0.0.1",
-                "liveness_port": f"127.0.0.1:{host + 1}",
-                "coordinator": f"127.0.0.1:{host + 1}",
-            }
-            told = Host(host, f"host-{host}", capacity=2 * ON_HOST, **where)
+            self._agents[host] = agent = Stream(self._address, "AgentSession", self.traffic)
+            own, port = range(host * ON_HOST, (host + 1) * ON_HOST), f"127.0.0.1:{host + 1}"
+            told = Host(host, f"host-{host}", "127.0.0.1", liveness_port=port, coordinator=port, capacity=2 * ON_HOST)
             ranks = tuple(RankStarted(rank, 0, 1, "fresh") for rank in own)
-            await agent.say(AgentHello(told, ranks, self._world_size))
-            self._spawn(self._follow(host, agent))
+            await agent.say(envelope(pb.AgentMessage, AgentHello(told, ranks, self._world_size)))
+            self._spawn(self._follow(agent))
             if not self._direct:
-                self._lines[host] = {}
-                self._streams[host] = stream = Stream(self._address, "HostSession", None, self.traffic)
-                self._spawn(self._pass_on(stream, self._lines[host]))
+                self._relays[host] = relay = Relayed(Stream(self._address, "HostSession", self.traffic))
+                self._spawn(relay.send())
+                self._spawn(relay.receive())
             for rank in own:
                 self._spawn(self._live(rank, 0))
 
@@ -188,61 +240,37 @@ class Crowd:
             print(f"{type(error).__name__}: {error}", file=sys.stderr)
             os._exit(1)
 
-    async def _follow(self, host: int, agent: Stream) -> None:
+    async def _follow(self, agent: Stream) -> None:
         """An agent: it learns every cluster state, and beats when its coordinator does."""
         while (order := await agent.hear(pb.AgentOrder)) is not None:
             match order.WhichOneof("body"):
-                case "cluster":
-                    await agent.say(Learnt(of_proto(Term, order.cluster.term), order.cluster.number))
-                case "change":
-                    news = order.change.news
-                    await agent.say(Learnt(of_proto(Term, news.term), news.number))
+                case "cluster" | "change" as body:
+                    state = order.cluster if body == "cluster" else order.change.news
+                    await agent.say(pb.AgentMessage(learnt=pb.Learnt(term=state.term, number=state.number)))
                 case "beat":
-                    await agent.say(Beat())
-
-    async def _pass_on(self, stream: Stream, lines: dict[int, Line]) -> None:
-        """What a host's ranks are told."""
-        while (batch := await stream.hear(pb.HostTold)) is not None:
-            for told in batch.told:
-                for number in told.lines:
-                    if number in lines:
-                        lines[number].orders.put_nowait(told.order)
-
-    def _connect(self, rank: int, incarnation: int) -> Stream | Line:
-        host = rank // ON_HOST
-        if self._direct:
-            return Stream(self._address, "RankSession", pb.RankMessage, self.traffic)
-        return Line(self._streams[host], incarnation * self._world_size + rank + 1, self._lines[host])
+                    await agent.say(pb.AgentMessage(beat=pb.Beat()))
 
     async def _live(self, rank: int, incarnation: int) -> None:
-        """A rank, until its process ends."""
-        self._ranks[rank] = stream = self._connect(rank, incarnation)
-        host = rank // ON_HOST
-        await stream.say(Hello(rank, incarnation, 1, host, self._world_size))
-        slots = range(host * ON_HOST, (host + 1) * ON_HOST)
-        peers = tuple(range(rank // REPLICAS * REPLICAS, (rank // REPLICAS + 1) * REPLICAS))
-        links = linked(rank, peers, self._world_size) if not incarnation else ()
-        step = -1 if incarnation else STEP
-        while (order := await stream.hear(pb.RankOrder)) is not None:
-            match order.WhichOneof("body"):
-                case "fence":
-                    generation = order.fence.generation
-                    held = {slot: frozenset({STEP - 1, STEP}) for slot in slots}
-                    where = {"generation": generation, "incarnation": incarnation, "plan": "0" * 64, "until": 1 << 20}
-                    where |= {"address": self._blob, "links": links}
-                    await stream.say(Join(rank, step, peers, held, compute="cpu", **where))  # type: ignore[arg-type]
-                case "form":
-                    step = STEP
-                    self._told[rank] = time.monotonic_ns()
-                    self.generation = order.form.generation
-                    self._changed.set()
+        """A process of a rank begins."""
+        process, host = Rank(report(rank, incarnation, self._world_size), self._is_told), rank // ON_HOST
+        stream = Stream(self._address, "RankSession", self.traffic) if self._direct else None
+        self._ranks[rank] = line = stream or self._relays[host].open(process)
+        await line.say(envelope(pb.RankMessage, Hello(rank, incarnation, 1, host, self._world_size)))
+        while stream is not None and (order := await stream.hear(pb.RankOrder)) is not None:
+            if (answer := process.hear(order)) is not None:
+                await stream.say(answer)
+
+    def _is_told(self, rank: int, generation: int) -> None:
+        self._told[rank], self.generation = time.monotonic_ns(), generation
+        if len(self._told) == len(self._incarnations):
+            self._all_told.set()
 
     async def lose(self, rank: int) -> int:
         """A process is killed, and a standby takes its place. When that was."""
         agent, old = self._agents[rank // ON_HOST], self._ranks[rank]
         now, incarnation = time.monotonic_ns(), self._incarnations[rank] + 1
-        await agent.say(RankExited(rank, incarnation - 1, "SIGKILL", now, now))
-        await agent.say(RankStarted(rank, incarnation, 2, "standby"))
+        await agent.say(envelope(pb.AgentMessage, RankExited(rank, incarnation - 1, "SIGKILL", now, now)))
+        await agent.say(envelope(pb.AgentMessage, RankStarted(rank, incarnation, 2, "standby")))
         self._incarnations[rank] = incarnation
         self._spawn(self._live(rank, incarnation))
         self._spawn(old.close())
@@ -250,12 +278,10 @@ class Crowd:
 
     async def told(self) -> int:
         """When the last of these ranks was told."""
-        while len(self._told) < len(self._incarnations):
-            self._changed.clear()
-            await self._changed.wait()
-        last = max(self._told.values())
-        self._told = {}
-        return last
+        await self._all_told.wait()
+        self._all_told.clear()
+        told, self._told = self._told, {}
+        return max(told.values())
 
     async def counted(self) -> Counter[str]:
         """Bytes until now."""
@@ -263,9 +289,11 @@ class Crowd:
 
     async def go_on(self) -> None:
         """Every rank has its state, and commits the next step."""
+        said = Restored(self.generation, STEP), Committed(self.generation, STEP + 1, 1.0, first=True)
+        messages = [envelope(pb.RankMessage, one) for one in said]
         for stream in self._ranks.values():
-            await stream.say(Restored(self.generation, STEP))
-            await stream.say(Committed(self.generation, STEP + 1, 1.0, first=True))
+            for message in messages:
+                await stream.say(message)
 
 
 async def crowd_main(pipe: Connection, address: str, world_size: int, hosts: range, direct: bool) -> None:
@@ -308,7 +336,7 @@ def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> di
         count = world_size // ON_HOST
         edges = [count * i // processes for i in range(processes + 1)]
         pipes, crowds, spawn = [], [], multiprocessing.get_context("spawn")
-        for start, stop in pairwise(edges):
+        for start, stop in itertools.pairwise(edges):
             mine, theirs = spawn.Pipe()
             arguments = (theirs, address, world_size, range(start, stop), direct)
             crowds.append(spawn.Process(target=crowd_process, args=arguments, daemon=True))
@@ -320,8 +348,10 @@ def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> di
                 pipe.send(order)
             return [pipe.recv() for pipe in pipes]
 
+        busy = cpu_ms(coordinator.pid)
         everybody("start")
         everybody("told")
+        start_ms = cpu_ms(coordinator.pid) - busy
         everybody("go_on")
         found: dict[str, list[float]] = {"wall": [], "alone": []}
         traffic: Counter[str] = Counter()
@@ -350,15 +380,11 @@ def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> di
         "ranks": world_size,
         "connections": "ranks" if direct else "hosts",
         "rounds": rounds,
-        **{f"{name}_ms": spread(values) for name, values in found.items()},
+        **{f"{name}_ms": spread(values, 1) for name, values in found.items()},
+        "start_ms": round(start_ms),
         "bytes_a_rank": round(sum(traffic.values()) / rounds / world_size),
         **{name.replace(" ", "_") + "_bytes": round(n / rounds) for name, n in sorted(traffic.items())},
     }
-
-
-def spread(values: list[float]) -> dict[str, float]:
-    """Median and edges."""
-    return {"median": round(statistics.median(values), 1), "min": round(min(values), 1), "max": round(max(values), 1)}
 
 
 def main() -> None:
@@ -367,11 +393,19 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--direct", action="store_true", help="every rank has a connection of its own")
+    add_markdown(parser)
     arguments = parser.parse_args()
+    results, rows = Report(arguments.markdown, "One rank of many is lost"), []
     for world_size in arguments.ranks:
-        print(
-            json.dumps(measure(world_size, arguments.rounds, arguments.processes, direct=arguments.direct)), flush=True
-        )
+        found = measure(world_size, arguments.rounds, arguments.processes, direct=arguments.direct)
+        results.line(found)
+        times = shown(found["alone_ms"], " ms"), shown(found["wall_ms"], " ms"), f"{found['start_ms']} ms"
+        rows.append([world_size, found["bytes_a_rank"], *times])
+    columns = ["ranks", "bytes a rank", "processor time of the coordinator", "wall time", "its time for the start"]
+    results.table(
+        columns, rows, "From the loss until the last rank has its Form; ranks are emulated, on the same cores."
+    )
+    results.close()
 
 
 if __name__ == "__main__":
