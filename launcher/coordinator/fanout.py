@@ -1,6 +1,6 @@
 """A Form as each rank is told it: what concerns that rank, and no list of all others. Pure.
 
-    Form(members, ...) ──▶ told(form) ──▶ rank -> its own source, whoever takes state from it, addresses that are new to it
+    Form(members, ...) ──▶ told(form) ──▶ rank -> its own source, whoever takes state from it, new addresses
 
 Most ranks are told the very same: whoever is not named has its state in its own memory, or needs nothing
 of anybody who is told. So a message does not grow with the number of ranks. Invariants:
