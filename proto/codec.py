@@ -8,16 +8,21 @@ what is read is equal to what was written, but for fields that are `local` (mess
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
+from operator import methodcaller
 from types import NoneType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from .gen import control_pb2 as pb
+from .messages import HeldBefore, HeldParity
 from .plan import Partition
 
 Value = TypeVar("Value")
+RECENT: Final = 64
+"""Messages of one kind whose values are kept: more than one Join has different ones."""
+_BYTES: Final = methodcaller("SerializeToString")
 
 
 def envelope(kind: Any, value: Any) -> Any:
@@ -79,11 +84,13 @@ def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
 
 def _write(kind: Any, item: Any) -> Any:
     """As protobuf takes it. `kind` describes its message, or that of its elements; None for plain ones."""
+    if kind is None:
+        return list(item) if isinstance(item, frozenset) else item
     if is_dataclass(item):
         return to_proto(item)
     if isinstance(item, Mapping):
         inner = kind.fields_by_name["value"].message_type
-        return {key: _element(inner, one) for key, one in item.items()}
+        return dict(item) if inner is None else {key: _element(inner, one) for key, one in item.items()}
     if isinstance(item, (tuple, frozenset)):
         return [_element(kind, one) for one in item]
     return item
@@ -117,22 +124,31 @@ def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
     # Protobuf's containers are slow to iterate by items() and by element; keys and slices are made in C.
     if outer is Mapping:
         return lambda items: {key: one(items[key]) for key in items}
-    return (lambda items: outer(items[:])) if one is _plain else lambda items: outer(map(one, items[:]))
+    if one is _plain:
+        return lambda items: outer(items[:])
+    if types[0] in (HeldParity, HeldBefore):
+        return _once(lambda items: outer(map(one, items[:])), _bytes_of_each)
+    return lambda items: outer(map(one, items[:]))
 
 
 def _only_field(read: Callable[[Any], Any], message: Any) -> Any:
     return read(getattr(message, message.DESCRIPTOR.fields[0].name))
 
 
-def _once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Reads a message that equals the one before only once: a thousand ranks report the same steps and partitions."""
-    last: tuple[Any, Any] = (None, None)
+def _bytes_of_each(messages: Any) -> tuple[bytes, ...]:
+    return tuple(map(_BYTES, messages[:]))
+
+
+def _once(read: Callable[[Any], Any], key: Callable[[Any], Hashable] = _BYTES) -> Callable[[Any], Any]:
+    """Reads what equals something recent only once: ranks report the same steps, parity and partitions."""
+    recent: dict[Hashable, Any] = {}
 
     def reader(message: Any) -> Any:
-        nonlocal last
-        found, data = last, message.SerializeToString()
-        if found[0] != data:
-            found = last = (data, read(message))
-        return found[1]
+        data = key(message)
+        if (value := recent.get(data)) is None:
+            if len(recent) >= RECENT:
+                recent.clear()
+            value = recent[data] = read(message)
+        return value
 
     return reader
