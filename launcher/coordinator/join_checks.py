@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from operator import attrgetter
 
 from holdfast.proto.messages import Join
 from holdfast.proto.recovery.decide import Impossible, Reachable, Resume
@@ -16,9 +17,9 @@ _SAME = (("way to recover", "recovery"), ("plan", "plan"), ("numerics", "compute
 def mismatch(joins: Mapping[int, Join]) -> str:
     """Why these processes cannot train together, or ''."""
     for what, field_name in _SAME:
-        values = {rank: getattr(joined, field_name) for rank, joined in sorted(joins.items())}
-        if len(set(values.values())) > 1:
-            listed = ", ".join(f"rank {rank}: {value}" for rank, value in values.items())
+        value = attrgetter(field_name)
+        if len(set(map(value, joins.values()))) > 1:
+            listed = ", ".join(f"rank {rank}: {value(joins[rank])}" for rank in sorted(joins))
             return f"the ranks disagree on the {what} ({listed}); all must run the same script, arguments and build"
     return ""
 

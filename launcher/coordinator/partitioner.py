@@ -17,7 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from functools import partial
+from itertools import groupby
+from math import inf
 from typing import Final
 
 from holdfast.proto.elastic import EQUAL, Costs, repartition, reroute, step_seconds
@@ -81,9 +83,10 @@ class Partitioner:
         self.known = {number: (self.known | told)[number] for number in sorted({*self.known, *told})[-KNOWN:]}
         self.home = next((joined.stages for joined in reports if joined.rank == 0), self.home)
         for unit, cost in (item for joined in reports for item in joined.costs.items()):
-            before = self.costs.get(unit, UnitCost(0.0, 0))
-            known = [seconds for seconds in (before.seconds, cost.seconds) if seconds]
-            self.costs[unit] = UnitCost(min(known, default=0.0), max(before.nbytes, cost.nbytes))
+            before = self.costs.setdefault(unit, cost)
+            if 0 < cost.seconds < (before.seconds or inf) or cost.nbytes > before.nbytes:
+                known = [seconds for seconds in (before.seconds, cost.seconds) if seconds]
+                self.costs[unit] = UnitCost(min(known, default=0.0), max(before.nbytes, cost.nbytes))
 
     def _costs(self) -> Costs:
         """Of all units; of one that nobody has measured what the others take in the mean."""
@@ -226,29 +229,30 @@ class Partitioner:
         alike: dict[frozenset[int], list[int]] = {}
         for rank in sorted(units):
             alike.setdefault(units[rank], []).append(rank)
-        found = {}
-        for rank, joined in joins.items():
-            before = joined.partitions[-1]
-            if before.number != wanted.number:
+        found = dict(joins)
+        for before, ranks in groupby(joins, key=lambda rank: joins[rank].partitions[-1]):
+            if before.number == wanted.number:
+                continue
+            moving = self._moving(before, wanted, replicates=replicates)
+            for rank in ranks:
                 peers = tuple(alike.get(units.get(rank, frozenset()), ()))
-                joined = replace(joined, peers=peers if replicates else (rank,))
-                if joined.live_step and not self._stays(rank, before, wanted, replicates=replicates):
-                    joined = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
-            found[rank] = joined
+                found[rank] = joined = replace(joins[rank], peers=peers if replicates else (rank,))
+                if joined.live_step and rank in moving:
+                    found[rank] = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
         return found
 
-    def _stays(self, rank: int, before: Partition, wanted: Partition, *, replicates: bool) -> bool:
-        """Whether the state in its memory is what it needs then; with ZeRO-1 it is not, if others hold it with it."""
+    def _moving(self, before: Partition, wanted: Partition, *, replicates: bool) -> set[int]:
+        """Ranks whose state in memory is not what they need then; with ZeRO-1 it is not, if other ranks share it."""
         old, new = self.stages(before), self.stages(wanted)
-        if _units(old).get(rank) != _units(new).get(rank):
-            return False
-        return replicates or _holders(old, rank) == _holders(new, rank)
+        moving = _differing(_units(old), _units(new))
+        return moving if replicates else moving | _differing(_holders(old), _holders(new))
 
     def _go_over(
         self, joins: Mapping[int, Join], kept: Partition, wanted: Partition, reachable: Reachable
     ) -> Resume | Impossible:
         """From what was kept under another partition."""
-        old, new = _units(self.stages(kept)), _units(self.stages(wanted))
+        new = _units(self.stages(wanted))
+        keepers = _keepers(self.stages(kept), {*new.values()})
         reports = list(joins.values())
         held = held_everywhere(reports, reachable)
         steps = {step for listed in held.values() for step in listed} | {joined.live_step for joined in reports}
@@ -256,15 +260,15 @@ class Partitioner:
         missing: tuple[int, ...] = ()
         for step in sorted(steps - {NO_STEP}, reverse=True):
             sources: dict[int, Source] = {}
+            whole = {units for units, ranks in keepers.items() if all(step in held.get(one, ()) for one in ranks)}
             for rank, joined in joins.items():
-                keepers = [other for other, units in old.items() if not units.isdisjoint(new[rank])]
                 if joined.live_step == step:
                     sources[rank] = Source("live")
-                elif all(step in joined.held.get(keeper, frozenset()) for keeper in keepers):
+                elif all(step in joined.held.get(keeper, ()) for keeper in keepers[new[rank]]):
                     sources[rank] = Source("snapshot")
                 elif lenders := [other for other in joined.peers if other in joins and joins[other].live_step == step]:
                     sources[rank] = Source("peer", lenders[rank % len(lenders)])
-                elif all(step in held.get(keeper, frozenset()) for keeper in keepers):
+                elif new[rank] in whole:
                     sources[rank] = Source("parity")
                 elif step in joined.disk:
                     sources[rank] = Source("disk")
@@ -302,7 +306,6 @@ def _members(stages: Iterable[Stage]) -> frozenset[int]:
     return frozenset(rank for stage in stages for rank in stage.ranks)
 
 
-@lru_cache(KNOWN)  # asked for once for each rank
 def _units(stages: tuple[Stage, ...]) -> Units:
     """What each rank hosts."""
     found: dict[int, frozenset[int]] = {}
@@ -315,6 +318,20 @@ def _units(stages: tuple[Stage, ...]) -> Units:
     return found
 
 
-def _holders(stages: Iterable[Stage], rank: int) -> list[tuple[int, ...]]:
-    """With whom a rank holds what it has."""
-    return [stage.ranks for stage in stages if rank in stage.ranks]
+def _keepers(stages: Iterable[Stage], wanted: Iterable[frozenset[int]]) -> dict[frozenset[int], set[int]]:
+    """For each of these sets of units the ranks that host any of them."""
+    of_unit = dict(enumerate(stage.ranks for stage in stages for _ in range(stage.units)))
+    return {units: {rank for unit in units for rank in of_unit.get(unit, ())} for units in wanted}
+
+
+def _holders(stages: Iterable[Stage]) -> dict[int, list[tuple[int, ...]]]:
+    """With whom each rank holds what it has."""
+    found: dict[int, list[tuple[int, ...]]] = {}
+    for stage in stages:
+        for rank in stage.ranks:
+            found.setdefault(rank, []).append(stage.ranks)
+    return found
+
+
+def _differing(old: Mapping[int, object], new: Mapping[int, object]) -> set[int]:
+    return {rank for rank in old.keys() | new.keys() if old.get(rank) != new.get(rank)}

@@ -84,8 +84,9 @@ def stages(reports: Sequence[Join]) -> dict[int, int]:
 
 def stage_numbers(hosted: Mapping[int, Sequence[int]]) -> dict[int, int]:
     """Rank -> number of its stage: ranks that host the same units are one."""
-    different = sorted({tuple(sorted(units)) for units in hosted.values()})
-    return {rank: different.index(tuple(sorted(units))) for rank, units in hosted.items()}
+    ordered = {rank: tuple(sorted(units)) for rank, units in hosted.items()}
+    numbers = {units: number for number, units in enumerate(sorted({*ordered.values()}))}
+    return {rank: numbers[units] for rank, units in ordered.items()}
 
 
 def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: int) -> str:
@@ -106,10 +107,13 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
 def layout_of(reports: Sequence[Join]) -> UnitLayout:
     """All units of the model, from what the ranks say of theirs."""
     kinds: dict[int, str] = {}
+    ranks: dict[int, list[int]] = {}
     for report in reports:
         kinds |= report.units
+        for unit in report.units:
+            ranks.setdefault(unit, []).append(report.rank)
     units = range(max(kinds, default=-1) + 1)
-    holders = tuple(tuple(sorted(r.rank for r in reports if unit in r.units)) for unit in units)
+    holders = tuple(tuple(sorted(ranks.get(unit, ()))) for unit in units)
     return UnitLayout(tuple(kinds.get(unit, NO_STATE) for unit in units), holders)
 
 

@@ -195,7 +195,7 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
 
 
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
-    "layers that move count as live": (Partitioner, "_stays", lambda *_, **named: True),
+    "layers that move count as live": (Partitioner, "_moving", lambda *_, **named: set()),
     "the next coordinator recalls nothing": (Job, "recall", lambda *_: None),
     "a job shrinks below --min-ranks": (Job, "_may_go_on", lambda self, without: True),
     "nobody makes way for rank 0": (Job, "_makes_way", lambda *_: None),
