@@ -69,8 +69,11 @@ def parts(
     """
     sets = replica_sets(tuple(slots))
     rest: list[SlotInfo] = [slot for slot in slots if slot.replicas < 0]
+    of_set: dict[int, list[SlotInfo]] = {}
+    for slot in slots:
+        of_set.setdefault(slot.replicas, []).append(slot)
     for replicas in sorted(sets):
-        members = [slot for slot in slots if slot.replicas == replicas]
+        members = of_set[replicas]
         if len(sets[replicas]) >= redundancy.k + redundancy.m:
             part = _cut(members, [host for host in hosts if host.host in sets[replicas]], redundancy, beside)
             if all(group.cap_least <= redundancy.m for group in part):

@@ -127,7 +127,8 @@ def _weakest(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redunda
     fullest: Counter[str] = Counter()
     for row in rows:
         shards = [slot.host for slot, _ in row.data] + row.parity
-        fullest |= Counter(domain_of[host] for host in shards)
+        for domain, count in Counter(domain_of[host] for host in shards).items():  # |= would go over all domains
+            fullest[domain] = max(fullest[domain], count)
     name, count = min(fullest.items(), key=lambda item: (-item[1], item[0]))
     if count <= redundancy.m:
         return []
@@ -227,7 +228,10 @@ def decodable(
     held = {slot.slot: data.get(slot.slot, nothing) for slot in placement.slots}
     steps = nothing.union(*held.values(), *parity.values())
     possible = {slot: (steps if placement.stripes else held[slot]) for slot in held}
+    lacking = {slot for slot in held if held[slot] != steps}
     for stripe in placement.stripes:
+        if lacking.isdisjoint([chunk.slot for chunk in stripe.data]):
+            continue  # nothing of it has to be decoded
         shards: Counter[int] = Counter()
         for chunk in stripe.data:
             shards.update(held[chunk.slot])
