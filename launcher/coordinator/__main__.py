@@ -21,7 +21,7 @@ import os
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -36,6 +36,15 @@ from ..options import JobOptions
 from .job import Job
 from .protocol import CoordinatorProtocol
 from .server import Control
+
+SERVER: Final = (
+    ("grpc.so_reuseport", 0),
+    # Calls are taken one by one, and all hosts come at once. By default gRPC begins to cancel those that wait when they
+    # are 1,000, or after 30 s.
+    ("grpc.server.max_pending_requests", 20_000),
+    ("grpc.server.max_pending_requests_hard_limit", 20_000),
+    ("grpc.server_max_unrequested_time_in_server", 300),
+)
 
 
 class TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
@@ -96,7 +105,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
     if job is not None:
         job.book.reserved = arguments.hosts
-    server = grpc.aio.server(interceptors=[TokenCheck(token)], options=[("grpc.so_reuseport", 0)])
+    server = grpc.aio.server(interceptors=[TokenCheck(token)], options=SERVER)
     protocol = CoordinatorProtocol(arguments.world_size, job, options)
     control = Control(arguments.job, protocol, log, token)
     control_pb2_grpc.add_ControlServicer_to_server(control, server)

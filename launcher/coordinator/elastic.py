@@ -143,7 +143,7 @@ class ElasticMembership(Membership, ABC):
             self._coming |= {rank} & absent
             record = self.ranks[rank]
             record.host = index
-            actions += [] if self.together else [self._order(rank)]
+            actions += [] if self.together else self._orders([rank])
             moved = {"rank": rank, "incarnation": record.incarnation, "host": index}
             actions.append(Record({"event": "rank_moved", **moved}))
         if not self._starts or not self._can_start():
@@ -471,7 +471,7 @@ class ElasticMembership(Membership, ABC):
         for record in self.ranks.values():
             record.begin_anew()
             record.incarnation, record.alive, record.connected = incarnation, False, False
-        return [*actions, *([self.tell()] if self._min_ranks else []), self._order(0)]
+        return [*actions, *([self.tell()] if self._min_ranks else []), *self._orders([0])]
 
     def _can_start(self) -> bool:
         return self._waiting.keys() <= self._new() or self._may_go_on(self._waiting)
@@ -487,14 +487,19 @@ class ElasticMembership(Membership, ABC):
             actions += self._retire(now_ns, rank)
         return actions
 
-    def _order(self, rank: int) -> Adopt:
-        record = self.ranks[rank]
-        if not self.together:
-            return Adopt(record.host, rank, record.incarnation)
+    def _orders(self, ranks: Collection[int]) -> list[Action]:
+        """Have a process started for each of them."""
+        records = {rank: self.ranks[rank] for rank in ranks}
+        if not self.together or not ranks:
+            return [Adopt(record.host, rank, record.incarnation) for rank, record in records.items()]
         absent = self.absent()
         load = Counter(each.host for number, each in self.ranks.items() if number not in absent)
-        on_hosts = (load[record.host], sorted(load).index(record.host), len(load))
-        return Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts, load.total())
+        on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
+        size = load.total()
+        return [
+            Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts[record.host], size)
+            for rank, record in records.items()
+        ]
 
     def on_store(self, store: str) -> list[Action]:
         """The first of them has started, and the others find each other there."""
@@ -502,4 +507,4 @@ class ElasticMembership(Membership, ABC):
             return []  # the others have started there
         self.together, self._store = True, store
         absent = self.absent()
-        return [self._order(rank) for rank, record in self.ranks.items() if not record.alive and rank not in absent]
+        return self._orders([rank for rank, record in self.ranks.items() if not record.alive and rank not in absent])

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
@@ -59,6 +60,7 @@ class Job(ElasticMembership):
         self._settled: Placement | None = None  # that they know of; before, protectors keep to the one they have
         self._number = 0
         self._placements: list[Placement] = []
+        self._encoded: dict[int, tuple[Placement, Any]] = {}  # by number: the last ones told, and their messages
         self._current: Placement | None = None
         self._protected: tuple[int, int] = (-1, -1)  # placement, step
         self._rebuilding = (-1, 0)  # step, how many generations in a row were to rebuild it
@@ -123,7 +125,7 @@ class Job(ElasticMembership):
             for rank in sorted(given, reverse=True)[: max(0, over)]:  # its place was given to another one meanwhile
                 del given[rank]
                 self._gives_up(now_ns, rank)
-            actions += [self._order(rank) for rank in given if not self.together or self._store or not rank]
+            actions += self._orders([rank for rank in given if not self.together or self._store or not rank])
         actions += [*self._give_up_gone(now_ns), *self._place_waiting(now_ns), self.tell()]
         return [*actions, *self._form_if_waiting(now_ns), *([JobDone()] if self.is_over() else [])]
 
@@ -257,8 +259,8 @@ class Job(ElasticMembership):
         silent = [host for index, host in self.book.live().items() if host.connected and index not in told]
         left = [one.held for host in silent for one in host.held if one.partition == partition]
         data = united([*left, *(joined.under(partition) for joined in joins.values())])
-        for joined in joins.values():
-            for chunk in [one for one in joined.parity if one.partition == partition]:
+        for chunks, _ in groupby(joined.parity for joined in joins.values()):  # ranks of a host mostly report the same
+            for chunk in [one for one in chunks if one.partition == partition]:
                 held, where = parity.setdefault(chunk.placement, {}), (chunk.stripe, chunk.index)
                 held[where] = held.get(where, frozenset()) | chunk.steps
         found = dict(data)
@@ -311,7 +313,9 @@ class Job(ElasticMembership):
     def _settle(self) -> list[Action]:
         """What was proposed stands, if it is known to all that it must be known to."""
         quorum, book = self.quorum, self.book
-        if quorum.proposed is None or not quorum.is_learnt(book.live(), book.same(quorum.knowing()), book.dead()):
+        if quorum.proposed is None or quorum.waits(book.all):
+            return []
+        if not quorum.is_learnt(book.live(), book.same(quorum.knowing()), book.dead()):
             return []
         self._stands()
         form, self._held = self._held, None
@@ -386,14 +390,21 @@ class Job(ElasticMembership):
             incarnations={rank: record.incarnation for rank, record in self.ranks.items()},
             holders={rank: record.host for rank, record in self.ranks.items() if rank not in self._waiting},
             hosts=tuple(replace(host) for host in self.book.all.values()),
-            placements=tuple(map(placement_message, self._placements)),
+            placements=tuple(map(self._message, self._placements)),
             before=self.quorum.before,
             term=self.term,
             together=self.together,
             partitions=tuple(self.partitioner.known.values()),
         )
-        settled = placement_message(self._settled) if self._settled is not None else None
+        settled = self._message(self._settled) if self._settled is not None else None
         return Tell(cluster, Topology(self._number, self.book.protectors(), settled), tuple(self.book.live()))
+
+    def _message(self, placement: Placement) -> Any:
+        """Made once: it is as long as the job is large, and in every cluster state."""
+        if self._encoded.get(placement.number, (None,))[0] is not placement:
+            self._encoded = dict([*self._encoded.items()][-PLACEMENTS_KEPT:])
+            self._encoded[placement.number] = placement, placement_message(placement)
+        return self._encoded[placement.number][1]
 
     def status(self) -> dict[str, Any]:
         """Everything `holdfast status` shows, as plain values."""

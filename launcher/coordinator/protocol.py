@@ -66,6 +66,9 @@ from .quorum import Ask, Elected, Election, Try
 
 ELECT_NS: Final = 3_000_000_000
 """How long whoever calls waits for somebody to be in charge here."""
+INFORM_NS: Final = 4_000_000
+"""For each host, between two cluster states before the first generation: hundreds that were told with every beat
+would leave no time to hear those that still come."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +137,7 @@ class CoordinatorProtocol:
         self._asking: list[RankCaller | AgentCaller] = []  # while nobody is in charge here
         self._election = Election()
         self._probed: dict[int, float] = {}  # host -> when it may be probed again; never before it has answered
-        self._beat_ns = 0
+        self._beat_ns = self._inform_ns = 0
         self._topology = Topology(-1, {})
         self._untold: Tell | None = None
         self._out: list[Output] = []
@@ -205,7 +208,9 @@ class CoordinatorProtocol:
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
             self._beat_ns = now_ns + BEAT_NS
-            self._inform()
+            if self._inform_ns <= now_ns:
+                self._inform_ns = now_ns + len(self.agents) * INFORM_NS
+                self._inform()
             self._tell(self.agents, Beat(self.job is not None and self.job.is_alone(now_ns)))
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
@@ -369,7 +374,7 @@ class CoordinatorProtocol:
                     assert self.job is not None
                     self._tell((host,), AgentWelcome(host, fenced, self.job.term))
                 case Tell():
-                    # Before a generation was formed nobody can be elected by it: with the next beat, for all that come.
+                    # Before a generation was formed nobody can be elected by it: with a later beat, for all that come.
                     self._untold = action
                     if action.cluster.members:
                         self._inform()

@@ -56,6 +56,7 @@ class JointQuorum:
     proposed: Voters | None = None
     since: int = 0  # number of the cluster state that proposed it
     learnt: dict[int, int] = field(default_factory=dict)  # host -> number of the newest state that its agent has
+    _unseen: list[int] = field(default_factory=list)  # hosts of what is proposed that waits() has not passed yet
 
     @property
     def newest(self) -> Voters:
@@ -71,7 +72,7 @@ class JointQuorum:
 
     def propose(self, voters: Voters, number: int) -> None:
         """The cluster state `number` is the first to tell of these members."""
-        self.proposed, self.since = voters, number
+        self.proposed, self.since, self._unseen = voters, number, [*{*voters.values()}]
         # The first of all: whoever is told may elect by it from then on, so it has a say from then on.
         self.standing = self.standing or (voters,)
 
@@ -88,6 +89,15 @@ class JointQuorum:
         assert self.proposed is not None
         concerned = {host for voters in (*self.standing, self.proposed) for host in voters.values()}
         return {host for host in concerned.intersection(live) if self.learnt.get(host, -1) < self.since}
+
+    def waits(self, hosts: Mapping[int, Host]) -> bool:
+        """True if some host is known to be `missing`. Each agent's answer asks this, so it does not go over all."""
+        while self._unseen:
+            index = self._unseen[-1]
+            if index in hosts and not hosts[index].lost and self.learnt.get(index, -1) < self.since:
+                return True
+            self._unseen.pop()
+        return False
 
     def is_learnt(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
         """Whether what is proposed may stand. `know`: all numbers of the agents that have learnt it."""

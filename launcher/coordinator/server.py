@@ -34,7 +34,7 @@ from .protocol import CoordinatorProtocol, End, Output, Send
 from .relay import Lines, Relay, read_stream
 
 PROBE_S: Final = 1.0
-TICK_S: Final = 0.005
+TICK_S: Final = 0.02
 """How much later than it wants to be called on_tick may be: all that it waits for takes much longer."""
 
 

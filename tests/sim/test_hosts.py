@@ -344,7 +344,10 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
     "who is silent counts as dead": (anything, who_leads(silence_is_death)),
     "whoever is there decides": (anything, who_leads(anybody)),
     "shards of any step will do": (anything, [(job_module, "decodable", any_step_will_do)]),
-    "ranks act on what nobody has learnt": (apart, [(JointQuorum, "is_learnt", lambda *_: True)]),
+    "ranks act on what nobody has learnt": (
+        apart,
+        [(JointQuorum, "waits", lambda *_: False), (JointQuorum, "is_learnt", lambda *_: True)],
+    ),
     "only the newest members are asked": (apart, [(quorum_module, "configurations", the_newest_alone)]),
     "who is cut off speaks for the dead": (orphan, [(quorum_module, "may_elect", the_fenced_speak_for_the_dead)]),
     "who ended its ranks has no say": (silent, [(quorum_module, "_numbers", by_number)]),
