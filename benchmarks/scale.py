@@ -53,6 +53,8 @@ ON_HOST: Final = 8
 REPLICAS: Final = 8
 UNITS: Final = 2
 """Of each stage."""
+IMAGE_BYTES: Final = 1 << 28
+"""Of a snapshot: an eighth of its stage's state."""
 STEP: Final = 1000
 TOKEN: Final = "scale"
 ADDRESS_BYTES: Final = 30
@@ -183,6 +185,12 @@ class Rank:
         self._next, self._trained = envelope(pb.RankMessage, new), envelope(pb.RankMessage, trained)
         self._rank, self._told = trained.rank, told
 
+    def holds(self, parity: list[Any]) -> None:
+        """Its host has these chunks."""
+        for message in (self._next, self._trained):
+            del message.join.parity[:]
+            message.join.parity.extend(parity)
+
     def hear(self, order: Any) -> Any:
         """Its answer to an order, or None."""
         match order.WhichOneof("body"):
@@ -200,8 +208,11 @@ class Rank:
 class Crowd:
     """Some hosts with their agents and ranks, in one process."""
 
-    def __init__(self, address: str, world_size: int, hosts: range, *, direct: bool) -> None:
+    def __init__(self, address: str, world_size: int, hosts: range, *, direct: bool, parity: bool) -> None:
         """`direct`: every rank has a connection of its own, as those of the first host do."""
+        self._image_bytes = IMAGE_BYTES if parity else 0
+        self._parity: dict[int, list[Any]] = {}
+        self._processes: dict[int, Rank] = {}
         self._address, self._world_size, self._hosts, self._direct = address, world_size, hosts, direct
         self.traffic: Counter[str] = Counter()
         self._agents: dict[int, Stream] = {}
@@ -214,20 +225,23 @@ class Crowd:
         self.generation = 0
 
     async def start(self) -> None:
-        """Every agent says hello, then every rank."""
-        for host in self._hosts:
-            self._agents[host] = agent = Stream(self._address, "AgentSession", self.traffic)
-            own, port = range(host * ON_HOST, (host + 1) * ON_HOST), f"127.0.0.1:{host + 1}"
-            told = Host(host, f"host-{host}", "127.0.0.1", liveness_port=port, coordinator=port, capacity=2 * ON_HOST)
-            ranks = tuple(RankStarted(rank, 0, 1, "fresh") for rank in own)
-            await agent.say(envelope(pb.AgentMessage, AgentHello(told, ranks, self._world_size)))
-            self._spawn(self._follow(agent))
-            if not self._direct:
-                self._relays[host] = relay = Relayed(Stream(self._address, "HostSession", self.traffic))
-                self._spawn(relay.send())
-                self._spawn(relay.receive())
-            for rank in own:
-                self._spawn(self._live(rank, 0))
+        """All hosts come at once."""
+        await asyncio.gather(*map(self._start, self._hosts))
+
+    async def _start(self, host: int) -> None:
+        """Its agent says hello, then every rank."""
+        self._agents[host] = agent = Stream(self._address, "AgentSession", self.traffic)
+        own, port = range(host * ON_HOST, (host + 1) * ON_HOST), f"127.0.0.1:{host + 1}"
+        told = Host(host, f"host-{host}", "127.0.0.1", liveness_port=port, coordinator=port, capacity=2 * ON_HOST)
+        ranks = tuple(RankStarted(rank, 0, 1, "fresh") for rank in own)
+        await agent.say(envelope(pb.AgentMessage, AgentHello(told, ranks, self._world_size)))
+        self._spawn(self._follow(agent))
+        if not self._direct:
+            self._relays[host] = relay = Relayed(Stream(self._address, "HostSession", self.traffic))
+            self._spawn(relay.send())
+            self._spawn(relay.receive())
+        for rank in own:
+            self._spawn(self._live(rank, 0))
 
     def _spawn(self, work: Any) -> None:
         task = asyncio.create_task(work)
@@ -247,12 +261,28 @@ class Crowd:
                 case "cluster" | "change" as body:
                     state = order.cluster if body == "cluster" else order.change.news
                     await agent.say(pb.AgentMessage(learnt=pb.Learnt(term=state.term, number=state.number)))
+                case "topology" if order.topology.HasField("placement") and not self._parity:
+                    self._keep(order.topology.placement)
                 case "beat":
                     await agent.say(pb.AgentMessage(beat=pb.Beat()))
 
+    def _keep(self, placement: Any) -> None:
+        """Every host has the parity that it is to keep, of the steps that it has snapshots of."""
+        for number, stripe in enumerate(placement.stripes):
+            for index, host in enumerate(stripe.parity):
+                chunk = pb.HeldParity(placement=placement.number, stripe=number, index=index, steps=[STEP - 1, STEP])
+                self._parity.setdefault(host, []).append(chunk)
+        for rank, process in self._processes.items():
+            process.holds(self._parity.get(rank // ON_HOST, []))
+
     async def _live(self, rank: int, incarnation: int) -> None:
         """A process of a rank begins."""
-        process, host = Rank(report(rank, incarnation, self._world_size), self._is_told), rank // ON_HOST
+        trained, host = (
+            replace(report(rank, incarnation, self._world_size), image_bytes=self._image_bytes),
+            rank // ON_HOST,
+        )
+        self._processes[rank] = process = Rank(trained, self._is_told)
+        process.holds(self._parity.get(host, []))
         stream = Stream(self._address, "RankSession", self.traffic) if self._direct else None
         self._ranks[rank] = line = stream or self._relays[host].open(process)
         await line.say(envelope(pb.RankMessage, Hello(rank, incarnation, 1, host, self._world_size)))
@@ -296,17 +326,17 @@ class Crowd:
                 await stream.say(message)
 
 
-async def crowd_main(pipe: Connection, address: str, world_size: int, hosts: range, direct: bool) -> None:
+async def crowd_main(pipe: Connection, address: str, world_size: int, hosts: range, **how: bool) -> None:
     """Do what this benchmark's first process says."""
-    crowd, loop = Crowd(address, world_size, hosts, direct=direct), asyncio.get_running_loop()
+    crowd, loop = Crowd(address, world_size, hosts, **how), asyncio.get_running_loop()
     while (order := await loop.run_in_executor(None, pipe.recv)) is not None:
         name, *arguments = order
         pipe.send(await getattr(crowd, name)(*arguments))
 
 
-def crowd_process(pipe: Connection, address: str, world_size: int, hosts: range, direct: bool) -> None:
+def crowd_process(pipe: Connection, address: str, world_size: int, hosts: range, **how: bool) -> None:
     """Entry point of a process with emulated hosts."""
-    asyncio.run(crowd_main(pipe, address, world_size, hosts, direct))
+    asyncio.run(crowd_main(pipe, address, world_size, hosts, **how))
     os._exit(0)  # without taking a thousand connections down
 
 
@@ -329,7 +359,7 @@ def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[by
         return process, json.loads(lines.readline())["address"]
 
 
-def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> dict[str, Any]:
+def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[str, Any]:
     """Lose a rank that many times."""
     with tempfile.TemporaryDirectory() as folder:
         coordinator, address = start_coordinator(world_size, folder)
@@ -338,8 +368,8 @@ def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> di
         pipes, crowds, spawn = [], [], multiprocessing.get_context("spawn")
         for start, stop in itertools.pairwise(edges):
             mine, theirs = spawn.Pipe()
-            arguments = (theirs, address, world_size, range(start, stop), direct)
-            crowds.append(spawn.Process(target=crowd_process, args=arguments, daemon=True))
+            arguments = (theirs, address, world_size, range(start, stop))
+            crowds.append(spawn.Process(target=crowd_process, args=arguments, kwargs=how, daemon=True))
             crowds[-1].start()
             pipes.append(mine)
 
@@ -378,7 +408,8 @@ def measure(world_size: int, rounds: int, processes: int, *, direct: bool) -> di
     return {
         "benchmark": "scale",
         "ranks": world_size,
-        "connections": "ranks" if direct else "hosts",
+        "connections": "ranks" if how["direct"] else "hosts",
+        "parity": how["parity"],
         "rounds": rounds,
         **{f"{name}_ms": spread(values, 1) for name, values in found.items()},
         "start_ms": round(start_ms),
@@ -393,11 +424,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--direct", action="store_true", help="every rank has a connection of its own")
+    parser.add_argument(
+        "--parity", action="store_true", help="hosts keep parity, and each rank reports that of its own"
+    )
     add_markdown(parser)
     arguments = parser.parse_args()
     results, rows = Report(arguments.markdown, "One rank of many is lost"), []
     for world_size in arguments.ranks:
-        found = measure(world_size, arguments.rounds, arguments.processes, direct=arguments.direct)
+        found = measure(
+            world_size, arguments.rounds, arguments.processes, direct=arguments.direct, parity=arguments.parity
+        )
         results.line(found)
         times = shown(found["alone_ms"], " ms"), shown(found["wall_ms"], " ms"), f"{found['start_ms']} ms"
         rows.append([world_size, found["bytes_a_rank"], *times])
