@@ -386,7 +386,7 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
         found: dict[str, list[float]] = {"wall": [], "alone": []}
         traffic: Counter[str] = Counter()
         for number in range(rounds):
-            time.sleep(0.5)  # what is said after a recovery is heard
+            time.sleep(max(0.5, world_size / 2048))  # what is said after a recovery is heard
             rank = (number * 37 + 5) % world_size
             host = rank // ON_HOST
             crowd = next(i for i in range(processes) if edges[i] <= host < edges[i + 1])
