@@ -325,8 +325,8 @@ class Form:
     """First and last rank of each run of those that are in it, as a rank is told; empty: `members` lists them all."""
     addresses: Mapping[int, bytes] = field(default_factory=dict)
     """Of those that the rank which is told talks to, as far as they are new to it."""
-    links: tuple[frozenset[int], ...] = local(())
-    """Whose addresses each of `members` is told."""
+    links: Mapping[int, frozenset[int]] | None = local(None)
+    """Rank -> whose addresses it is told, if any."""
 
     @property
     def ranks(self) -> tuple[int, ...]:
