@@ -10,9 +10,9 @@ the batch. It is installed once, in an environment of its own (environments.py).
 Holdfast's before the loss; `over_torchft` is Holdfast's over torchft's, both after it. Prints JSON lines.
 
 Goals: 2x2: at once >= 0.5, within 10 s >= 0.70 (at most 0.75); 4x2: >= 0.82 (at most 0.875); back: >= 0.98; >= 1.35
-times torchft's answer. Layers move inside the switch: `pause_s` is what that step takes beyond a step (goal 0.3 s), and
-`next_steps` the time of the three after it over that of later ones (goal 1.10). `back_cpu` is rank 0's processor time a
-step once the rank is back, over that before the loss.
+times torchft's answer. `pause_s`: what the first step under the new partition takes beyond a later one, switch included
+(goal 0.3 s). `moving_step`: that step from the end of the switch, while the moments move, over a later one; `next_steps`:
+the three after it (goals 1.10). `moved_mb` went from rank to rank. `back_pause_s`: the pause when the rank is back.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
     lost = stages * replicas - 1
     orders = {LOST_AT: f"gone {lost}", BACK_AT: f"back {lost},await {lost}"}
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, STEPS, orders)
-    times, cpu = ({row[0]: row[column] for row in steps} for column in (1, 2))
+    times = {step: at for step, at, _ in steps}
     (recovery,) = [event for event in events if event["event"] == "recovery"]
     over = [event for event in events if event["event"] == "repartition"]
     divided, back = over[0]["first_step"], over[-1]["first_step"]
@@ -165,10 +165,12 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
         else float("nan"),
         "divided_after_s": (times[divided] - times[recovery["first_step"]]) / 1e9,
         "pause_s": (times[divided] - times[divided - 1]) / 1e9 - after,
+        "moving_step": over[0]["resume_ms"] / 1e3 / after,
+        "moved_mb": over[0]["sources"].get("peer", {}).get("bytes", 0) / 1e6,
         "next_steps": (times[divided + 3] - times[divided]) / 3e9 / after,
         "divided": before / after,
         "back": before / step_s(times, back + 1, STEPS),
-        "back_cpu": step_s(cpu, back + 1, STEPS) / step_s(cpu, 5, LOST_AT - 1),
+        "back_pause_s": (times[back] - times[back - 1]) / 1e9 - step_s(times, back + 1, STEPS),
         "torchft_before": whole * before / MICROBATCHES,
         "torchft_recovery_ms": next_step_s * 1e3,
         "torchft": dropped * before / MICROBATCHES,

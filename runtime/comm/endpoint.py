@@ -112,6 +112,8 @@ class Endpoint:
         """The generation is over: what is still being sent is cut off, with its connection."""
         with self._changed:
             for rank in [rank for rank, connection in self._outgoing.items() if connection.busy]:
+                if not self._outgoing[rank].address:  # it was never reached: its address is asked for again
+                    self._known.pop(rank, None)
                 self._outgoing.pop(rank).close()
             self._changed.notify_all()
 
