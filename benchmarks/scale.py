@@ -188,8 +188,8 @@ class Rank:
     def holds(self, parity: list[Any]) -> None:
         """Its host has these chunks."""
         for message in (self._next, self._trained):
-            del message.join.parity[:]
-            message.join.parity.extend(parity)
+            del message.join.parity.chunks[:]
+            message.join.parity.chunks.extend(parity)
 
     def hear(self, order: Any) -> Any:
         """Its answer to an order, or None."""

@@ -11,8 +11,8 @@ Holdfast's before the loss; `over_torchft` is Holdfast's over torchft's, both af
 
 Goals: 2x2: at once >= 0.5, within 10 s >= 0.70 (at most 0.75); 4x2: >= 0.82 (at most 0.875); back: >= 0.98; >= 1.35
 times torchft's answer. `pause_s`: what the first step under the new partition takes beyond a later one, switch included
-(goal 0.3 s). `moving_step`: that step from the end of the switch, while the moments move, over a later one; `next_steps`:
-the three after it (goals 1.10). `moved_mb` went from rank to rank. `back_pause_s`: the pause when the rank is back.
+(goal 0.3 s). `moving_step`: that step from the end of the switch, while the moments move, over a later one;
+`next_steps`: the three after it (goals 1.10). `moved_mb` went from rank to rank. `back_pause_s`: when the rank is back.
 """
 
 from __future__ import annotations

@@ -8,21 +8,18 @@ what is read is equal to what was written, but for fields that are `local` (mess
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
-from operator import methodcaller
 from types import NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from .gen import control_pb2 as pb
-from .messages import HeldBefore, HeldParity
 from .plan import Partition
 
 Value = TypeVar("Value")
 RECENT: Final = 64
 """Messages of one kind whose values are kept: more than one Join has different ones."""
-_BYTES: Final = methodcaller("SerializeToString")
 
 
 def envelope(kind: Any, value: Any) -> Any:
@@ -50,7 +47,7 @@ def to_proto(value: Any) -> Any:
     kind: Any = type(value)
     message = getattr(pb, kind.__name__)
     types = message.DESCRIPTOR.fields_by_name
-    return message(**{one: _write(types[one].message_type, getattr(value, one)) for one, *_ in _sent(kind)})
+    return message(**{one: _field(types[one], getattr(value, one)) for one, *_ in _sent(kind)})
 
 
 def of_proto(kind: type[Value], message: Any) -> Value:
@@ -79,7 +76,12 @@ def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
         name: get_args(hint)[0] if NoneType in get_args(hint) else hint for name, hint in get_type_hints(kind).items()
     }
     names = [one.name for one in fields(kind) if one.metadata.get("sent", True)]
-    return [(name, _reader(hints[name]), types[name].has_presence) for name in names]
+    return [(name, _reader(hints[name], inner=not types[name].is_repeated), types[name].has_presence) for name in names]
+
+
+def _field(descriptor: Any, item: Any) -> Any:
+    """A collection in a field that is not repeated is wrapped, like one inside another."""
+    return (_write if descriptor.is_repeated else _element)(descriptor.message_type, item)
 
 
 def _write(kind: Any, item: Any) -> Any:
@@ -110,7 +112,7 @@ def _plain(item: Any) -> Any:
 
 @cache
 def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
-    """Makes of a field what a value has in it that is of type `hint`. `inner`: of an element; see _element."""
+    """Makes of a field what a value has in it that is of type `hint`. `inner`: it is wrapped; see _element."""
     if hint is Partition:
         return _once(partial(of_proto, hint))
     if is_dataclass(hint):
@@ -126,8 +128,6 @@ def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
         return lambda items: {key: one(items[key]) for key in items}
     if one is _plain:
         return lambda items: outer(items[:])
-    if types[0] in (HeldParity, HeldBefore):
-        return _once(lambda items: outer(map(one, items[:])), _bytes_of_each)
     return lambda items: outer(map(one, items[:]))
 
 
@@ -135,16 +135,12 @@ def _only_field(read: Callable[[Any], Any], message: Any) -> Any:
     return read(getattr(message, message.DESCRIPTOR.fields[0].name))
 
 
-def _bytes_of_each(messages: Any) -> tuple[bytes, ...]:
-    return tuple(map(_BYTES, messages[:]))
-
-
-def _once(read: Callable[[Any], Any], key: Callable[[Any], Hashable] = _BYTES) -> Callable[[Any], Any]:
+def _once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Reads what equals something recent only once: ranks report the same steps, parity and partitions."""
-    recent: dict[Hashable, Any] = {}
+    recent: dict[bytes, Any] = {}
 
     def reader(message: Any) -> Any:
-        data = key(message)
+        data = message.SerializeToString()
         if (value := recent.get(data)) is None:
             if len(recent) >= RECENT:
                 recent.clear()

@@ -88,13 +88,6 @@ class Hello(_message.Message):
 
 class Join(_message.Message):
     __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "told_step", "units", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form")
-    class HeldEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: Steps
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Steps, _Mapping]] = ...) -> None: ...
     class UnitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -139,8 +132,8 @@ class Join(_message.Message):
     LAST_FORM_FIELD_NUMBER: _ClassVar[int]
     rank: int
     live_step: int
-    peers: _containers.RepeatedScalarFieldContainer[int]
-    held: _containers.MessageMap[int, Steps]
+    peers: Ranks
+    held: Slots
     disk: _containers.RepeatedScalarFieldContainer[int]
     ready_step: int
     told_step: int
@@ -151,13 +144,13 @@ class Join(_message.Message):
     compute: str
     until: int
     image_bytes: int
-    parity: _containers.RepeatedCompositeFieldContainer[HeldParity]
+    parity: Chunks
     recovery: str
     trainer: int
     inexact_since: int
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     held_under: int
-    before: _containers.RepeatedCompositeFieldContainer[HeldBefore]
+    before: Earlier
     stages: _containers.RepeatedCompositeFieldContainer[Stage]
     costs: _containers.MessageMap[int, UnitCost]
     replicates: bool
@@ -165,7 +158,7 @@ class Join(_message.Message):
     links: _containers.RepeatedScalarFieldContainer[int]
     address_since: int
     last_form: int
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Iterable[int]] = ..., held: _Optional[_Mapping[int, Steps]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., told_step: _Optional[int] = ..., units: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Iterable[_Union[HeldParity, _Mapping]]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, UnitCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., told_step: _Optional[int] = ..., units: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, UnitCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ...) -> None: ...
 
 class Stage(_message.Message):
     __slots__ = ("units", "ranks", "microbatches")
@@ -213,6 +206,37 @@ class Steps(_message.Message):
     STEPS_FIELD_NUMBER: _ClassVar[int]
     steps: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, steps: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class Ranks(_message.Message):
+    __slots__ = ("ranks",)
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class Slots(_message.Message):
+    __slots__ = ("slots",)
+    class SlotsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: Steps
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Steps, _Mapping]] = ...) -> None: ...
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    slots: _containers.MessageMap[int, Steps]
+    def __init__(self, slots: _Optional[_Mapping[int, Steps]] = ...) -> None: ...
+
+class Chunks(_message.Message):
+    __slots__ = ("chunks",)
+    CHUNKS_FIELD_NUMBER: _ClassVar[int]
+    chunks: _containers.RepeatedCompositeFieldContainer[HeldParity]
+    def __init__(self, chunks: _Optional[_Iterable[_Union[HeldParity, _Mapping]]] = ...) -> None: ...
+
+class Earlier(_message.Message):
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[HeldBefore]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class HeldParity(_message.Message):
     __slots__ = ("placement", "stripe", "index", "steps", "partition")
