@@ -87,10 +87,10 @@ def _describe_exactness(found: dict[str, Any]) -> list[str]:
 
 
 def _describe_stages(state: dict[str, Any]) -> list[str]:
-    """Who trains what, where that is not as the script says."""
+    """Who trains what."""
     return [
         f"layers {row['layers']}: rank "
-        + ", ".join(f"{rank} ({n} microbatches)" for rank, n in zip(row["ranks"], row["microbatches"], strict=True))
+        + ", ".join(map("{} ({} microbatches, load {:.0%})".format, row["ranks"], row["microbatches"], row["load"]))
         for row in state.get("stages", [])
     ]
 

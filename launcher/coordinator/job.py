@@ -418,7 +418,8 @@ class Job(ElasticMembership):
 
         lost = [index for index, host in self.book.all.items() if host.lost]
         found["redundancy"] = redundancy_row(self._current, self._protected, lost)
-        found["stages"] = stage_rows(() if self.together else self.partitioner.now.stages)
+        plan = () if self.together else self.partitioner.stages(self.partitioner.now)
+        found["stages"] = stage_rows(plan, self.partitioner.loads())
         found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.partitioner.stragglers.slow)]
         return found
 

@@ -97,6 +97,16 @@ class Partitioner:
         mean = sum(known) / len(known) if known else 1.0
         return Costs(tuple(one or mean for one in seconds), tuple(cost.nbytes for cost in found))
 
+    def loads(self) -> dict[int, float]:
+        """Rank -> the time that its layers and microbatches take, as a part of that of the busiest rank."""
+        seconds, speeds, work = iter(self._costs().seconds), self.stragglers.speeds(), dict[int, float]()
+        for stage in self.stages(self.now):
+            once = sum(next(seconds, 1.0) for _ in range(stage.units))  # rank 0 may not have told the layers yet
+            for rank, microbatches in zip(stage.ranks, stage.microbatches, strict=True):
+                work[rank] = work.get(rank, 0.0) + once * microbatches / speeds.get(rank, 1.0)
+        most = max(work.values(), default=1.0)
+        return {rank: round(own / most, 2) for rank, own in work.items()}
+
     # ---- who trains what ------------------------------------------------------------------------------
 
     def better(self) -> tuple[Stage, ...] | None:

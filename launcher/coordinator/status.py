@@ -29,12 +29,14 @@ def host_rows(hosts: Iterable[Host], holders: Mapping[int, int]) -> list[dict[st
     ]
 
 
-def stage_rows(stages: Iterable[Stage]) -> list[dict[str, object]]:
+def stage_rows(stages: Iterable[Stage], loads: Mapping[int, float]) -> list[dict[str, object]]:
     """One row a stage of a partition."""
     rows, begin = list[dict[str, object]](), 0
     for stage in stages:
-        layers = f"{begin}-{begin + stage.units - 1}"
-        rows.append({"layers": layers, "ranks": list(stage.ranks), "microbatches": list(stage.microbatches)})
+        layers, load = f"{begin}-{begin + stage.units - 1}", [loads[rank] for rank in stage.ranks]
+        rows.append(
+            {"layers": layers, "ranks": list(stage.ranks), "microbatches": list(stage.microbatches), "load": load}
+        )
         begin += stage.units
     return rows
 

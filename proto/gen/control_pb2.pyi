@@ -929,14 +929,16 @@ class StragglerRow(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., host: _Optional[str] = ..., slowdown: _Optional[float] = ...) -> None: ...
 
 class StageRow(_message.Message):
-    __slots__ = ("layers", "ranks", "microbatches")
+    __slots__ = ("layers", "ranks", "microbatches", "load")
     LAYERS_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     MICROBATCHES_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     layers: str
     ranks: _containers.RepeatedScalarFieldContainer[int]
     microbatches: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, layers: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
+    load: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, layers: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ..., microbatches: _Optional[_Iterable[int]] = ..., load: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Exactness(_message.Message):
     __slots__ = ("exact", "inexact_since", "inexact_recoveries", "last")

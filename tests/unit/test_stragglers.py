@@ -67,9 +67,11 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
     assert event(actions, "straggler") == {"event": "straggler", "rank": 2, "host": "host2", "slowdown": 3.0}
     assert paced.job.partitioner.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
     assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", paced.job.status())
+    assert "1 (5 microbatches, load 100%), 2 (1 microbatches, load 60%)" in describe("job", "", paced.job.status())
     assert event(paced.report([1, 1, 1, 1], 50), "straggler")["slowdown"] == 1.0
     assert paced.job.partitioner.now.stages == ()
     assert paced.job.status()["stragglers"] == []
+    assert [row["load"] for row in paced.job.status()["stages"]] == [[1.0] * 4]
 
 
 @pytest.mark.parametrize("slowdown", [3, 1000])
