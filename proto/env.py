@@ -13,6 +13,7 @@ PRELOADED: Final = "HOLDFAST_PRELOADED"  # so many modules were loaded before th
 RUN_DIR: Final = "HOLDFAST_RUN_DIR"  # where the event record lies
 ADDRESS: Final = "HOLDFAST_ADDRESS"  # where ranks of other hosts reach this host
 HOST: Final = "HOLDFAST_HOST"  # number of the host in the job
+MIN_RANKS: Final = "HOLDFAST_MIN_RANKS"  # ranks that the job may shrink to; unset: it is not elastic
 MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset: it does not grow
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints

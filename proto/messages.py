@@ -132,6 +132,8 @@ class Join:
     """Generation of the first Form that it got with this address; 0: none yet."""
     last_form: int = 0
     """Generation of the last Form that it got with this address: what it knows of `links` is of then."""
+    by_hand: str = ""
+    """What its loop has lately set in the optimizer's groups (runtime/adjust.py), for the others if it leaves."""
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps wholly copied under that partition."""
@@ -327,6 +329,8 @@ class Form:
     """Of those that the rank which is told talks to, as far as they are new to it."""
     links: Mapping[int, frozenset[int]] | None = local(None)
     """Rank -> whose addresses it is told, if any."""
+    by_hand: tuple[str, ...] = ()
+    """Of ranks that have just left: see Join."""
 
     @property
     def ranks(self) -> tuple[int, ...]:

@@ -49,7 +49,7 @@ from .recovery.lossy import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .scaler import LossScaler
 from .state import ModelState, build_unit, check_layers, kind_of, resting
-from .ties import Tie, agree, equalise, exchange_ties, find_ties, living, refuse_parts, separate
+from .ties import Tie, agree, equalise, exchange_ties, find_ties, living, refuse_parts, reunite, separate
 from .undo import Undo
 from .validation import Validation
 
@@ -98,10 +98,12 @@ class Engine:
         self.device = choose_device(config.device, identity.local_rank)
         self.scaler = LossScaler(config.loss_scale)
         self.roll_forward = RollForward()
+        self.adjustments = Adjustments()
         self.numerics = Numerics(config.seed, config.exact, config.autocast, config.checkpoint_activations)
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
         self._group: Group | None = None
+        self._movable = False  # the optimizer was seen to keep its state by parameter
         self._counted: set[tuple[int, str]] = set()  # parameters whose norm no rank before this one brings
         self._trained_ties: tuple[Tie, ...] = ()
         # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
@@ -130,7 +132,7 @@ class Engine:
         self.outside = Outside(modules)
         if config.zero:
             self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0)
-        self.adjustments = Adjustments(self.state)
+        self.adjustments.watch(self.state)
         boosts = Boosts(self.state.optimizer, self.state.by_unit, config.neighbours, lambda: self.step)
         self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
 
@@ -167,10 +169,8 @@ class Engine:
                 self.forget()
             if warn is not None:
                 warn(mine)
-            adjustments = self.adjustments
             self._host(self._let_go(mine), filled=not step)
             self._proven.update(self.plan.hosted(self.rank))
-            self.adjustments.take_over(adjustments)
         self._lay_out()
         return True
 
@@ -179,6 +179,7 @@ class Engine:
         tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
         if self.state.optimizer is not None:
             self.state.optimizer.state.clear()
+        reunite(self.ties, self.state.modules)
         for unit in self.state.modules.keys() - staying:
             self.state.modules[unit].to("cpu")  # it may be the script's, also if a function gave it, and come back
         made = {unit for unit in staying if not isinstance(self.layers[unit], torch.nn.Module)} - tied
@@ -245,11 +246,12 @@ class Engine:
 
     # ---- a generation -------------------------------------------------------------------------------
 
-    def attach(self, group: Group, holdings: Holdings) -> tuple[str, list[Holdings]]:
+    def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
         """Train over `group` from now on, once all ranks agree on where they are (raises ConfigError if not).
 
         Parameters' names are exchanged too: the norm adds them in one order; and what each rank holds of the state.
-        Returns what is not exact from here on, and the holdings of all.
+        `left`: Adjustments.parting() of ranks that have left. Returns what is not exact from here on, and the holdings
+        of all.
         """
         self._group = group
         self._executor.attach(group)
@@ -259,7 +261,7 @@ class Engine:
         data = self.feed.tell(self.step)
         names = [f"{unit}.{name}" for unit, name in self._worked]
         layers: dict[str, Any] = {"names": names, "parts": self._take_parts(), "gate": self.gate()}
-        layers |= {"outside": self.outside.names}
+        layers |= {"outside": self.outside.names, "by_hand": self.adjustments.tell(self.step)}
         layers |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
         self._lease.renew(Phase.WAITING)
         rows = group.allgather_bytes(json.dumps(layers).encode())
@@ -277,9 +279,15 @@ class Engine:
         check_position({rank: row["gate"] for rank, row in told.items()})
         check_settings({rank: row["groups"] for rank, row in told.items()}, self._trained_ties)
         other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
-        if forgotten := sorted({name for row in everybody for name in row["outside"]}):
-            other = "; ".join([*filter(None, [other]), f"no snapshot keeps {', '.join(forgotten)}"])
-        if other:
+        by_hand, groups = ([one for row in everybody for one in row[key]] for key in ("by_hand", "groups"))
+        by_hand += [one for text in left for one in json.loads(text)]
+        forgotten = ", ".join(sorted({name for row in everybody for name in row["outside"]}))
+        notes = (
+            other,
+            self.adjustments.agree(self.step, by_hand, groups),
+            forgotten and f"no snapshot keeps {forgotten}",
+        )
+        if other := "; ".join(filter(None, notes)):
             self.lossy.began(self.step + 1)
         return other, [Holdings(*held) for _, held in own.values()]
 
@@ -382,13 +390,16 @@ class Engine:
             with rng.seeded(self.device.device, rng.key(config.seed, _UPDATE, step)):
                 self.state.apply_gradients(gradients)
             self.injector.at("applied", step)
+            if self._identity.elastic and not self._movable:
+                self.state.check_movable()
+                self._movable = True
             if shards is not None:
                 lease.renew(Phase.WAITING)
                 shards.gather(self.group, lambda: self.injector.at("gather", step))
                 lease.renew(Phase.OPTIMIZER)
         if gathered.count:
             self.scaler.update(finite)
-        self.adjustments.captured()
+        self.adjustments.applied(step)
         self.step, self.born = step, self.group.generation
         ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
         told = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
@@ -529,6 +540,7 @@ class Engine:
             **self.feed.metadata(self.step),
             "rng": rng.capture(self.device.device),
             "outside": self.outside.names,
+            "by_hand": self.adjustments.newest,
             **self.lossy.metadata(),
         }
 
@@ -537,6 +549,7 @@ class Engine:
         self.forget()
         self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
+        self.adjustments.newest = metadata.get("by_hand", NO_STEP)
         self.scaler.load_state_dict(metadata["scaler"])
         self.feed.load(step, metadata)
         rng.restore(metadata["rng"], self.device.device)

@@ -38,6 +38,8 @@ class Identity:
     """Modules that were loaded before the script began."""
     max_ranks: int = 0
     """Ranks that the job may grow to; 0: it does not grow."""
+    elastic: bool = False
+    """Its layers may be divided anew."""
     together: bool = False
     """If one rank is lost, all start anew: the script has a loop of its own."""
 

@@ -89,6 +89,16 @@ class OptimizerState:
             for group in self.optimizer.param_groups
         ]
 
+    def stacked(self) -> str:
+        """The key of a tensor that one parameter keeps for all of its group; empty if there is none."""
+        for group in self.optimizer.param_groups:
+            kept = [(p, state) for p in group["params"] if (state := self.optimizer.state.get(p))]
+            if len(kept) == 1 < len(group["params"]):
+                shape = (len(group["params"]), *kept[0][0].shape)
+                if keys := [key for key, value in kept[0][1].items() if getattr(value, "shape", None) == shape]:
+                    return str(keys[0])
+        return ""
+
     def scalars(self) -> dict[str, dict[str, Any]]:
         """Name -> what is kept of it that is no tensor; only parameters that have such."""
         found: dict[str, dict[str, Any]] = {}

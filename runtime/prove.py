@@ -172,6 +172,7 @@ def _like(
     taken = inspect.signature(kind).parameters
     try:
         made: torch.optim.Optimizer = kind(parameters, **{k: v for k, v in settings.items() if k in taken})
+        made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # a mode, say
     except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError):
         # Its constructor wants what no group tells; what it was given otherwise is among its attributes.
         made = object.__new__(kind)

@@ -61,7 +61,8 @@ def states(device: torch.device) -> dict[str, torch.Tensor]:
         return {name: generator.get_state() for name, generator in generators(device).items()}
 
 
-def _set_states(states: Mapping[str, Any], device: torch.device) -> None:
+def set_states(states: Mapping[str, Any], device: torch.device) -> None:
+    """Undo `states`."""
     with _one_at_a_time:
         for name, generator in generators(device).items():
             if name in states:  # what was captured on another device has no state for this one's
@@ -86,7 +87,7 @@ def _put(found: tuple[Any, Any, Mapping[str, Any]], device: torch.device) -> Non
     python, numpy_state, torchs = found
     random.setstate(python)
     np.random.set_state(numpy_state)
-    _set_states(torchs, device)
+    set_states(torchs, device)
 
 
 @contextmanager
@@ -132,7 +133,7 @@ def restore(state: dict[str, Any], device: torch.device) -> None:
             numpy_state["cached"],
         )
     )
-    _set_states(state, device)
+    set_states(state, device)
 
 
 class Private:

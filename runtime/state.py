@@ -187,6 +187,14 @@ class ModelState:
         """What the optimizer will keep after its first step (optimizer.py)."""
         return self._kept.future_entries(at_most=at_most) if self._kept is not None else []
 
+    def check_movable(self) -> None:
+        """Raise ConfigError if the optimizer stacks the state of a whole group in one tensor, as Muons may."""
+        if self._kept is not None and (key := self._kept.stacked()):
+            raise ConfigError(
+                f"the optimizer keeps one {key} for all parameters of a group, so layers cannot move: give each "
+                "parameter a group of its own, or run without --min-ranks and --nnodes MIN:MAX"
+            )
+
     def groups(self) -> list[dict[str, Any]]:
         """Settings of the optimizer's groups, with the names of their parameters."""
         return self._kept.groups() if self._kept is not None else []

@@ -121,6 +121,17 @@ def separate(layers: Sequence[LayerSpec], modules: dict[int, nn.Module]) -> None
         taken |= dict.fromkeys([id(part) for part in _parts(modules[unit])], unit)
 
 
+def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
+    """Undo separate() for Parameters: any place that stays has the one that the script knows, and may look for."""
+    for tie in ties:
+        here = [(modules[unit], path) for unit, path in tie.places if unit in modules]
+        for module, path in here[1:]:
+            first, own = here[0][0].get_parameter(here[0][1]), module.get_parameter(path)
+            if getattr(own, _SAME, own) is getattr(first, _SAME, first):
+                for part in module.modules():
+                    part._parameters.update({name: first for name, one in part._parameters.items() if one is own})
+
+
 def living(kind: type) -> list[Any]:
     """Every such object of this process.
 

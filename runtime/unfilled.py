@@ -9,21 +9,34 @@ parameters, a layer that is returned is what `make` gives in full.
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from . import rng
 
 _FILLS: Final = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
 _BLIND: Final = frozenset(
     {
-        *("__get__", "__set__", "__hash__", "__len__", "size", "dim", "numel", "stride", "is_floating_point"),
+        *(
+            "__get__",
+            "__set__",
+            "__hash__",
+            "__len__",
+            "requires_grad_",
+            "size",
+            "dim",
+            "numel",
+            "stride",
+            "is_floating_point",
+        ),
         *(
             "is_complex",
             "_has_compatible_shallow_copy_type",
@@ -37,7 +50,10 @@ _BLIND: Final = frozenset(
     }
 )
 """They show no value of their tensor, but in the tensor that they return."""
-_OVERWRITES: Final = frozenset({*_FILLS, "zero_", "fill_", "constant_", "copy_", "mul_", "div_", "requires_grad_"})
+_IN_PLACE: Final = frozenset(
+    {*_FILLS, "zero_", "fill_", "constant_", "copy_", "mul_", "div_", "add_", "clamp_", "erfinv_"}
+)
+"""They change their first tensor and nothing else."""
 
 
 class _Depends(BaseException):
@@ -49,6 +65,7 @@ class _Unfilled(TorchFunctionMode):
         super().__init__()
         self._device = device
         self._generators: dict[str, torch.Tensor] = {}  # as they were when the first fill was left out
+        self._owed: list[Callable[[], object]] = []  # what was left out, in its order
         self._seen: list[weakref.ref[torch.Tensor]] = []
         self._of_parameters: dict[int, object] = {}  # memory by its identity, which stays taken
         self._unfilled: dict[int, object] = {}
@@ -59,35 +76,57 @@ class _Unfilled(TorchFunctionMode):
         memory = [_memory(tensor) for tensor in tensors]
         self._of_parameters |= {id(m): m for m, t in zip(memory, tensors, strict=True) if isinstance(t, nn.Parameter)}
         self._seen += map(weakref.ref, tensors)
-        if name in _FILLS and named.get("generator") is None and memory and id(memory[0]) in self._of_parameters:
-            self._generators = self._generators or rng.states(self._device)
-            self._show(tensors[0])
-            return tensors[0]
         undrawn = [id(one) in self._unfilled for one in memory]
-        if any(undrawn) and name not in _BLIND and (name not in _OVERWRITES or any(undrawn[1:])):
+        draws = name in _FILLS and any(id(one) in self._of_parameters for one in memory[:1])
+        if (draws or (name in _IN_PLACE and undrawn[:1] == [True])) and named.get("generator") is None:
+            self._check_generators()
+            self._generators = self._generators or rng.states(self._device)
+            self._owed.append(_later(func, args, named))
+            return self._show(tensors[0])
+        if any(undrawn) and name not in _BLIND:
             raise _Depends
         result = func(*args, **named)
-        for tensor in (tensors[0], result) if any(undrawn) else ():
-            if isinstance(tensor, torch.Tensor):
-                self._show(tensor)
-        # It would have got other random numbers, had the fills before it taken theirs.
-        if self._generators and any(
-            not now.equal(self._generators[of]) for of, now in rng.states(self._device).items()
-        ):
-            raise _Depends
+        self._check_generators()
+        if any(undrawn):
+            self._show(tensors[0])
+        if any(undrawn) and isinstance(result, torch.Tensor):
+            if id(_memory(result)) not in self._unfilled:  # a copy
+                copy, again = result.detach(), _later(func, args, named)
+                self._owed.append(lambda: copy.copy_(again()))
+            self._show(result)
         return result
 
-    def _show(self, tensor: torch.Tensor) -> None:
+    def _check_generators(self) -> None:
+        """What draws now gets other random numbers than it would have, had the fills before it taken theirs."""
+        now = rng.states(self._device) if self._generators else {}
+        if any(not state.equal(self._generators[name]) for name, state in now.items()):
+            raise _Depends
+
+    def _show(self, tensor: torch.Tensor) -> torch.Tensor:
         """It shows values that were not drawn."""
         memory = _memory(tensor)
         self._unfilled[id(memory)] = memory
         self._seen.append(weakref.ref(tensor))
+        return tensor
 
     def left_outside(self, module: nn.Module) -> bool:
         """Whether values that were not drawn live on in anything but its parameters."""
         own = {id(parameter) for parameter in module.parameters()}
         others = [tensor for ref in self._seen if (tensor := ref()) is not None and id(tensor) not in own]
         return any(id(_memory(tensor)) in self._unfilled for tensor in others)
+
+    def make_up(self) -> None:
+        """Do what was left out: a function may have kept some of what it made, in a cache, for its next call."""
+        rng.set_states(self._generators, self._device)
+        with torch.no_grad():
+            for call in self._owed:
+                call()
+
+
+def _later(func: Any, args: Any, named: Any) -> Callable[[], Any]:
+    """The call, on the memory that its tensors have now."""
+    args, named = tree_map_only(torch.Tensor, torch.Tensor.detach, (args, named))
+    return partial(func, *args, **named)
 
 
 def _memory(tensor: torch.Tensor) -> object:
@@ -96,10 +135,11 @@ def _memory(tensor: torch.Tensor) -> object:
 
 def unfilled(make: Callable[[], object], device: torch.device) -> nn.Module | None:
     """What `make` returns, with any values in its parameters; None if it has to be made in full."""
-    mode = _Unfilled(device)
-    try:
-        with mode:
-            made = make()
-    except (_Depends, RuntimeError, ValueError, TypeError):  # an error of its own comes again when it is made in full
-        return None
-    return made if isinstance(made, nn.Module) and not mode.left_outside(made) else None
+    mode, made = _Unfilled(device), None
+    # An error of its own comes again when it is made in full.
+    with contextlib.suppress(_Depends, RuntimeError, ValueError, TypeError), mode:
+        made = make()
+    if isinstance(made, nn.Module) and not mode.left_outside(made):
+        return made
+    mode.make_up()
+    return None

@@ -182,6 +182,7 @@ class Worker:
             stages=engine.stages() if engine.rank == 0 else (),
             costs=engine.costs() if lossy.mode == "exact" else {},
             replicates=engine.replicates(),
+            by_hand=engine.adjustments.parting(),
         )
 
     @property
@@ -202,7 +203,7 @@ class Worker:
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
-        ahead, told = engine.attach(group, snapshots.holdings())
+        ahead, told = engine.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
         if engine.step == 0:

@@ -403,6 +403,8 @@ class HostServices:
             found[env.RESUME] = self.saving.told()
         if self.memory is not None:
             found[env.MEMORY] = str(self.memory.path)
+        if options.min_ranks:
+            found[env.MIN_RANKS] = str(options.min_ranks)
         if self._max_ranks > self.site.world_size:
             found[env.MAX_RANKS] = str(self._max_ranks)
         if options.zero:

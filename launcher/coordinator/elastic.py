@@ -362,6 +362,7 @@ class ElasticMembership(Membership, ABC):
         if not self._leaving or not self._leaving <= self._joins.keys():
             return super()._form_if_complete(now_ns)
         leaving, self._leaving = sorted(self._leaving), set()
+        self._by_hand += tuple(sorted({self._joins[rank].by_hand for rank in leaving} - {""}))
         for index in {self.ranks[rank].host for rank in leaving}:
             # All reports count: a rank may have joined before the snapshot of the one beside it was whole.
             told = [self._joins[rank] for rank in leaving if self.ranks[rank].host == index]

@@ -86,6 +86,7 @@ class Membership:
         self._joins: dict[int, Join] = {}
         self.partitioner = Partitioner(world_size)
         self._better: tuple[Stage, ...] | None = None  # stages that the next generation is begun for
+        self._by_hand: tuple[str, ...] = ()  # of ranks that have left, until the next commit
         self._awaited = NO_RANK  # one that had not joined when this was asked last: to ask for all takes a while
         self._began_ns = 0  # to form the next generation
         self._addresses = AddressBook(generation, {})
@@ -217,7 +218,7 @@ class Membership:
     def _begin_trainer(self, now_ns: int, trainer: int) -> list[Action]:
         """The first rank has come to the script's next one, whose steps begin anew."""
         self.trainer, self.step, self.loss = trainer, NO_STEP, float("nan")
-        self.members, self._recovery = {}, None  # nothing is lost
+        self.members, self._recovery, self._by_hand = {}, None, ()  # nothing is lost
         self.exactness = self.exactness.next_trainer()
         return [Record({"event": "trainer", "trainer": trainer}), *self._begin(now_ns, f"trainer {trainer} begins")]
 
@@ -395,6 +396,7 @@ class Membership:
             kept=division.kept,
             addresses=addresses,
             links=links(joins) if len(addresses) == len(ranks) else None,
+            by_hand=self._by_hand,
         )
         return [*actions, *self._send(now_ns, form)]
 
@@ -440,7 +442,7 @@ class Membership:
         return self._recovered(recovery, None, now_ns) if left else []
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
-        self._recovery = None
+        self._recovery, self._by_hand = None, ()
         self.recoveries += not recovery.planned
         self.exactness.recovered(recovery.inexact)
         event, line = recovery.ended(self.generation, step, committed_ns)

@@ -27,7 +27,7 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.digest import DIGEST_BYTES, digest_of
 from holdfast.ckpt.pieces import Piece
-from holdfast.proto.errors import PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 from holdfast.proto.plan import Plan
@@ -41,7 +41,7 @@ from ..owner import MODEL_STATES, Entry
 from .assemble import Keeper, Pieces, Region, old_of
 from .memory import Memory, Snapshot
 from .peer import receive_json, send_json
-from .remap import compose, wanted
+from .remap import compose, trained, wanted
 
 Key = tuple[str, str]
 T = TypeVar("T")
@@ -247,7 +247,13 @@ class Migration:
         """Where each element of this rank's new state comes from."""
         engine = self._engine
         self._pieces = pieces = Pieces(keepers)
-        for key in wanted(engine.entries(), engine.metadata(), old_of(keepers, "the job's memory")):
+        own, old = engine.metadata(), old_of(keepers, "the job's memory")
+        if dropped := {name for name in old.group_of() if _unit(name) in sources} - {*trained(own, old)}:
+            raise ConfigError(
+                f"{min(dropped)} was trained until layers moved, and the optimizer's function now leaves it out: it "
+                "must treat a parameter alike whichever others it is given"
+            )
+        for key in wanted(engine.entries(), own, old):
             pieces.prefer(*key, sources[_unit(key[0])])
             self._regions[key] = engine.region(*key, pieces.shape(*key))
         extra = [(keeper, piece, piece) for keeper in keepers for piece in keeper.pieces if piece.state == "extra"]

@@ -107,6 +107,7 @@ def identity_from_environment(*, together: bool = False) -> Identity:
         preloaded=int(get(env.PRELOADED, "0")),
         signals=tuple(get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")),
         max_ranks=int(get(env.MAX_RANKS, "0")),
+        elastic=env.MIN_RANKS in os.environ,
         together=together,
     )
 

@@ -22,6 +22,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.universal.hyper import Small, spelt
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto.errors import ConfigError, HoldfastError
+from holdfast.proto.ids import NO_STEP
 
 from ..arenas import DTYPES
 from ..owner import MODEL_STATES, Entry, StateOwner
@@ -168,6 +169,7 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         name: value for slot in (*old.slots.values(), nearest) for name, value in slot.get("extra", {}).items()
     }
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
+    meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:
         pairs = _pairs(_groups(own, old), old, read)

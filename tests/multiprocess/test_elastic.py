@@ -58,13 +58,14 @@ def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_la
 
 
 def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> None:
-    """Its checkpoints go on, too."""
-    alone = jobs.reference(tmp_path / "alone", ELASTIC)
-    out = ("--out", str(tmp_path / "out"), "--stages", "4", "--orders", "5:saved 4,drain 2;9:saved 8,back 2,await 2")
+    """Its checkpoints go on, too; and it hands on what its loop has set for the step that is redone."""
+    alone = jobs.reference(tmp_path / "alone", ELASTIC, "--by-hand")
+    out = ("--out", str(tmp_path / "out"), "--stages", "4", "--by-hand")
+    out += ("--orders", "5:saved 4,drain 3;9:saved 8,back 3,await 3")
     options = ("--min-ranks", "2", "--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "4")
     run = jobs.job(tmp_path, 4, ELASTIC, *out, options=options)
     same(run, alone)
-    assert [{rank for _, ranks, _ in stages for rank in ranks} for stages in formed(run)][:1] == [{0, 1, 3}], run.err
+    assert [{rank for _, ranks, _ in stages for rank in ranks} for stages in formed(run)][:1] == [{0, 1, 2}], run.err
     assert formed(run)[-1] == [], "the script's own partition again"
     kinds = [event["event"] for event in run.events]
     assert "repartition" in kinds

@@ -8,6 +8,8 @@ import random
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,17 +20,19 @@ from torch import nn
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"
 sys.path[:0] = [str(HELPERS), str(HELPERS / "scripts")]
 
-from crew import Crew, PostGroup, assert_equal  # noqa: E402
+from crew import Crew, FakeSession, PostGroup, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 from protected import Host  # noqa: E402
 
-from holdfast.proto.errors import PeerLost  # noqa: E402
+from holdfast.proto.errors import ConfigError, PeerLost  # noqa: E402
 from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
 from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
 from holdfast.proto.planner import grid_plan, share  # noqa: E402
 from holdfast.runtime.comm.tags import MOVES  # noqa: E402
+from holdfast.runtime.config import TrainerConfig  # noqa: E402
 from holdfast.runtime.recovery import migration  # noqa: E402
+from holdfast.runtime.worker import Worker  # noqa: E402
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))
@@ -92,7 +96,8 @@ class Image(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.conv = nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last)
-        self.register_buffer("table", torch.rand(DIM), persistent=False)
+        # Not from the process' generator, which the ranks of a crew share.
+        self.register_buffer("table", torch.linspace(0, 1, DIM), persistent=False)
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
         return h + self.conv((h * self.table).reshape(len(h), 2, 2, -1)).reshape(h.shape)
@@ -287,6 +292,38 @@ def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host
     assert_equal(crew, alone)
 
 
+def test_an_optimizer_that_leaves_out_a_parameter_after_a_move_is_refused(host: Host) -> None:
+    each = len(list(Block().parameters()))
+    crew = Crew(2, "exact", smp=host.smp, **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])))
+    crew.train(3)
+    with pytest.raises(ConfigError, match=r"3\..* was trained until layers moved"):
+        go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+
+
+def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_a_move(host: Host) -> None:
+    def made(ranks: int, smp: str) -> Crew:
+        crew = Crew(ranks, "exact", smp=smp, **arguments())
+        for rank in crew.present:
+            torch.manual_seed(0)
+            layers = [nn.Embedding(WORDS, DIM), *(nn.Linear(DIM, DIM, bias=False) for _ in range(5))]
+            for layer in layers[2:]:
+                layer.weight = layers[1].weight
+            own = {layer.weight for layer in layers}
+            given = arguments(
+                layers=layers, optimizer=lambda ps, own=own: torch.optim.AdamW([p for p in ps if p in own])
+            )
+            crew.workers[rank] = Worker(TrainerConfig(**given), FakeSession(replace(crew.identity, rank=rank)))  # type: ignore[arg-type]
+        go_over(crew, AT_FIRST, AT_FIRST, dict.fromkeys(crew.present, "live"))
+        crew.train(3)
+        return crew
+
+    crew, alone = made(2, host.smp), made(1, "")
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(5)
+    assert_equal(crew, alone)
+
+
 def test_layers_that_functions_only_hand_out_can_leave_and_come_back(host: Host) -> None:
     def handing_out() -> list[Any]:
         torch.manual_seed(0)
@@ -304,6 +341,71 @@ def test_layers_that_functions_only_hand_out_can_leave_and_come_back(host: Host)
     for one in (crew, alone):
         one.train(6)
     assert_equal(crew, alone)
+
+
+def rates_by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    """The embedding, other matrices and vectors each have a rate of their own."""
+    rates = {p: 0.2 if len(p) == WORDS else 0.01 * p.dim() for p in parameters}
+    groups = [{"params": [p for p in rates if rates[p] == r], "lr": r, "base": r} for r in sorted({*rates.values()})]
+    return torch.optim.AdamW(groups)
+
+
+def set_by_hand(crew: Crew, step: int) -> None:
+    """What the loop of every rank does before that step."""
+    for engine in crew.engines:
+        for group in engine.state.optimizer.param_groups:  # type: ignore[union-attr]
+            group["lr"], group["betas"] = group["base"] / step, (0.9 - group["base"] / step, 0.99)
+        engine.adjustments.made_for(step)
+
+
+@pytest.mark.parametrize(
+    ("stages", "exact"),
+    [
+        ((Stage(1, (1,), (8,)), Stage(5, (0,), (8,))), True),
+        ((Stage(6, (0,), (8,)),), True),
+        ((Stage(6, (1,), (8,)),), False),
+    ],
+    ids=["the others tell", "others had the same settings", "nobody knows"],
+)
+def test_what_the_loop_has_set_for_a_step_moves_with_the_layers_or_is_called_not_exact(
+    host: Host, stages: tuple[Stage, ...], exact: bool
+) -> None:
+    crew, alone = (
+        Crew(n, "exact", smp=smp, **arguments(optimizer=rates_by_shape)) for n, smp in ((2, host.smp), (1, ""))
+    )
+    for step in range(1, 6):
+        for one in (crew, alone):
+            set_by_hand(one, step)
+        if step == 4:
+            go_over(crew, Partition(2, stages), AT_FIRST, {r: "snapshot" for stage in stages for r in stage.ranks})
+        for one in (crew, alone):
+            one.train(step)
+    notes = [crew.restored[rank].note for rank in crew.present]
+    if exact:
+        assert_equal(crew, alone)
+    assert notes == (
+        [""] * len(notes) if exact else ["what the loop set in the optimizer for 0.weight in step 4 went with its rank"]
+    )
+
+
+class Stacked(torch.optim.SGD):
+    """Keeps the momentum of a group with its first parameter, as nanochat's Muon does."""
+
+    def step(self) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            self.state[group["params"][0]]["momentum"] = torch.stack([p.grad for p in group["params"]])
+
+
+@pytest.mark.parametrize("each", [True, False], ids=["a group each", "one group"])
+def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_state_of_a_group(each: bool) -> None:
+    def stacked(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        return Stacked([{"params": [p]} for p in parameters] if each else parameters)
+
+    layers = [lambda: nn.Linear(DIM, DIM, bias=False)] * 2
+    crew = Crew(1, "exact", **arguments(layers=layers, data=Pairs(words=False), optimizer=stacked))
+    crew.engines[0]._identity = replace(crew.identity, elastic=True)
+    with nullcontext() if each else pytest.raises(ConfigError, match="one momentum for all parameters of a group"):
+        crew.train(1)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -59,6 +60,7 @@ QUICK = {
     "convolution in bfloat16": lambda: nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(torch.bfloat16),
     "initialised again": linear(as_hugging_face_does),
     "pretrained": linear(lambda layer: bool(layer.load_state_dict({"weight": torch.eye(4), "bias": torch.ones(4)}))),
+    "truncated as timm does": linear(lambda layer: len(layer.weight.data.uniform_(-1, 1).erfinv_().clamp_(-2, 2))),
     "a table": linear(lambda _: torch.arange(4.0).cos()),
     "a generator of its own": linear(lambda _: torch.rand(3, generator=torch.Generator().manual_seed(1))),
 }
@@ -92,6 +94,25 @@ def test_ordinary_layers_draw_nothing(name: str) -> None:
     before = torch.get_rng_state()
     assert unfilled(QUICK[name], CPU) is not None
     assert torch.get_rng_state().equal(before)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_what_a_function_keeps_from_an_attempt_that_was_given_up_has_its_values(dtype: torch.dtype) -> None:
+    @functools.cache
+    def projection() -> nn.Linear:
+        torch.manual_seed(7)
+        made = nn.Linear(8, 8)
+        made.weight.data.mul_(3)
+        return made.to(dtype)
+
+    def make() -> nn.Module:
+        layer = nn.Module()
+        layer.register_buffer("table", projection().weight.detach().clone(), persistent=False)
+        return layer
+
+    quick = make_layer(make, 0, 0, CPU, filled=False)
+    projection.cache_clear()
+    assert quick.table.equal(make_layer(make, 0, 0, CPU).table)
 
 
 def test_a_function_that_fails_says_why() -> None:

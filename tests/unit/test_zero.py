@@ -321,6 +321,17 @@ class Needy(torch.optim.SGD):
         super().step()
 
 
+def test_an_optimizer_is_tried_in_the_mode_that_its_groups_are_in() -> None:
+    class ScheduleFree(torch.optim.SGD):
+        def step(self, closure: Any = None) -> None:
+            assert self.param_groups[0].get("train_mode"), "call train() first"
+            super().step()
+
+    optimizer = ScheduleFree(parameters(), momentum=0.9)
+    optimizer.param_groups[0]["train_mode"] = True
+    assert prove(optimizer, again=True) == {"momentum_buffer"}
+
+
 def parameters() -> list[nn.Parameter]:
     return [nn.Parameter(torch.randn(8, 8)), nn.Parameter(torch.randn(8))]
 

@@ -5,7 +5,7 @@
 Orders, which rank 0 gives once before that step: `drain 3`, `back 3`, `gone 3`, `kill 3`; `await 3`: until rank 3 is
 there again; `saved 8`: until step 8 is on disk; `slow 3`: its layers take longer from now on; `ask NAME`: make the file
 NAME in SHARED, and wait until the test removes it. The model has dropout, its data draws random numbers, gradients are
-clipped, the optimizer has two groups. One process without an agent is the reference.
+clipped, the optimizer has three groups. One process without an agent is the reference.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ AWAIT_S = 60.0
 SLOW_S = 0.02
 SHARED = Path(os.environ.get("ELASTIC_SHARED", "."))
 """A folder that all hosts see."""
+OPTIMIZERS: list[torch.optim.Optimizer] = []
 
 
 class Block(nn.Module):
@@ -65,7 +66,10 @@ def loss(logits: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
 def adamw(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     matrices, vectors = ([p for p in parameters if (p.dim() > 1) is many] for many in (True, False))
     groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
-    return torch.optim.AdamW([group for group in groups if group["params"]], lr=1e-2)
+    groups += [{"params": [p], "weight_decay": 0.01, "head": True} for p in vectors if len(p) == WORDS]
+    groups[1]["params"] = [p for p in vectors if len(p) != WORDS]
+    OPTIMIZERS.append(torch.optim.AdamW([group for group in groups if group["params"]], lr=1e-2))
+    return OPTIMIZERS[-1]
 
 
 def until(ready: Callable[[], object], what: str) -> None:
@@ -107,6 +111,7 @@ def main() -> None:
     for name in ("stages", "replicas"):
         parser.add_argument(f"--{name}", type=int)
     parser.add_argument("--orders", default="")
+    parser.add_argument("--by-hand", action="store_true", help="the loop sets the weight decay of the head's bias")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
     if "slow" in arguments.orders:
@@ -131,6 +136,9 @@ def main() -> None:
             if not given.exists():
                 given.touch()
                 obey(orders[str(step.number)])
+        for group in OPTIMIZERS[-1].param_groups if arguments.by_hand else ():
+            if "head" in group:
+                group["weight_decay"] = step.number / 10
         result = step.run()
         told.append({"step": result.step, "loss": result.loss, "norm": result.grad_norm, "lr": result.lr,
                      "ledger": result.ledger})  # fmt: skip
