@@ -243,11 +243,13 @@ class ElasticMembership(Membership, ABC):
     ) -> list[Action]:
         """A host, which has these snapshots, cannot have that rank any more. The job goes on without it, or ends."""
         host, record = self.book.all.get(index), self.ranks[rank]
-        if host is None or record.host != index:
+        if host is None:
+            return []
+        host.held = held  # also if a coordinator that took over has given the rank away already
+        if record.host != index:
             return []
         host.drained += 1
         actions = self._retire(now_ns, rank)
-        host.held = held
         if not self._may_go_on(self._waiting) and not self._has_room():
             return self.on_agent_failed(index, reason, waits=True)
         self._starts = self.together  # those that started when it exited wait for it

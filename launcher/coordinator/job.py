@@ -207,7 +207,7 @@ class Job(ElasticMembership):
             return []  # the job is done, and its hosts leave
         if host.notice == "released":
             host.lost = "it left after a stop notice"
-            return [self.tell(), *self._settle()]
+            return [self.tell(), *self._settle(), *self._form_if_waiting(now_ns)]
         ranks = [r for r, record in self.ranks.items() if record.host == host.index and not record.ended]
         cause: dict[str, object] = {"rank": ranks[0] if ranks else None, "host": host.index, "ranks": ranks}
         cause |= {"reason": f"host {host.name} lost: {reason}"}
@@ -221,7 +221,7 @@ class Job(ElasticMembership):
             actions += self._begin(now_ns, f"host {host.name} lost: {reason}", cause=cause)
         elif ranks:
             self._recovering(now_ns, cause)
-        return [*actions, self.tell(), *self._settle()]
+        return [*actions, self.tell(), *self._settle(), *self._form_if_waiting(now_ns)]
 
     # ---- generations ----------------------------------------------------------------------------------
 
@@ -273,6 +273,11 @@ class Job(ElasticMembership):
             for slot, steps in decodable(placement, data, parity.get(placement.number, {})).items():
                 found[slot] = found.get(slot, frozenset()) | steps
         return found
+
+    def _awaits_host(self, step: int) -> bool:
+        """See Membership. From a host without ranks that is not connected: it is back, or lost, within a lease."""
+        held = [one.held for host in self.book.live().values() if not host.connected for one in host.held]
+        return any(later > step for slots in held for steps in slots.values() for later in steps)
 
     def _why_lost(self, decision: Impossible) -> str:
         if self._current is None or decision.why:

@@ -41,7 +41,7 @@ from holdfast.proto.messages import (
     WhereAre,
 )
 from holdfast.proto.plan import Partition, Stage
-from holdfast.proto.recovery.decide import Impossible
+from holdfast.proto.recovery.decide import Impossible, Resume
 from holdfast.proto.recovery.ladder import stages
 
 from .actions import Action, Record
@@ -360,6 +360,8 @@ class Membership:
             return [StopJob(2, different)]
         division = self._decide(self._joins, solo=bool(finished))
         decision, self._better = division.decision, None
+        if self._awaits_host(decision.step if isinstance(decision, Resume) else NO_STEP):
+            return []
         if isinstance(decision, Impossible):
             return self._give_up(now_ns, self._why_lost(decision))
         if refused := why_not(decision, self._joins, finished, self.step, together=self.together):
@@ -418,6 +420,11 @@ class Membership:
     def _decide(self, joins: Mapping[int, Join], *, solo: bool) -> Division:
         """Who trains what, the step to resume from, and everybody's source."""
         return self.partitioner.decide(joins, self.generation, solo=solo, better=self._better)
+
+    def _awaits_host(self, step: int) -> bool:
+        """Whether a later step than this one may be had in a moment."""
+        del step
+        return False
 
     def _why_lost(self, decision: Impossible) -> str:
         """One line for a job that has nothing to resume from."""

@@ -191,6 +191,15 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
     assert world.done or world.stopped, f"{FOUND[seed]}: {world}"
 
 
+@pytest.mark.parametrize(
+    ("seed", "least"),
+    [(1569, 8), (3724, 6)],
+    ids=["a host without ranks is about to connect again", "it tells a new coordinator of a rank that is given away"],
+)
+def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -> None:
+    assert simulate(seed, growing_and_dwindling).forms[-1][0].resume_step >= least
+
+
 # ---- the simulation finds what it is for --------------------------------------------------------------------------
 
 

@@ -241,6 +241,8 @@ class Oracle:
         assert self.acted.setdefault(form.generation, form) is form, f"{self}: two memberships are {form.generation}"
         assert self.applied.setdefault((place, process.rank), process) is process, f"{self}: rank {process.rank} is two"
         if place > self.newest_commit:
+            if self.newest_commit >= 0 and form.partition != self.forms[self.newest_commit][0].partition:
+                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite those that had parity (ELASTIC.md)
             self.newest_commit = place
             self.voters = {}
             for one in form.members:
@@ -250,9 +252,12 @@ class Oracle:
             self.happens("last", process.machine)
         self.newest_step = process.live
         if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
-            self.kept = process.kept
-            self.keeping = {one.machine: (one.machine.boot, one.protocol.me.index) for one in self.sent.values()}
+            self.keep(process.kept)
         self.happens("commit", process.machine)
+
+    def keep(self, kept: Durability) -> None:
+        self.kept = kept
+        self.keeping = {one.machine: (one.machine.boot, one.protocol.me.index) for one in self.sent.values()}
 
     def goodbye(self, process: Process) -> None:
         assert process.live == UNTIL, f"{self}: rank {process.rank} leaves at step {process.live}"

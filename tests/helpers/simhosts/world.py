@@ -320,7 +320,7 @@ class World(Oracle):
                 machine.agent.broken = self.chance.choice((0, machine.agent.broken))
             refused, told = leader.drain(target, undo=what == "back")
             if not refused and what == "drain":
-                machine.agent.drained += 1 if target.isdecimal() else len(machine.agent.slots)  # some may be starting
+                machine.agent.drained += told.count(",") + 1  # the ranks that it names: some may not have started yet
             for other in self.machines if what == "back" else ():
                 if other.agent is not None and other.agent.protocol.me.name in told:
                     other.agent.drained = 0
