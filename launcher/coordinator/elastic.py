@@ -356,7 +356,7 @@ class ElasticMembership(Membership, ABC):
             self._leaving = set()  # when they were to, that was not known
         if not self._all_joined():
             return super()._form_if_complete(now_ns)
-        if self._extra and (useless := self._late(self._joins) | (self._workless() & self._joins.keys())):
+        if useless := self._late(self._joins) | (self._workless() & self._joins.keys()):
             return self._dismiss(now_ns, useless)
         if self._flushes < FLUSHES and self._costs_steps():
             return self._flush(now_ns)

@@ -200,8 +200,8 @@ class Partitioner:
         """The newest step that the ranks of `wanted` can get, from whichever partition kept it."""
         found: list[tuple[bool, Division]] = []
         for kept in sorted(self.known.values(), key=lambda partition: partition.number, reverse=True):
-            if kept != wanted and self.home == () and not wanted.stages:
-                continue  # of an earlier trainer: this one's layers never move
+            if kept != wanted and not self.stages(wanted):
+                continue  # of an earlier trainer: this one's layers never move; or rank 0 has left without a word
             held, elsewhere = dict(reports), reachable(kept.number)
             for rank in [rank for rank, joined in reports.items() if joined.held_under != kept.number]:
                 held[rank] = replace(reports[rank], held=reports[rank].under(kept.number))

@@ -181,6 +181,7 @@ FOUND = {
     2952: "rank 0 finds no place on a host that has more ranks than places",
     2966: "ranks form before the agent is back, and the next coordinator hears of no members",
     3088: "the next coordinator counts on a rank that has left its place to another",
+    4594: "a rank that is back when the others have left has no layers, and the coordinator raises",
 }
 """Seeds, and what happened then before it was mended."""
 
@@ -198,6 +199,10 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
 )
 def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -> None:
     assert simulate(seed, growing_and_dwindling).forms[-1][0].resume_step >= least
+
+
+def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_last_step() -> None:
+    simulate(7537, growing_and_dwindling)
 
 
 # ---- the simulation finds what it is for --------------------------------------------------------------------------
