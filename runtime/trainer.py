@@ -78,8 +78,9 @@ class Trainer:
 
     Arguments (keyword only):
       layers: ordered list of nn.Modules, or functions that return one. A function is called only on ranks
-        that host the layer, with generators seeded by (seed, index): cheap and the same in every layout. Of modules
-        the job takes the weights that rank 0 made, however the others were seeded.
+        that host the layer, with generators seeded by (seed, index): cheap and the same in every layout. It may be
+        called several times in a process, and must give the same layer each time. Of modules the job takes the weights
+        that rank 0 made, however the others were seeded.
         A layer takes and returns a tensor, or a tuple of at most 8 tensors, of any shape in each microbatch.
         A Parameter or a module may be in any number of layers, and a module be listed again: it stays one weight,
         wherever the layers are. Buffers (a batch norm's averages) are each place's own.
@@ -88,7 +89,8 @@ class Trainer:
         nothing counts is left out (`skipped`), with nan for its loss.
       optimizer: function of a list of parameters -> torch optimizer. It is called on each rank that trains something,
         with what that rank trains: groups and rates may differ between layers. A loop may set a group's lr by hand,
-        before step.run(), from the step's number.
+        before step.run(), from the step's number. Bits are the same in every layout only if the update of one
+        parameter does not depend on the others: use clip_norm, not an optimizer's own clipping (LAMB's max_grad_norm).
       scheduler: function of an optimizer -> LR scheduler, stepped after each committed step.
       data: map-style dataset of (input, target), shuffled by seed; a DataLoader over one, whose sampler, collate_fn
         and workers are used (microbatch_size counts, not its batch_size; pin_memory has no effect); or an iterable of

@@ -24,6 +24,10 @@ from simhosts.scenario import Fault, Scenario
 
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.partitioner import Partitioner
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Join, Source
+from holdfast.proto.plan import Partition, Stage
+from holdfast.proto.recovery.decide import Resume
 
 PHASES = ("fence", "join", "form", "follow", "restore", "rebuild", "encode", "adopt", "retire", "takeover", "commit")
 SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))
@@ -202,7 +206,10 @@ def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -
 
 
 def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_last_step() -> None:
-    simulate(7537, growing_and_dwindling)
+    partitioner, now = Partitioner(2), Partition(3)
+    partitioner.recall([Partition(2, (Stage(2, (0, 1, 2), (2, 1, 1)),)), now])
+    joined = Join(1, NO_STEP, (1,), {1: frozenset({40})}, partitions=(now,), held_under=3)
+    assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
 
 
 # ---- the simulation finds what it is for --------------------------------------------------------------------------
