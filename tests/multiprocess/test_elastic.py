@@ -74,11 +74,12 @@ def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> Non
     assert saved[:2] == [4, 8], "three ranks save what four did"
 
 
-@pytest.mark.parametrize(("dies", "zero"), [(0, 0), (1, 1)], ids=["the taker", "the giver, with ZeRO-1"])
-def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, zero: int) -> None:
-    out = ("--out", str(tmp_path / "out"), "--stages", "2", "--replicas", "2", "--orders", "3:drain 3;9:drain 1")
-    faults = [f"rank={dies},at=move,kind=kill"]
-    run = jobs.job(tmp_path, 4, ELASTIC, *out, faults=faults, options=("--min-ranks", "2", "--zero", str(zero)))
+@pytest.mark.parametrize(("dies", "stages"), [(0, 4), (1, 1)], ids=["a pipeline", "replicas with ZeRO-1"])
+def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, stages: int) -> None:
+    """In these grids state moves whatever layers are measured to cost; to the rank that is back, from live ranks."""
+    out = ("--out", str(tmp_path / "out"), "--stages", str(stages), "--orders", "3:drain 3;7:back 3,await 3")
+    options = ("--min-ranks", "2", "--zero", str(int(stages == 1)))
+    run = jobs.job(tmp_path, 4, ELASTIC, *out, faults=[f"rank={dies},at=move,kind=kill"], options=options)
     same(run, undisturbed)
     assert [event["rank"] for event in run.events if event["event"] == "rank_lost"] == [dies], run.err
     assert any("peer" in event["sources"] for event in run.events if event["event"] == "repartition"), run.err

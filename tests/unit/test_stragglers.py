@@ -67,7 +67,8 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
     assert event(actions, "straggler") == {"event": "straggler", "rank": 2, "host": "host2", "slowdown": 3.0}
     assert paced.job.partitioner.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
     assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", paced.job.status())
-    assert "1 (5 microbatches, load 100%), 2 (1 microbatches, load 60%)" in describe("job", "", paced.job.status())
+    (plan,) = [line for line in describe("job", "", paced.job.status()) if line.startswith("layers 0-3: rank 0")]
+    assert "1 (5 microbatches, load 100%), 2 (1 microbatches, load 60%)" in plan
     assert event(paced.report([1, 1, 1, 1], 50), "straggler")["slowdown"] == 1.0
     assert paced.job.partitioner.now.stages == ()
     assert paced.job.status()["stragglers"] == []
