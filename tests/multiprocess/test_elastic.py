@@ -76,13 +76,12 @@ def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(("dies", "stages"), [(0, 4), (1, 1)], ids=["a pipeline", "replicas with ZeRO-1"])
 def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, stages: int) -> None:
-    """In these grids state moves whatever layers are measured to cost; to the rank that is back, from live ranks."""
+    """Whether from live ranks or from snapshots depends on where the fence falls: unit/test_partition.py pins both."""
     out = ("--out", str(tmp_path / "out"), "--stages", str(stages), "--orders", "3:drain 3;7:back 3,await 3")
     options = ("--min-ranks", "2", "--zero", str(int(stages == 1)))
     run = jobs.job(tmp_path, 4, ELASTIC, *out, faults=[f"rank={dies},at=move,kind=kill"], options=options)
     same(run, undisturbed)
     assert [event["rank"] for event in run.events if event["event"] == "rank_lost"] == [dies], run.err
-    assert any("peer" in event["sources"] for event in run.events if event["event"] == "repartition"), run.err
 
 
 @dataclass

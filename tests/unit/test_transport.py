@@ -138,7 +138,8 @@ def test_a_connection_that_broke_while_nobody_used_it_is_made_anew(network: Netw
     one, other, *_ = network.form()
     cross(one, other, torch.zeros(1))
     sock = network.ends[0]._outgoing[1]._socket
-    _listener, theirs = network.ends[1]._reading
+    with network.ends[1]._changed:  # a reader may deliver before it is listed
+        _listener, theirs = network.ends[1]._reading
     theirs.shutdown(socket.SHUT_RDWR)
     assert sock is not None
     assert sock.recv(1) == b""
@@ -229,7 +230,8 @@ def test_a_scripts_default_timeout_does_not_reach_our_sockets_also_not_by_a_fork
         one.isend(torch.zeros(1), 1, 0)
         other.wait(other.irecv(torch.zeros(1), 0, 0))
         os.waitpid(os.fork() or os._exit(0), 0)
-        ours = network.ends[0]._outgoing[1]._socket, list(network.ends[1]._reading)[1]
+        with network.ends[1]._changed:
+            ours = network.ends[0]._outgoing[1]._socket, list(network.ends[1]._reading)[1]
         assert all(sock.gettimeout() is None and os.get_blocking(sock.fileno()) for sock in ours)
     """
     text = f"import sys; sys.path.insert(0, {str(HELPERS)!r})\n{textwrap.dedent(script)}"
