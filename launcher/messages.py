@@ -74,6 +74,11 @@ class Host:
     held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it: without ranks nobody reports them
     notice: Notice = ""
 
+    @property
+    def answers(self) -> bool:
+        """Whether it is connected, and has not been silent for so long that its liveness port was tried."""
+        return self.connected and self.asked_ns <= self.heard_ns
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:

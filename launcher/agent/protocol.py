@@ -3,9 +3,9 @@
     walk():  Knock at a coordinator ─▶ Dial it ─▶ opened(), on_order(), ... ─▶ its stream ended ─▶ again, or the next
 
 A coordinator that was restarted, or that takes over from one whose host is lost, knows nothing of this host: a new
-stream begins with a hello that names every live rank and brings the newest cluster state, then what could not be sent,
-then which ranks are finished. Without a word from the coordinator the hosts are asked in the order of the cluster
-state, which is the same for all agents, so that they meet. Invariants:
+stream begins with a hello that names every rank that is not lost and brings the newest cluster state, then what could
+not be sent, then which ranks are finished. Without a word from the coordinator the hosts are asked in the order of the
+cluster state, which is the same for all agents, so that they meet. Invariants:
 
 * a rank's end is in the hello, as a rank that is missing there, or among what follows it: never in neither;
 * a host's lease counts from the last beat of a coordinator that heard a quorum just before: another one that gives
@@ -178,10 +178,10 @@ class AgentProtocol:
             case RankStarted(rank):
                 self._live[rank] = message
                 self._finished.pop(rank, None)
+            case RankExited(rank, finished=True):
+                self._finished[rank] = message  # it stays in the hello: a rank that is missing there is given away
             case RankExited(rank):
                 self._live.pop(rank, None)
-                if message.finished:
-                    self._finished[rank] = message
 
     def fenced(self) -> None:
         """Our ranks have ended because nobody in charge was heard: from now on this is a host without any."""
@@ -194,9 +194,9 @@ class AgentProtocol:
         self._called_ns = now_ns
         late = [one for one in unsent if not isinstance(one, (AgentHello, Beat, Promised, Learnt))]  # of one stream
         # A rank with news tells its story in order (its death, then its replacement); the others are listed.
-        news = {one.rank for one in late if isinstance(one, (RankStarted, RankExited))}
+        news = {one.rank for one in late if isinstance(one, RankStarted)}
         ranks = tuple(started for rank, started in sorted(self._live.items()) if rank not in news)
-        finished = [exited for rank, exited in self._finished.items() if rank not in news]
+        finished = [exited for exited in self._finished.values() if exited not in late]
         return [AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised), *late, *finished]
 
     # ---- what is heard ------------------------------------------------------------------------------

@@ -180,8 +180,8 @@ class ElasticMembership(Membership, ABC):
         )
 
     def _has_room(self) -> bool:
-        """Whether some host could take another rank."""
-        places = sum(host.capacity - host.drained for host in self.book.live().values() if host.connected)
+        """Whether some host could take another rank; after a takeover some are not connected yet."""
+        places = sum(host.capacity - host.drained for host in self.book.live().values())
         return places > self.world_size - len(self._waiting)
 
     def _grow(self, now_ns: int) -> list[Action]:
@@ -380,9 +380,12 @@ class ElasticMembership(Membership, ABC):
         members = self.partitioner.members(now)
         if not members <= self._joins.keys() or not (self._leaving or self._better or len(members) < len(self._joins)):
             return False
-        live = {self._joins[rank].live_step for rank in members}
-        step = max(live)  # ranks that the fence cut off at its barrier have it ready, and apply it
-        return min(live) > 0 and any(step not in self._joins[rank].under(now.number).get(rank, ()) for rank in members)
+        live = {rank for rank in members if self._joins[rank].live_step > 0}
+        lends = all(self._joins[rank].replicates for rank in members)  # to one that has just been replaced
+        if live != members and not (lends and all(live & {*stage.ranks} for stage in self.partitioner.stages(now))):
+            return False
+        step = max(self._joins[rank].live_step for rank in members)  # those cut off at its barrier have it ready
+        return any(step not in self._joins[rank].under(now.number).get(rank, ()) for rank in members)
 
     def _flush(self, now_ns: int) -> list[Action]:
         """Put the change off by one generation of the ranks as they were, which begins with a snapshot."""

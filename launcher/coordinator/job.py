@@ -64,6 +64,7 @@ class Job(ElasticMembership):
         self._current: Placement | None = None
         self._protected: tuple[int, int] = (-1, -1)  # placement, step
         self._rebuilding = (-1, 0)  # step, how many generations in a row were to rebuild it
+        self._silent: list[Host] = []  # that the next Form waits for
         self._warned = ""
         self._mismatch = ""
 
@@ -116,7 +117,9 @@ class Job(ElasticMembership):
         ranks = list(ranks)
         for rank, incarnation, pid in ranks:
             actions += self.on_rank_started(now_ns, rank, incarnation, pid, known.index, "")
-        if self.quorum.newest:  # an order to start a rank may never have reached it
+        # Before the first generation it is known where ranks belong only if one host has all, and has begun.
+        has_all = self._min_ranks and ranks and (known.index, known.capacity) == (0, self.partitioner.world_size)
+        if self.quorum.newest or has_all:  # an order to start a rank may never have reached it, or its end not us
             there = {rank: incarnation for rank, incarnation, _ in ranks}
             here = {r: s for r, s in self.ranks.items() if s.host == known.index and not s.finished}
             given = {r: s for r, s in here.items() if there.get(r, -1) < (s.incarnation if self.together else 0)}
@@ -182,6 +185,9 @@ class Job(ElasticMembership):
         for host in self.book.expired(now_ns):
             silent_s = (now_ns - host.heard_ns) / 1e9
             actions += self._host_lost(now_ns, host, f"silent for {silent_s:.1f} s")
+        if any(host.answers for host in self._silent):
+            self._silent = []
+            actions += self._form_if_waiting(now_ns)
         actions += self._ask(now_ns)
         return actions
 
@@ -256,8 +262,8 @@ class Job(ElasticMembership):
         """Slot -> steps that hosts hold, or can decode from what they hold, as it was kept under that partition."""
         parity: dict[int, dict[tuple[int, int], frozenset[int]]] = {}
         told = {self.ranks[rank].host for rank in joins}
-        silent = [host for index, host in self.book.live().items() if host.connected and index not in told]
-        left = [one.held for host in silent for one in host.held if one.partition == partition]
+        others = [host for index, host in self.book.live().items() if host.answers and index not in told]
+        left = [one.held for host in others for one in host.held if one.partition == partition]
         data = united([*left, *(joined.under(partition) for joined in joins.values())])
         for chunks, _ in groupby(joined.parity for joined in joins.values()):  # ranks of a host mostly report the same
             for chunk in [one for one in chunks if one.partition == partition]:
@@ -275,9 +281,11 @@ class Job(ElasticMembership):
         return found
 
     def _awaits_host(self, step: int) -> bool:
-        """See Membership. From a host without ranks that is not connected: it is back, or lost, within a lease."""
-        held = [one.held for host in self.book.live().values() if not host.connected for one in host.held]
-        return any(later > step for slots in held for steps in slots.values() for later in steps)
+        """See Membership. From a host without ranks that does not answer: it is back, or lost, within a lease."""
+        silent = [host for host in self.book.live().values() if not host.answers]
+        held = [(host, steps) for host in silent for one in host.held for steps in one.held.values()]
+        self._silent = [host for host, steps in held if any(later > step for later in steps)]
+        return bool(self._silent)
 
     def _why_lost(self, decision: Impossible) -> str:
         if self._current is None or decision.why:

@@ -169,8 +169,9 @@ class Partitioner:
         """`reachable`: by partition, what other hosts can give; `solo`: some ranks have left, so all steps are done."""
         last = self.now
         self.heard(joins.values())
-        if solo and max(self.members(last)) >= self.world_size:
-            self.now = last  # a replacement tells of the script's own partition only, which may have no place for it
+        # A replacement tells of the script's own partition only. After a takeover `last` may be an earlier trainer's.
+        if solo and (next(iter(joins.values())).trainer == 1 or max(self.members(last)) >= self.world_size):
+            self.now = max(last, self.now, key=lambda partition: partition.number)
         wanted = self.now if solo else self._wanted(frozenset(joins), generation, better)
         if wanted is None:
             why = f"{len(joins)} ranks cannot hold the layers of the job, however they are divided"

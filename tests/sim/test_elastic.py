@@ -10,6 +10,7 @@ import os
 import random
 import sys
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -186,6 +187,7 @@ FOUND = {
     2966: "ranks form before the agent is back, and the next coordinator hears of no members",
     3088: "the next coordinator counts on a rank that has left its place to another",
     4594: "a rank that is back when the others have left has no layers, and the coordinator raises",
+    4867: "a device is lost before the first generation, and the next coordinator waits for its rank",
 }
 """Seeds, and what happened then before it was mended."""
 
@@ -203,6 +205,28 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
 )
 def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -> None:
     assert simulate(seed, growing_and_dwindling).forms[-1][0].resume_step >= least
+
+
+@pytest.mark.parametrize(
+    ("befalls", "seed"),
+    [(troubled, 396), (growing_and_dwindling, 5417), (growing_and_dwindling, 6922), (growing_and_dwindling, 7537)],
+    ids=[
+        "ranks of a drained host finish while nobody is in charge",
+        "a device is lost during a takeover, before the spare has connected again",
+        "a replica is replaced while the job is about to grow",
+        "a rank is replaced after the last step of a job that has its size back",
+    ],
+)
+def test_jobs_that_once_stopped_or_went_back_without_need(befalls: Callable[[int], Scenario], seed: int) -> None:
+    world = simulate(seed, befalls)
+    assert (world.done, world.redone) == (True, 0), f"{world}: {world.stopped}"
+
+
+def test_a_host_without_ranks_that_alone_holds_a_snapshot_is_waited_for_as_long_as_its_lease() -> None:
+    faults = Fault("gone", 0, on="commit", nth=30, hosts=(2,)), Fault("cut", 0, "form", 2, 1, 5 * S, hosts=(2,))
+    for seed in range(10):
+        world = simulate(seed, lambda _: Scenario(hosts=3, redundancy="none", min_ranks=1, faults=faults))
+        assert (world.done, world.forms[-1][0].resume_step > 0) == (True, True), f"{world}: {world.stopped}"
 
 
 def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_last_step() -> None:

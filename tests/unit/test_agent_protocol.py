@@ -190,14 +190,14 @@ def test_of_two_cluster_states_the_one_of_the_later_coordinator_is_kept() -> Non
 # ---- what it says again -------------------------------------------------------------------------------------------
 
 
-def test_a_new_stream_begins_with_the_live_ranks_then_what_was_not_sent_then_who_has_finished() -> None:
+def test_a_new_stream_begins_with_ranks_that_are_not_lost_then_what_was_not_sent_then_who_has_finished() -> None:
     agent = Agent()
     lives, dies, replaced = RankStarted(0, 0, 1), RankExited(1, 0, "SIGKILL"), RankStarted(1, 1, 2)
     finished = RankExited(2, 0, "exit 0", finished=True)
     for message in (lives, RankStarted(1, 0, 1), RankStarted(2, 0, 1), finished, dies, replaced):
         agent.say(message)
     hello, *others = agent.opened(agent.now_ns, (Beat(), Promised(Term(1)), dies, replaced))
-    assert hello.ranks == (lives,)  # type: ignore[union-attr]
+    assert hello.ranks == (lives, RankStarted(2, 0, 1))  # type: ignore[union-attr]
     assert others == [dies, replaced, finished]
 
 

@@ -15,7 +15,7 @@ from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.launcher.coordinator.hosts import has_quorum
 from holdfast.launcher.coordinator.protocol import AgentCaller
 from holdfast.launcher.coordinator.quorum import Election, Try, may_elect
-from holdfast.launcher.messages import ClusterChange, ClusterState, newest
+from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, JobDone
 from holdfast.proto.plan import AT_FIRST, Partition
@@ -36,6 +36,7 @@ class Oracle:
 
     machines: list[Machine]
     holders: dict[tuple[int, int], set[Machine]]
+    now_ns: int
     size: int
     layers: Layers
     scenario: Scenario
@@ -69,6 +70,8 @@ class Oracle:
         self.log: list[str] = []
         self.redone = 0  # steps that all members had committed, and did again
         self.cut_off: dict[Coordinator, set[Machine]] = {}  # when it decided on its last Form
+        self.cut_ns = -2 * SILENT_NS  # when the newest cut began
+        self.decided_ns: dict[Coordinator, int] = {}
         self.partitions: dict[int, Partition] = {0: AT_FIRST}
         self.kept = Durability()  # as the newest barrier told it
         self.keeping: dict[Machine, tuple[int, int]] = {}  # those whose ranks were told so: how often started, number
@@ -103,6 +106,7 @@ class Oracle:
             case "coordinator_stepped_down":
                 self.stepped_down += 1
             case "formed":
+                self.decided_ns[coordinator] = self.now_ns
                 self.cut_off[coordinator] = {m for m in self.machines if not self.reach(m, coordinator.machine)}
             case "stop":
                 self.stop(coordinator, event["exit_code"], str(event["reason"]))
@@ -130,7 +134,8 @@ class Oracle:
         if all(
             process is not None and self.reach(process.machine, coordinator.machine) for process in members.values()
         ):
-            self.check_sources(form, {rank: process for rank, process in members.items() if process is not None})
+            unnoticed = self.decided_ns[coordinator] - self.cut_ns <= SILENT_NS + BEAT_NS
+            self.check_sources(form, {rank: one for rank, one in members.items() if one is not None}, unnoticed)
 
     def check_kept(self, form: Form, coordinator: Coordinator, job: Job) -> None:
         """What a barrier told to be kept everywhere is there as long as no more is lost than is provided for."""
@@ -170,7 +175,8 @@ class Oracle:
         heard = {numbers[agent] for agent in here if agent in numbers}
         assert has_quorum(voters, heard - dead, dead), f"{self}: a minority {heard} of {voters} formed {form}"
 
-    def check_sources(self, form: Form, members: dict[int, Process]) -> None:
+    def check_sources(self, form: Form, members: dict[int, Process], unnoticed: bool) -> None:
+        """`unnoticed`: a cut is so new that nobody can know of it, and what lies beyond it counts."""
         step = form.resume_step
         for rank, source in form.sources.items():
             process = members[rank]
@@ -181,7 +187,8 @@ class Oracle:
             elif source.rung == "peer":
                 ok = source.peer in members and self.has(members[source.peer], form)
             else:
-                machines = {m for m in self.machines if m.agent is not None and self.reach(m, process.machine)}
+                there = [m for m in self.machines if m.agent is not None]
+                machines = {m for m in there if unnoticed or self.reach(m, process.machine)}
                 ok = all(self.reachable(slot, step, machines, form.kept.number) for slot in process.keepers(form))
             # Whoever has left reports no more: that the last state is kept is the contract of leaving.
             assert ok or form.fresh or (form.solo and step == UNTIL), (

@@ -265,6 +265,7 @@ class World(Oracle):
     def cut(self, victims: list[Machine], lasts_ns: int) -> None:
         cut = frozenset(m.number for m in victims)
         self.cuts.append(cut)
+        self.cut_ns = self.now_ns
         if lasts_ns:
             self.after(lasts_ns, lambda: self.heal(cut))
 
