@@ -59,21 +59,29 @@ try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test
 	@test -e $(VENV)/.installed || $(MAKE) venv
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/pytest -q $(ARGS)
 
-# What finds the rare: run it before a large change is called done. Each line ends with a failure if one is found.
-test-long: interop  ## hours: campaigns of faults, all lost hosts, thousands of seeds, long fuzzing, all of interop
-	$(BIN)/python tests/planted.py
-	HOLDFAST_LONG=20 $(BIN)/pytest -q -n 2 --durations 10 tests/sim tests/property tests/unit
-	HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py tests/multiprocess/test_elastic*.py
-	$(BIN)/python benchmarks/campaign.py
-	$(BIN)/python benchmarks/checkpoint_faults.py
-	$(BIN)/python benchmarks/resume_matrix.py
-	$(BIN)/python benchmarks/host_losses.py
-	HOLDFAST_LONG=20 $(BIN)/pytest -q tests/multiprocess/test_chaos.py
-	$(BIN)/python benchmarks/soak.py
-	$(BIN)/python benchmarks/goodput.py
-	$(BIN)/python benchmarks/patience.py --minutes 20
-	$(MAKE) test-interop
-	HOLDFAST_LONG=20 $(MAKE) test-cluster
+# What finds the rare: run it before a large change is called done. A part that fails does not keep the others from
+# running, and is named at the end; `make long-soak` runs that one again.
+LONG := planted seeds jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster
+LONG_planted = $(BIN)/python tests/planted.py
+LONG_seeds = HOLDFAST_LONG=20 $(BIN)/pytest -q -n 2 --durations 10 tests/sim tests/property tests/unit
+LONG_jobs = HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py tests/multiprocess/test_elastic*.py
+LONG_kills = $(BIN)/python benchmarks/campaign.py
+LONG_checkpoints = $(BIN)/python benchmarks/checkpoint_faults.py
+LONG_resumes = $(BIN)/python benchmarks/resume_matrix.py
+LONG_hosts = $(BIN)/python benchmarks/host_losses.py
+LONG_chaos = HOLDFAST_LONG=20 $(BIN)/pytest -q tests/multiprocess/test_chaos.py
+LONG_soak = $(BIN)/python benchmarks/soak.py
+LONG_goodput = $(BIN)/python benchmarks/goodput.py
+LONG_patience = $(BIN)/python benchmarks/patience.py --minutes 20
+LONG_interop = $(MAKE) test-interop
+LONG_cluster = HOLDFAST_LONG=20 $(MAKE) test-cluster
+
+test-long:  ## hours: campaigns of faults, all lost hosts, thousands of seeds, long fuzzing, all of interop (LONG='seeds soak')
+	@failed=; for part in $(LONG); do $(MAKE) long-$$part || failed="$$failed long-$$part"; done; \
+		test -z "$$failed" || { echo "failed; to run them again: make$$failed" >&2; exit 1; }
+
+long-%: venv
+	$(or $(LONG_$*),$(error $* is no part of test-long; there are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
 
 # An environment of its own: DeepSpeed has no place among what our users install. It builds nothing but itself here.
 interop:
