@@ -1,4 +1,4 @@
-"""Elastic jobs on several hosts: stop notices, protected scripts, growth. Part of `make test-long`."""
+"""Elastic jobs on several hosts: stop notices, protected scripts, growth. `make test` runs one of each."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ OPTIONS = (
     "last_call_timeout=120",
 )
 
+long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
 pytestmark = [
-    pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="three hosts start for each test: HOLDFAST_LONG"),
     pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}"),
     pytest.mark.slow("three hosts start"),
 ]
@@ -97,7 +97,7 @@ def test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_l
     assert list(committed_steps(hosts.folder / "saved")) == [STEPS]
 
 
-@pytest.mark.parametrize("late", [False, True], ids=["at once", "during a handover"])
+@pytest.mark.parametrize("late", [False, pytest.param(True, marks=long)], ids=["at once", "during a handover"])
 def test_sigterm_to_all_hosts_saves_the_last_step_within_the_grace(hosts: Hosts, late: bool) -> None:
     job = begin(hosts)
     step, began = steps_of(job), time.monotonic()
@@ -111,6 +111,7 @@ def test_sigterm_to_all_hosts_saves_the_last_step_within_the_grace(hosts: Hosts,
     assert max(committed_steps(hosts.folder / "saved")) >= (step if late else steps_of(job))
 
 
+@long
 @pytest.mark.parametrize(("sharded", "gone", "notice"), [(True, 0, False), (False, 1, False), (True, 1, True)])
 def test_a_protected_script_shrinks_and_grows_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool, gone: int, notice: bool
@@ -193,6 +194,7 @@ def saved_after(job: HostJob, step: int) -> int:
     return max(committed_steps(job.hosts.folder / "saved"))
 
 
+@long
 @pytest.mark.parametrize("by_file", [False, True], ids=["c10d, pipeline", "file, replicas with ZeRO-1"])
 def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits_of_one_rank(
     four: Hosts, tmp_path: Path, by_file: bool
@@ -231,11 +233,11 @@ def restart_coordinator(job: HostJob) -> None:
     wait_for(lambda: count(job, "coordinator_took_over") > before, DEADLINE_S, "an election")
 
 
-@pytest.mark.parametrize("by_file", [False, True], ids=["c10d", "file, coordinators killed"])
+@pytest.mark.parametrize("by_file", [pytest.param(False, marks=long), True], ids=["c10d", "file, coordinators killed"])
 def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank(
     hosts: Hosts, tmp_path: Path, by_file: bool
 ) -> None:
-    steps = ("--steps", "600")
+    steps = ("--steps", "300")
     slow = [*steps, "--step-seconds", "0.4", "--hurry", str(hosts.folder / "hurry")]
     options = ["--rdzv-file", str(hosts.folder / "rendezvous")] if by_file else []
     job = on_one(hosts, SCRIPT, slow, *saving(hosts), "--checkpoint-every", "10", *options)
@@ -278,6 +280,7 @@ def test_a_plain_script_on_one_host_starts_again_with_a_second_as_under_torchrun
     assert (ended.code, ended.outs) == (0, {0: "of 1\nof 2\n", 1: "of 2\n"}), ended.err
 
 
+@long
 def test_a_new_rank_goes_on_to_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
     script, first = SCRIPTS / "twice.py", ("--first", "200")
     fault = ("--faults", "rank=2,step=2,at=applied,kind=kill")
@@ -315,6 +318,7 @@ def test_a_protected_script_grows_from_one_host_as_it_would_through_a_checkpoint
     assert different(left_in(job.folder / "out", 2, ended.err, ended.events).states, expected.states) == []
 
 
+@long
 @pytest.mark.parametrize("sharded", [False, True])
 def test_a_protected_script_outgrows_its_start_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool

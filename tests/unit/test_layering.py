@@ -484,7 +484,7 @@ def test_the_packages_keep(rule: Rule) -> None:
 def test_tests_and_benchmarks_can_wait_for_any_descriptor() -> None:
     folders = [ROOT / "tests", ROOT / "benchmarks"]
     modules = [_read(path, path.stem) for folder in folders for path in sorted(folder.rglob("*.py"))]
-    _nothing([line for module in modules for line in selects(module)])
+    _nothing([line for module in modules if "select" in module.text for line in selects(module)])
 
 
 @pytest.mark.parametrize("rule", [undocumented, too_long], ids=lambda r: r.__name__)
