@@ -66,7 +66,7 @@ def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterab
     where = {half.slot: half for half in halves if half.step == step and half.whole}
     wanted = sorted(slots)
     if missing := [slot for slot in wanted if slot not in where]:
-        raise SnapshotIncomplete("not held here (any more)", step=step, slots=missing)
+        raise SnapshotIncomplete("not held here, or no longer", step=step, slots=missing)
     needed, have = sum(where[slot].nbytes for slot in wanted), room()
     if needed > have.available_bytes - RESERVE_BYTES:
         raise SnapshotError(

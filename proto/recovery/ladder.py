@@ -14,8 +14,8 @@ Nobody rolls back on the rungs stale and neighbours: the job stays at the newest
 barrier makes that possible: if one rank has applied a step, every survivor has applied it or has its gradients final.
 Invariants:
 
-* a rank's source is exact whenever an exact one of the present step exists;
-* all ranks that host the same units go back to the same older step;
+* a rank's source is exact whenever an exact one of the present step exists for it and for its replicas;
+* all ranks that host the same units go on from the same state;
 * in mode exact no rank goes back further than decide_resume says; same reports, same answer.
 """
 
@@ -141,7 +141,9 @@ def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
 
 def _climb(mode: str, reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
     """Everybody at `step`; a rank without an exact source of it gets the mode's."""
-    lost = ranks_without_source(reports, step, reachable)
+    without = {*ranks_without_source(reports, step, reachable)}
+    # A replica that alone can read the step from disk goes with the others: else they would differ from then on.
+    lost = [report.rank for report in reports if not without.isdisjoint((report.rank, *report.peers))]
     sources = choose_sources(reports, step, reachable)
     by_rank = {report.rank: report for report in reports}
     live = [report.rank for report in reports if report.live_step == step]

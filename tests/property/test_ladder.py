@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from holdfast.proto.messages import Join
@@ -39,6 +39,25 @@ def jobs(draw: st.DrawFn) -> list[Join]:
 
 def everywhere(reports: list[Join], slot: int) -> frozenset[int]:
     return frozenset().union(*(report.held.get(slot, frozenset()) for report in reports))
+
+
+# Both replicas of the second stage are lost, and the checkpoint of the present step can be read on one host only.
+ONE_SEES_THE_DISK = [
+    Join(0, 2, (0, 2), {}, units={0: "block"}),
+    Join(1, -1, (1, 3), {1: frozenset({1})}, frozenset({2}), units={1: "block"}),
+    Join(2, 2, (0, 2), {}, units={0: "block"}),
+    Join(3, -1, (1, 3), {3: frozenset({1})}, units={1: "block"}),
+]
+
+
+@given(jobs(), st.sampled_from(MODES))
+@example(ONE_SEES_THE_DISK, "stale")
+@example(ONE_SEES_THE_DISK, "neighbours")
+def test_replicas_go_on_from_the_same_state(reports: list[Join], mode: str) -> None:
+    decision = decide(mode, reports)
+    if isinstance(decision, Resume) and not decision.fresh:
+        state = {rank: one if one.rung in INEXACT else "exact" for rank, one in decision.sources.items()}
+        assert [one.rank for one in reports if len({state[peer] for peer in one.peers}) > 1] == []
 
 
 @given(jobs(), st.sampled_from(MODES))
@@ -92,7 +111,7 @@ def test_nothing_is_inexact_that_an_exact_source_of_the_same_step_exists_for(rep
             assert mode != "exact"
             assert not usable & set(report.peers)
             assert not all(decision.step in everywhere(reports, peer) for peer in report.peers)
-            assert decision.step not in report.disk
+            assert not all(decision.step in reports[peer].disk for peer in report.peers)
 
 
 @given(jobs(), st.sampled_from(MODES))
