@@ -179,15 +179,15 @@ class Job(ElasticMembership):
         late = sorted(rank for rank, until in self._homeless() if now_ns > until)
         if late:
             actions.append(StopJob(1, f"no host came for the ranks {', '.join(map(str, late))} of lost hosts"))
+        if any(host.answers for host in self._silent):
+            self._silent = []
+            actions += self._form_if_waiting(now_ns)
         if len(self.book.live()) < 2:
             return actions
         actions += self._give_up_gone(now_ns)
         for host in self.book.expired(now_ns):
             silent_s = (now_ns - host.heard_ns) / 1e9
             actions += self._host_lost(now_ns, host, f"silent for {silent_s:.1f} s")
-        if any(host.answers for host in self._silent):
-            self._silent = []
-            actions += self._form_if_waiting(now_ns)
         actions += self._ask(now_ns)
         return actions
 

@@ -60,7 +60,8 @@ class Partitioner:
     now: Partition = AT_FIRST
     """The newest that any rank has trained by, or was to."""
     known: dict[int, Partition] = field(default_factory=lambda: {0: AT_FIRST})
-    """Those under which there may be snapshots, also if all who made them are gone."""
+    """Those under which there may be snapshots, also if all who made them are gone. The last is the one that stands:
+    not always the highest number, for a Form may be given up, and a later trainer begins with the script's own."""
     home: tuple[Stage, ...] | None = None
     """The stages that the script's arguments give; empty: layers cannot be divided anew; None: rank 0 has not said."""
     costs: dict[int, UnitCost] = field(default_factory=dict)
@@ -72,8 +73,12 @@ class Partitioner:
 
     def recall(self, partitions: Iterable[Partition]) -> None:
         """What another coordinator knew: perhaps all who trained under them are gone."""
-        self.known |= {one.number: one for one in partitions}
-        self.now = self.known[max(self.known)]
+        for one in partitions:
+            self._stands(one)
+
+    def _stands(self, partition: Partition) -> None:
+        self.known.pop(partition.number, None)
+        self.now = self.known[partition.number] = partition
 
     def heard(self, joins: Iterable[Join]) -> None:
         """What ranks tell when they join."""
@@ -169,14 +174,13 @@ class Partitioner:
         """`reachable`: by partition, what other hosts can give; `solo`: some ranks have left, so all steps are done."""
         last = self.now
         self.heard(joins.values())
-        # A replacement tells of the script's own partition only. After a takeover `last` may be an earlier trainer's.
-        if solo and (next(iter(joins.values())).trainer == 1 or max(self.members(last)) >= self.world_size):
+        if solo:  # a replacement tells of the script's own partition only
             self.now = max(last, self.now, key=lambda partition: partition.number)
         wanted = self.now if solo else self._wanted(frozenset(joins), generation, better)
         if wanted is None:
             why = f"{len(joins)} ranks cannot hold the layers of the job, however they are divided"
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
-        reports = self._under(wanted, joins) if self.home else dict(joins)
+        reports = self._under(wanted, joins) if self.stages(wanted) else dict(joins)
         return self._resume(reports, wanted, reachable, solo=solo)
 
     def as_kept(self, joined: Join) -> tuple[Join, Partition]:
@@ -225,7 +229,7 @@ class Partitioner:
 
         _, division = max(found, key=newest)  # of several with that step the first: of the newest partition
         if isinstance(division.decision, Resume):
-            self.now = self.known[wanted.number] = wanted
+            self._stands(wanted)
         return division
 
     def _is_whole(self, kept: Partition, decision: Resume | Impossible, held: Reachable) -> bool:

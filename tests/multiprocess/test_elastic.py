@@ -48,13 +48,16 @@ def formed(run: jobs.Ended) -> list[list[Any]]:
 def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_layers(
     tmp_path: Path, alone: jobs.Ended, lost: int
 ) -> None:
+    """One of them dies after the last step, and its replacement gets the layers that it had then."""
     faults = [f"rank={lost},step=4,at=backward:{lost},kind=gone"]
     out = ("--out", str(tmp_path / "out"), "--steps", "16", "--stages", "2", "--replicas", "2")
+    out += ("--die-after-the-loop", "1")
     run = jobs.job(tmp_path, 4, FEATURES, "epochs", *out, faults=faults, options=("--min-ranks", "2"))
     same(run, alone)
     ranks = [{rank for _, ranks, _ in stages for rank in ranks} for stages in formed(run)]
     assert ranks, run.err
     assert all(len(one) == 3 and 0 in one for one in ranks), run.err
+    assert [event["rank"] for event in run.events if event["event"] == "rank_lost"] == [lost, 1], run.err
 
 
 def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from simhosts.play import simulate, when
 from simhosts.scenario import Fault, Scenario
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.partitioner import Partitioner
+from holdfast.launcher.coordinator.partitioner import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage
@@ -233,6 +233,23 @@ def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_la
     partitioner, now = Partitioner(2), Partition(3)
     partitioner.recall([Partition(2, (Stage(2, (0, 1, 2), (2, 1, 1)),)), now])
     joined = Join(1, NO_STEP, (1,), {1: frozenset({40})}, partitions=(now,), held_under=3)
+    assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
+
+
+def test_the_next_coordinator_knows_which_partition_stands_also_if_a_later_one_was_decided_and_given_up() -> None:
+    home, first, second = (Stage(1, (0,), (4,)), Stage(2, (1,), (4,))), Partitioner(2), Partitioner(2)
+    joins = {rank: Join(rank, 7, (rank,), {rank: frozenset({7})}, stages=home) for rank in (0, 1)}
+    assert first.decide(joins, 2, better=(Stage(2, (0,), (4,)), Stage(1, (1,), (4,)))).partition.number == 2
+    assert first.decide(joins, 3).partition.number == 0
+    second.recall(first.known.values())
+    replaced = second.decide({1: Join(1, NO_STEP, (1,), {1: frozenset({40})})}, 4, solo=True)
+    assert replaced == Division(Partition(0), Partition(0), Resume(40, sources={1: Source("snapshot")}))
+
+
+def test_a_replica_that_is_replaced_after_the_last_step_needs_no_share_of_a_rank_that_had_left() -> None:
+    partitioner = Partitioner(3)
+    partitioner.recall([Partition(2, (Stage(2, (0, 1), (3, 3)),))])
+    joined = Join(1, NO_STEP, (0, 1, 2), dict.fromkeys((0, 1), frozenset({40})), held_under=2, replicates=True)
     assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
 
 
