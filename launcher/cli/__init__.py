@@ -5,10 +5,14 @@ A subcommand is a module with `main(argv) -> int`. Bad arguments are one line an
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import importlib
+import os
 import sys
+import threading
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final, NoReturn
 
 from holdfast.proto import exits
 from holdfast.proto.errors import ConfigError
@@ -74,7 +78,7 @@ def _find(command: str) -> Callable[[Sequence[str]], int]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Entry point of the `holdfast` command; returns the exit code."""
+    """Do what these arguments of the `holdfast` command say; returns the exit code."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(usage(), end="")
@@ -84,3 +88,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         print(f"holdfast: error: {error}", file=sys.stderr)
         return error.exit_code
+
+
+def command() -> NoReturn:
+    """Entry point of the `holdfast` command.
+
+    An agent ends without the interpreter's teardown. That stops daemon threads wherever they ask for the GIL, which in
+    C++ code aborts the process: a scheduler would see SIGABRT in place of the job's exit code.
+    """
+    code = main()
+    if sys.argv[1:2] != ["run"]:
+        sys.exit(code)
+    internals: Any = threading
+    internals._shutdown()
+    atexit._run_exitfuncs()
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with contextlib.suppress(OSError):  # nobody reads it any more, and the job's code is what counts
+            stream.flush()
+    os._exit(code)

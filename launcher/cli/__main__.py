@@ -1,7 +1,5 @@
 """`python -m holdfast.launcher.cli` is the `holdfast` command."""
 
-import sys
+from . import command
 
-from . import main
-
-sys.exit(main())
+command()

@@ -17,6 +17,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -106,6 +107,7 @@ def test_half_precision_with_a_dynamic_loss_scale_skips_the_same_steps_after_kil
     assert not all(step["skipped"] for step in run.told())
 
 
+@pytest.mark.slow("a job and its reference, in bfloat16 on a CPU")
 def test_tied_bf16_checkpointed_interleaved_chunks_end_as_one_process_does(tmp_path: Path) -> None:
     arguments = [
         "--preset",

@@ -55,10 +55,28 @@ def test_a_rank_sees_what_it_sees_under_torchrun(tmp_path: Path) -> None:
         assert seen == expected
 
 
+ENDS_IN_CPP = """
+import atexit, os, sys
+from holdfast.launcher import cli
+
+class Thread:
+    def __del__(self, abort=os.abort): abort()
+
+held, sys.argv[1:], cli.main = Thread(), ["run"], lambda: 75
+atexit.register(print, "tidied up")
+cli.command()
+"""
+
+
+def test_an_agent_has_the_exit_code_of_its_job_although_the_teardown_of_the_interpreter_would_abort() -> None:
+    ended = subprocess.run([sys.executable, "-c", ENDS_IN_CPP], capture_output=True, text=True, timeout=60)
+    assert (ended.returncode, ended.stdout) == (75, "tidied up\n"), ended.stderr
+
+
 def test_a_job_under_nohup_outlives_its_terminal_and_still_hears_an_interrupt(tmp_path: Path) -> None:
     """As it is started in the background of a shell, which has it ignore SIGINT."""
     (tmp_path / "wait.py").write_text(
-        "import time\nprint('ready', flush=True)\ntry: time.sleep(60)\n"
+        "import time\ntry: print('ready', flush=True); time.sleep(60)\n"
         "except KeyboardInterrupt: open('saved', 'w').write('x')"
     )
     under = ["/bin/sh", "-c", 'trap "" HUP INT; exec "$@"', "sh"]

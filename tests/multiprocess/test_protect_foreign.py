@@ -97,6 +97,7 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
     assert all(step - after <= 3 for step, after in zip(steps, resumed, strict=True)), (faults, resumed)
 
 
+@pytest.mark.slow("a stock torchrun starts the job")
 def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> None:
     command = [*TORCHRUN, "--max-restarts", "1", *script(tmp_path, steps=1_000_000)]
     with started(tmp_path, command, **{warm.RANKS: "0"}) as process:
