@@ -79,6 +79,10 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["mark"]:
             mark()
+        case ["keep" | "show", *_] if not MARKS.exists():
+            sys.exit(f"nothing is marked in {PACKAGES}: run `reach.py mark` with this interpreter first")
+        case ["show", *names] if missing := [name for name in names if not MARKS.with_suffix(f".{name}").exists()]:
+            sys.exit(f"no run is kept as {missing[0]}: run `reach.py keep {missing[0]}` after it")
         case ["keep", name]:
             MARKS.with_suffix(f".{name}").write_bytes(MARKS.read_bytes())
             with MARKS.open("r+b") as marks:  # not cut short: somebody may still have it mapped
