@@ -15,6 +15,7 @@ from holdfast.proto.messages import (
     Announce,
     Fence,
     Form,
+    HeldBefore,
     HeldParity,
     Hello,
     JobDone,
@@ -192,6 +193,19 @@ def test_a_silent_host_is_asked_and_given_up_when_its_lease_has_run_out_and_not_
     assert of(Adopt, actions) == [Adopt(0, 2, 1)]
     assert "silent for 6." in str(event(actions, "host_lost")["reason"])
     assert cluster.job.book.dead() == set(), "silence is no proof"
+
+
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_ranks_that_wait_for_what_a_silent_host_holds_go_on_when_that_host_speaks(hosts: int) -> None:
+    cluster = Cluster(hosts, redundancy="none")
+    job, silent = cluster.job, cluster.job.book.all[0]
+    silent.held = (HeldBefore(0, dict.fromkeys(range(hosts), frozenset({6}))),)
+    cluster.now_ns = silent.asked_ns = cluster.now_ns + S
+    job.on_rank_exited(cluster.now_ns, RankExited(0, 0, "SIGKILL"))
+    job.on_rank_started(cluster.now_ns, 0, 1, 7, 0, "standby")
+    cluster.rank_hello(0)
+    assert of(Form, cluster.join(dict.fromkeys(range(hosts), 5))) == []
+    assert of(Form, [*cluster.pass_time(0.5, *range(hosts)), *cluster.learn()])
 
 
 def test_a_coordinator_that_hears_too_few_steps_down_and_gives_nothing_away() -> None:
