@@ -6,6 +6,7 @@ optimizers steps with every fourth batch. Not here: the rest of the state (state
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
@@ -76,10 +77,10 @@ class Attributes:
 
 
 class WaitingGradients:
-    """Gradients that no optimizer has used yet. A loop with one optimizer that steps before each commit has none."""
+    """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        self._several = len(optimizers) > 1
+        self._serials = itertools.count()
         self._used: dict[int, list[tuple[int, int]]] = {}
         for optimizer in optimizers:
             optimizer.register_step_post_hook(self._stepped)
@@ -88,9 +89,9 @@ class WaitingGradients:
         self._used[id(optimizer)] = self._versions(optimizer)
 
     def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, int]]:
-        """The backward of another optimizer's loss may add to these after their step."""
-        groups = optimizer.param_groups if self._several else []
-        return [(id(p.grad), p.grad._version) for group in groups for p in group["params"] if p.grad is not None]
+        """They change with a backward after the step. Not id(): a new gradient may get that of the one before it."""
+        found = [one for group in optimizer.param_groups for p in group["params"] if (one := p.grad) is not None]
+        return [(vars(one).setdefault("_holdfast_serial", next(self._serials)), one._version) for one in found]
 
     def next_step(self) -> None:
         """A step is committed."""
@@ -100,7 +101,8 @@ class WaitingGradients:
         """This rank's elements of them, by the names of their parameters."""
         waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
         found = {name: local_of(p.grad) for one in waiting for name, p in one.trained.items() if p.grad is not None}
-        return {name: gradient for name, gradient in found.items() if not gradient.is_sparse and gradient.any()}
+        nonzero = {name: gradient.any() for name, gradient in found.items() if not gradient.is_sparse}
+        return {name: found[name] for name, there in nonzero.items() if there}  # a GPU is waited for only now
 
     @staticmethod
     def restore(kept: Mapping[str, torch.Tensor], parameters: Mapping[str, torch.Tensor]) -> None:

@@ -438,6 +438,36 @@ def test_replicas_of_what_thaws_under_ddp_are_each_kept(four: None) -> None:
     assert state.peers() == (2,)
 
 
+@pytest.mark.parametrize("optimizers", [1, 2])
+@pytest.mark.parametrize(
+    ("loops", "waits"),
+    [
+        (["backward step"], False),
+        (["backward step drop"], False),
+        (["backward step zero"], False),
+        (["backward step drop backward"], True),
+        (["backward step zero backward"], True),
+        (["backward step backward"], True),
+        (["backward step", "drop backward"], True),
+        (["backward step", ""], True),
+    ],
+    ids=str,
+)
+def test_gradients_are_kept_if_no_step_has_used_them_since_the_last_commit(
+    optimizers: int, loops: list[str], waits: bool
+) -> None:
+    models = [nn.Linear(1, 1, bias=False) for _ in range(optimizers)]
+    sgds = [torch.optim.SGD(model.parameters()) for model in models]
+    state = protect(**{f"one{number}": one for number, one in enumerate([*models, *sgds])})
+    does = {"backward": lambda: models[0](torch.ones(1)).backward(), "step": sgds[0].step}
+    does |= {"drop": sgds[0].zero_grad, "zero": lambda: sgds[0].zero_grad(set_to_none=False)}
+    for loop in loops:
+        state.gradients.next_step()
+        for word in loop.split():
+            does[word]()
+    assert bool(state.metadata()["gradients"]) == waits
+
+
 @pytest.mark.parametrize(
     ("change", "name"),
     [
