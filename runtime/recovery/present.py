@@ -17,6 +17,8 @@ from .remap import merge_scheduler
 
 SCHEDULED: Final = frozenset({"lr", "momentum", "betas"})
 """Settings that a scheduler changes: of two groups that differ in these alone, each can stand for the other."""
+OWN: Final = frozenset({"names", "weight_decay", "eps"})
+"""What belongs to the parameters of a group, and stays when no group of the live rank is like it."""
 
 
 def present_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
@@ -38,7 +40,8 @@ def compose_present(
     if groups and theirs:
         chosen = match_groups(groups, theirs)
         meta["groups"] = [
-            {**theirs[index], "names": group["names"]} for group, index in zip(groups, chosen, strict=True)
+            {**theirs[index], **{key: group[key] for key in group if key in OWN}}
+            for group, index in zip(groups, chosen, strict=True)
         ]
         if "scheduler" in present:
             meta["scheduler"] = merge_scheduler({0: present["scheduler"]}, [(0, index) for index in chosen])

@@ -138,6 +138,13 @@ def test_the_present_comes_from_the_live_rank_and_what_is_ones_own_stays() -> No
     }  # fmt: skip
 
 
+def test_a_rebuilt_layer_keeps_its_own_decay_and_takes_what_the_optimizer_counts_in_its_groups() -> None:
+    own = {"origin": {}, "groups": [{"weight_decay": 0.0, "eps": 1e-6, "k": 0, "names": ["embedding"]}]}
+    theirs = [{"weight_decay": 0.1, "eps": 1e-8, "k": 7, "names": ["block"]}]
+    present = {"report": {}, "scaler": {}, "data": 7, "born": 3, "groups": theirs}
+    assert compose_present(own, own["groups"], present)["groups"] == [{**own["groups"][0], "k": 7}]
+
+
 def test_a_rebuilt_layer_keeps_its_own_rate_at_the_place_of_the_schedule_where_the_job_is() -> None:
     def made(rate: float) -> dict[str, Any]:
         group = {"lr": rate, "initial_lr": rate, "names": [f"{rate}"]}
