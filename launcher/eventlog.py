@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import sys
 import time
@@ -13,8 +14,15 @@ class EventLog:
     """Append-only JSON lines; each line is written whole and flushed, so a killed coordinator loses none."""
 
     def __init__(self, path: Path | None) -> None:
-        self._file = path.open("ab", buffering=0) if path is not None else None
+        """A record that cannot be opened is told of and left out: it must not cost a job its last checkpoint."""
+        self._file: io.FileIO | None = None
         self._torn = False
+        try:
+            if path is not None:
+                path.parent.mkdir(parents=True, exist_ok=True)  # somebody may have removed it since the job began
+                self._file = path.open("ab", buffering=0)
+        except OSError as error:
+            self._failed(error)
 
     def write(self, event: dict[str, object]) -> None:
         """Append one event, stamped with wall clock and monotonic time."""
@@ -27,9 +35,12 @@ class EventLog:
             written = self._file.write(b"\n" + line if self._torn else line)
             self._torn = written is None or written < len(line)
         except OSError as error:
-            if not self._torn:
-                print(f"holdfast: the event record cannot be written: {error}", file=sys.stderr, flush=True)
-            self._torn = True
+            self._failed(error)
+
+    def _failed(self, error: OSError) -> None:
+        if not self._torn:
+            print(f"holdfast: the event record cannot be written: {error}", file=sys.stderr, flush=True)
+        self._torn = True
 
 
 def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:

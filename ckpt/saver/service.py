@@ -36,7 +36,7 @@ from ..universal.errors import CheckpointError
 from ..universal.latest import Candidate, leftovers, plan_prune, prune, write_latest
 from ..universal.model import Checkpoint
 from ..universal.write.save import save_universal
-from .choose import committed_steps, name_of, next_due, pick, pick_last
+from .choose import committed_steps, common, holdings, name_of, next_due, pick, pick_last
 from .compose import Composed, compose
 from .copy import Taken, free, ranks_of, take
 from .page import SaverPage
@@ -182,12 +182,14 @@ class Saver:
             log.warning("no last checkpoint: %s", error)
             return False
         step, halves = None, tuple[HalfInfo, ...]()
+        safe = all(half.step <= max(self._saved, 0) for half in there)
         for partition in sorted({half.partition for half in there if half.slot in self._slots}, reverse=True):
             if step is None:  # when the job had just gone over to the newest one, the one before is whole
                 halves = self._under(there, partition)
                 step = pick_last(halves, self._slots, self._saved)
+                safe |= bool(common([holdings(halves)], self._slots))  # else steps were trained that a rank has lost
         if step is None:
-            return bool(there)
+            return bool(there) and safe
         while step is not None and not self._save(step, halves, last=True):
             halves = tuple(half for half in halves if half.step < step)  # damaged: the one before is better than none
             step = pick_last(halves, self._slots, self._saved)

@@ -45,13 +45,32 @@ def steps(folder: Path) -> list[int]:
     return [int(step) for step in re.findall(r"step (\d+)", (folder / "out").read_text())]
 
 
+def await_step(run: subprocess.Popen[bytes], folder: Path, step: int) -> None:
+    limit = time.monotonic() + DEADLINE_S
+    while max(steps(folder), default=0) < step:
+        assert run.poll() is None, (folder / "err").read_text()
+        assert time.monotonic() < limit
+        time.sleep(0.02)
+
+
+@pytest.mark.parametrize(("blocked", "code"), [(False, 75), (True, 1)], ids=["removed", "a file is in its place"])
+def test_a_stopped_job_whose_folder_is_gone_asks_to_be_run_again_only_if_it_is_saved(
+    tmp_path: Path, blocked: bool, code: int
+) -> None:
+    with started(tmp_path, "wait") as run:
+        await_step(run, tmp_path, 3)
+        (tmp_path / "holdfast-runs").rename(tmp_path / "moved")
+        if blocked:
+            (tmp_path / "holdfast-runs").touch()
+        run.terminate()
+        assert run.wait(DEADLINE_S) == code, (tmp_path / "err").read_text()
+    assert "Traceback" not in (tmp_path / "err").read_text()
+    assert blocked or load(tmp_path / "holdfast-runs/ends")
+
+
 def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
     with started(tmp_path, "wait", HOLDFAST_REPORT="1") as run:
-        limit = time.monotonic() + DEADLINE_S
-        while max(steps(tmp_path), default=0) < 3:
-            assert run.poll() is None, (tmp_path / "err").read_text()
-            assert time.monotonic() < limit
-            time.sleep(0.02)
+        await_step(run, tmp_path, 3)
         run.send_signal(signal.SIGINT)
         assert run.wait(DEADLINE_S) == 75
     err = (tmp_path / "err").read_text()

@@ -81,7 +81,8 @@ class Run:
         self.news: list[dict[str, Any]] = []
         self.page = page
         self.saver = Saver(shelf.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
-        self.thread = threading.Thread(target=self.saver.run)
+        self.saved: list[bool] = []
+        self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
         self.thread.start()
 
     def await_(self, ready: Any) -> None:
@@ -245,6 +246,19 @@ def test_the_end_of_a_job_leaves_its_newest_state_once(shelf: Shelf, page: Saver
     fill(shelf, 1, 7)
     assert Run(shelf, page, tmp_path / "runs").end() == ["checkpoint_written 7"]
     assert Run(shelf, page, tmp_path / "runs").end() == []
+
+
+@pytest.mark.parametrize(("whole", "alone", "safe"), [(None, 0, True), (None, 7, False), (6, 7, True)])
+def test_a_job_whose_ranks_have_no_step_in_common_is_not_called_saved(
+    shelf: Shelf, page: SaverPage, tmp_path: Path, whole: int | None, alone: int, safe: bool
+) -> None:
+    if whole is not None:
+        fill(shelf, 0, whole)
+    shelf.fill(0, 1, alone, weights("0.w", A, alone), groups=[group("0.w")], scalars={})
+    for _ in range(2):  # the second one finds the checkpoint of the first
+        run = Run(shelf, page, tmp_path / "runs")
+        run.end()
+        assert run.saved == [safe]
 
 
 def test_a_full_disk_is_told_once_and_tried_again_at_the_next_due_step(
