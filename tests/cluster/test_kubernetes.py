@@ -5,10 +5,12 @@ No Kubernetes runs here. A pod is an emulated host with a PID namespace, in whic
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
@@ -92,7 +94,16 @@ class Pod:
         out = training.folder / f"pod{index}-on{on}.out"
         inside = ["unshare", "--pid", "--fork", "--mount-proc", *named, *command, *training.program]
         self.process = self.host.popen(inside, env=env, stdout=out, stderr=out)
-        (self.init,) = training.wait(psutil.Process(self.process.pid).children, "PID 1")
+        (self.init,) = training.wait(self._inits, "PID 1")
+
+    def _inits(self) -> list[psutil.Process]:
+        """Not any child: before the process becomes `unshare` it has others, which set up its host."""
+        found = []
+        for child in psutil.Process(self.process.pid).children():
+            with contextlib.suppress(OSError):
+                status = Path(f"/proc/{child.pid}/status").read_text()
+                found += [child] if re.search(r"^NSpid:.*\t1$", status, re.MULTILINE) else []
+        return found
 
     def end(self) -> tuple[int, str]:
         """Within the grace: its exit code, and what the failure policy makes of that."""
