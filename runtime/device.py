@@ -38,7 +38,8 @@ class CpuDevice:
 
     def copy_to_host(self, destinations: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
         """Copy and return when done."""
-        torch._foreach_copy_(list(destinations), list(sources))
+        if sources:
+            torch._foreach_copy_(list(destinations), list(sources))
 
 
 class CudaDevice:

@@ -30,6 +30,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher")
 
 # What is broken; the file, and the tests that should find it; what is there once, and what it becomes.
+# "blind": chosen by somebody who had not seen the tests. Those find holes; the others keep them closed.
 BUGS: Final = """
 detection: who waits for a slow peer is taken for hung
     launcher/agent/detector.py ─▶ unit/test_detector.py
@@ -154,6 +155,75 @@ growth: a host that comes late to a rendezvous file does not join the running jo
 growth: a new rank of a script draws the numbers of the rank whose state it takes
     runtime/script/state.py ─▶ unit/test_script_state.py
     if origin["replica"] != self._rank: ─▶ if False:
+blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
+    launcher/agent/watcher.py ─▶ unit/test_watcher.py
+    marks.stopped_at_ns = -1 ─▶ pass
+blind, resume decision: what one host reports of a slot replaces what parity and other hosts have of it
+    proto/recovery/decide.py ─▶ unit/test_decide.py
+    held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
+blind, fence: a Join that is not answered yet is not said again to a new coordinator
+    runtime/rank_protocol.py ─▶ unit/test_rank_protocol.py
+    if one.generation >= self.target or ─▶ if one.generation == self.current or
+blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
+    ckpt/parity/survey.py ─▶ multiprocess/test_protector.py
+    self.placement.k + index, host ─▶ len(stripe.data) + index, host
+blind, quorum: hosts that were merely given up count as proven dead and drop out of the vote
+    launcher/coordinator/hosts.py ─▶ unit/test_job.py
+    self.all.items() if host.proven}) ─▶ self.all.items() if host.proven or host.lost})
+blind, checkpoint retention: checkpoints of steps without a validation are rated by their training loss
+    ckpt/saver/service.py ─▶ unit/test_saver.py
+    if not composed.validates: ─▶ if not composed.validation_due:
+blind, checkpoint saver: --resume of an older checkpoint is let into a folder that holds newer ones
+    launcher/agent/saving.py ─▶ unit/test_saving.py
+    if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
+blind, ZeRO-1: the optimizer is tried at the warm-up's rate of 0, so one that looks at whole tensors is accepted
+    runtime/prove.py ─▶ unit/test_zero.py
+    settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
+blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
+    ckpt/formats/deepspeed/zero.py ─▶ unit/test_formats_partitions.py
+    align = 2 * len(ranks) ─▶ align = len(ranks)
+blind, Megatron reader: the step that the optimizer keeps as common_step is not found
+    ckpt/formats/dcp/megatron.py ─▶ unit/test_formats_dcp.py
+    for key in ("step", "common_step") ─▶ for key in ("step",)
+blind, DCP reader: a chunk's own strides are ignored
+    ckpt/formats/dcp/read.py ─▶ unit/test_formats_dcp.py
+    tensor.offset, tensor.strides) ─▶ tensor.offset, row_major(tensor.shape))
+blind, Hugging Face reader: the index no longer says which tensors must be there, nor which file's copy counts
+    ckpt/formats/safetensors.py ─▶ unit/test_sources_as_they_come.py
+    for entry in header.entries} | places ─▶ for entry in header.entries}
+blind, data loader: seeds of worker batches count from 0 again after a resume in mid-epoch
+    runtime/script/batches.py ─▶ unit/test_batches.py
+    at, at.taken), at.taken) ─▶ at, at.taken))
+blind, RNG: numpy's cached second Gaussian is dropped on restore
+    runtime/rng.py ─▶ unit/test_rng.py
+    numpy_state["has_gauss"], ─▶ 0,
+blind, gradients: once the optimizer has stepped, gradients that wait for the next update are no longer kept
+    runtime/script/flags.py ─▶ unit/test_script_state.py
+    self._used.clear() ─▶ pass
+blind, grad scaler: the count of finite steps is not restored
+    runtime/scaler.py ─▶ unit/test_state.py
+    float(state["scale"]), int(state["finite_steps"]) ─▶ float(state["scale"]), self.finite_steps
+blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
+    runtime/recovery/remap.py ─▶ unit/test_hold.py
+    inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
+blind, moving layers: a rank that takes a layer over always gets the first replica's buffers
+    runtime/recovery/migration.py ─▶ unit/test_partition.py
+    among[new.index(rank) % len(among)] ─▶ among[0]
+blind, TCP transport: connections keep the 30 s timeout of their handshake
+    runtime/comm/endpoint.py ─▶ unit/test_transport.py
+    sock.settimeout(None)  # whatever default the script has set ─▶ pass
+blind, in-memory snapshots: buffers are copied behind the next step without being cloned first
+    runtime/snapshot.py ─▶ unit/test_owner.py
+    self._captured(clone=True) ─▶ self._captured()
+blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
+    launcher/agent/program.py ─▶ unit/test_program.py
+    (env.JOB, "RANK") ─▶ (env.JOB, "LOCAL_RANK")
+blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
+    launcher/cli/run.py ─▶ multiprocess/test_ends.py
+    not (run.host or run.memory or arguments.run_path) ─▶ not (run.memory or arguments.run_path)
+blind, CheckFree: adjacent lost stages are both made the same average, whatever their depth
+    proto/recovery/neighbours.py ─▶ unit/test_neighbours.py
+    if beside and len(before) == len(mine) == len(after): ─▶ if len(before) == len(mine) == len(after):
 """  # noqa: E501
 
 

@@ -20,6 +20,12 @@ def resume_step(reports: list[Join]) -> int:
     return decision.step
 
 
+def test_old_snapshots_on_the_former_host_of_a_rank_hide_none_of_its_newer_ones() -> None:
+    for newer, older in itertools.permutations((0, 1)):
+        reports = {newer: report(newer, 5, {2: {4, 5}}), older: report(older, 5, {2: {1, 2}}), 2: report(2, -1)}
+        assert resume_step([reports[rank] for rank in range(3)]) == 5
+
+
 def test_each_rank_gets_the_cheapest_source_and_replicas_serve_in_turn() -> None:
     held = {3: {5}}
     reports = [report(0, 5, peers=(0, 1, 2)), report(1, -1, peers=(0, 1, 2)), report(2, 5, peers=(0, 1, 2))]

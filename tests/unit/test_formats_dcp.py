@@ -353,13 +353,16 @@ def test_the_folder_of_a_megatron_run_stands_for_its_newest_checkpoint(tmp_path:
 
 
 @pytest.mark.parametrize("old", [True, False])
-def test_megatrons_optimizer_is_at_the_step_that_its_groups_say(tmp_path: Path, old: bool) -> None:
-    groups = [{"lr": 0.1, "wd_mult": 1.0, "step": 7}, {"lr": 0.1, "wd_mult": 0.0, "step": 7}]
-    common = {
-        "args": argparse.Namespace(hidden_size=4),
-        "iteration": 7,
-        "optimizer": {"optimizer": {"param_groups": groups}},
-    }
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        {"param_groups": [{"lr": 0.1, "wd_mult": 1.0, "step": 7}, {"lr": 0.1, "wd_mult": 0.0, "step": 7}]},
+        {"param_groups": [{"lr": 0.1, "wd_mult": 1.0}], "state": {"common_step": torch.tensor(7.0)}},
+    ],
+    ids=["in its groups", "beside its states"],
+)
+def test_megatrons_optimizer_is_at_the_step_that_it_says(tmp_path: Path, old: bool, optimizer: dict[str, Any]) -> None:
+    common = {"args": argparse.Namespace(hidden_size=4), "iteration": 7, "optimizer": {"optimizer": optimizer}}
     state = {"w": torch.ones(2, 2), "b": torch.ones(2), "optimizer.state.exp_avg.w": torch.ones(2, 2)}
     folder = save(tmp_path / "out", state if old else {**state, "common_state/shard_0_1": (common,)}, megatron=True)
     if old:

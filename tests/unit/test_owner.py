@@ -107,6 +107,26 @@ def test_a_module_with_an_optimizer_gets_back_what_two_processes_kept_half_each(
         assert torch.equal(ours.tensor, theirs.tensor), ours.name
 
 
+def test_what_the_next_forward_changes_before_the_copy_has_begun_is_kept_as_it_was(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
+    owner, mean, loaded, held_back = Plain(), torch.ones(3), [], []
+    monkeypatch.setattr(owner, "peers", lambda: (0,))
+    monkeypatch.setattr(owner, "entries", lambda: [Entry("mean", "buffer", mean, early=True)])
+    monkeypatch.setattr(owner, "load", lambda step, tensors, _: loaded.extend(tensors["mean", "buffer"].tolist()))
+    snapshots = Snapshots(owner, session, CpuDevice(), every=1, exact=True)
+    snapshots.reserve()
+    monkeypatch.setattr(snapshots, "_start", lambda *job: held_back.append(job))
+    snapshots.heard([snapshots.holdings()])
+    snapshots.begin(1)
+    mean.add_(1)
+    Snapshots._start(snapshots, *held_back.pop())
+    snapshots.fence()
+    Memory(owner, snapshots, session).restore(Form(2, (Participant(0, 0, 0, Source("snapshot")),), 1))
+    assert loaded == [1, 1, 1]
+
+
 def test_once_training_is_over_nobody_reads_the_state_for_parity_any_more(host: Host) -> None:
     """The script may change it now: replicas would seem to differ."""
     session: Any = FakeSession(Identity(0, 0, 2, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.proto import env
 from tests.helpers.forked import Forks
 
 
@@ -139,3 +140,17 @@ def test_a_program_begins_as_in_a_fresh_process(argv: list[str], forks: Forks, g
         archive.writestr("__main__.py", TELLS)
     fresh, forked = forks.both(*argv)
     assert forked == fresh
+
+
+def test_a_script_that_seeds_nothing_draws_by_its_job_and_rank_wherever_it_is_started(
+    forks: Forks, given: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (given / "draw.py").write_text("import random\nprint(random.random())")
+
+    def drawn(job: str, rank: int, local_rank: int) -> str:
+        for name, value in {env.JOB: job, "RANK": rank, "LOCAL_RANK": local_rank}.items():
+            monkeypatch.setitem(forks.environment, name, str(value))
+        return forks.both("draw.py")[1].out
+
+    assert drawn("a", 2, 0) == drawn("a", 2, 1)
+    assert len({drawn("a", 2, 0), drawn("a", 0, 0), drawn("b", 2, 0)}) == 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
+from typing import Any
 
 import numpy as np
 import torch
@@ -49,11 +50,14 @@ def test_threads_that_seed_and_read_generators_never_stand_still() -> None:
 
 def test_captured_generators_go_on_where_they_were() -> None:
     with rng.seeded(CPU, 5):
+
+        def draw() -> tuple[Any, ...]:
+            """Normal values are made in pairs, and the second one is part of a generator's state."""
+            normal = random.gauss(), np.random.randn(), torch.randn(1, dtype=torch.float64).item()
+            return normal, (random.random(), np.random.rand()), torch.rand(3)
+
+        draw()
         state = rng.capture(CPU)
-
-        def draw() -> tuple[float, float, torch.Tensor]:
-            return random.random(), float(np.random.rand()), torch.rand(3)
-
         first = draw()
         draw()
         rng.restore(state, CPU)

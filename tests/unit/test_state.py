@@ -14,6 +14,7 @@ from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.scaler import LossScaler
 from holdfast.runtime.state import ModelState, build_unit, check_layers
 from holdfast.runtime.undo import Undo
 
@@ -195,3 +196,13 @@ def test_what_is_no_layer_is_named_by_its_place() -> None:
         check_layers(nn.Linear(1, 1))  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="layer 5 is neither a module nor a function that returns one"):
         build_unit(lambda: 3, 5, 0, CPU)  # type: ignore[arg-type, return-value]
+
+
+def test_a_restored_loss_scale_grows_at_the_step_at_which_the_unbroken_one_does() -> None:
+    unbroken, restored = LossScaler("dynamic", growth_interval=3), LossScaler("dynamic", growth_interval=3)
+    for finite in (False, True, True):
+        unbroken.update(finite)
+    restored.load_state_dict(unbroken.state_dict())
+    for scaler in (unbroken, restored):
+        scaler.update(True)
+    assert restored.scale == unbroken.scale == 65536.0

@@ -107,6 +107,15 @@ def test_a_rank_that_hangs_is_found_and_one_that_only_takes_its_time_is_not() ->
     page.close()
 
 
+def test_each_stop_of_a_rank_is_counted_from_its_own_beginning(monkeypatch: pytest.MonkeyPatch) -> None:
+    page, stops = Page.create(0, 0), iter([True, True, False, True, True])
+    slot = watched(page)
+    monkeypatch.setattr(Slot, "_kernel_view", lambda _: (None, next(stops)))
+    assert [slot.sample(at * S).stopped_ns for at in (1, 2, 3, 60, 61)] == [0, S, 0, 0, S]
+    slot.close()
+    page.close()
+
+
 def test_the_stack_of_a_rank_is_read_as_far_as_it_is_the_users() -> None:
     page = Page.create(0, 0)
     slot = watched(page)
