@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import io
 import json
-import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
+
+from .processes import tell
 
 
 class EventLog:
@@ -39,7 +40,7 @@ class EventLog:
 
     def _failed(self, error: OSError) -> None:
         if not self._torn:
-            print(f"holdfast: the event record cannot be written: {error}", file=sys.stderr, flush=True)
+            tell(f"the event record cannot be written: {error}")
         self._torn = True
 
 

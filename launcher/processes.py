@@ -238,6 +238,14 @@ def spawn_rank(
     return RankHandler(local_rank, proc)
 
 
+def as_typed(path: Path | str) -> str:
+    """The path from the working directory; the whole one if somebody has removed that."""
+    try:
+        return os.path.relpath(path)
+    except OSError:
+        return str(path)
+
+
 def tell(line: str) -> None:
     """One line for the operator. Whoever closed our stderr wants none, and must not end the job by it."""
     with contextlib.suppress(OSError, ValueError):

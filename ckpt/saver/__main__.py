@@ -64,12 +64,8 @@ def main(argv: Sequence[str]) -> int:
     token = process.begin(arguments, "saver")
     if arguments.news_fd < 0:
         logging.getLogger().setLevel(logging.WARNING)  # standard error is the user's
-    folder = folder_of(Path(arguments.dir), arguments.trainer)
-    if arguments.trainer > 1:
-        with contextlib.suppress(OSError):  # which the first checkpoint will tell
-            folder.mkdir(exist_ok=True)
     options = Options(
-        folder=folder,
+        folder=folder_of(Path(arguments.dir), arguments.trainer),
         every=arguments.every,
         keep=arguments.keep,
         keep_best=arguments.keep_best,

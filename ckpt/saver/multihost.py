@@ -151,9 +151,6 @@ class MultiHostSaver(Saver):
         self._leads = 0 in held
         return self._leads
 
-    def _newest_saved(self) -> int:
-        return max([self._options.start, *committed_steps(self._options.folder)])
-
     def _begun(self) -> Path | None:
         """An attempt of another host, in which this one has not taken part."""
         return next((path for path in begun(self._options.folder, self._run) if path not in self._known), None)
@@ -208,6 +205,7 @@ class MultiHostSaver(Saver):
         started = time.monotonic()
         folder = self._options.folder / attempt_name(step, self._run, self._host)
         self._known.add(folder)
+        self._make_folder()
         try:
             with Attempt(folder, self._host, self._disk) as attempt:
                 step, hosts = self._choose(attempt, step, last=last)

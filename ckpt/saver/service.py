@@ -92,7 +92,7 @@ class Saver:
         self._slots: Collection[int] = range(options.world_size)
         self._divided: dict[int, Collection[int]] = {}
         """Partition of the job -> its ranks, as their snapshots tell."""
-        self._saved = max([options.start, *committed_steps(options.folder)], default=NO_STEP)
+        self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
         self._told: str = ""
 
@@ -182,7 +182,8 @@ class Saver:
             log.warning("no last checkpoint: %s", error)
             return False
         step, halves = None, tuple[HalfInfo, ...]()
-        safe = all(half.step <= max(self._saved, 0) for half in there)
+        self._saved = self._newest_saved()  # what was written may have been removed since
+        safe = all(half.step <= max(self._saved, 0) + 1 for half in there)
         for partition in sorted({half.partition for half in there if half.slot in self._slots}, reverse=True):
             if step is None:  # when the job had just gone over to the newest one, the one before is whole
                 halves = self._under(there, partition)
@@ -230,6 +231,7 @@ class Saver:
         options = self._options
         path = options.folder / name_of(step)
         composed = compose(taken, job=options.job, time_s=time.time())
+        self._make_folder()
         try:
             details = composed.rated(self._metric(composed, step, last=last))
             return save_universal(path, composed.parts, details, disk=self._disk)
@@ -270,6 +272,14 @@ class Saver:
         return False
 
     # ---- the folder -----------------------------------------------------------------------------------
+
+    def _newest_saved(self) -> int:
+        return max([self._options.start, *committed_steps(self._options.folder)])
+
+    def _make_folder(self) -> None:
+        """Before each checkpoint: somebody may have moved it away."""
+        with contextlib.suppress(OSError):  # the write will tell
+            self._options.folder.mkdir(parents=True, exist_ok=True)
 
     def _tidy(self, step: int) -> None:
         """Point to the new one, and let old ones go. What fails here costs disk space, not a checkpoint."""

@@ -123,7 +123,7 @@ class Child:
         self._news, self._partial, self._is_up = os.fdopen(reading, "rb", buffering=0), b"", False
         given = ["--job", self._here.job, "--token-env", env.TOKEN, "--news-fd", str(writing)]
         try:
-            with self._log.open("ab") as log, deaf_children():
+            with open(self._log if self._log.parent.is_dir() else os.devnull, "ab") as log, deaf_children():
                 self._process = subprocess.Popen(
                     [*self._service.command, *given, *self._service.arguments()],
                     bufsize=0,

@@ -52,9 +52,9 @@ class OwnCheckpoint:
 
 
 def entries(folder: Path) -> list[OwnCheckpoint]:
-    """Oldest first."""
+    """Oldest first; none if there is no such folder."""
     found = []
-    for path in folder.iterdir():
+    for path in folder.iterdir() if folder.is_dir() else ():
         if _ENTRY.fullmatch(path.name):
             with contextlib.suppress(FileNotFoundError):  # the script removes it, or moves it
                 inside = [one.lstat() for one in (path, *path.rglob("*"))]
@@ -137,6 +137,7 @@ class MemoryFolder:
     def tidy(self) -> None:
         """All ranks live. Older entries than the newest whole one go, oldest first, while all take too much memory."""
         self._lived_until_s = time.time()
+        self._restore()
         if time.monotonic() < self._tidied_s + TIDY_S or not has_descriptors():
             return
         self._tidied_s = time.monotonic()
@@ -150,6 +151,7 @@ class MemoryFolder:
 
     def restart(self) -> None:
         """No rank lives, and all are about to start again. What they find is whole."""
+        self._restore()
         found = entries(self.path)
         torn = [entry for entry, is_whole in self._judged(found) if not is_whole]
         for entry in torn:
@@ -158,7 +160,7 @@ class MemoryFolder:
 
     def fill(self, folder: Path) -> None:
         """Begin with the newest entry that copy_to() has left there."""
-        for entry in entries(folder)[-self.kept :] if folder.is_dir() else ():
+        for entry in entries(folder)[-self.kept :]:
             _copy(entry.path, self.path)
 
     def copy_to(self, folder: Path, writer: int | None = None) -> Path | None:
@@ -173,6 +175,14 @@ class MemoryFolder:
     def close(self) -> None:
         """The job is over."""
         shutil.rmtree(self.root, ignore_errors=True)
+
+    def _restore(self) -> None:
+        """A logout removes a user's files in memory where systemd has RemoveIPC=yes."""
+        with contextlib.suppress(OSError):  # the script that writes there will tell
+            if not self.root.exists():
+                self.root.mkdir(0o700)
+                tell(f"somebody has removed {self.root}: what was kept in it is lost")
+            self.path.mkdir(exist_ok=True)
 
     def _judged(self, found: list[OwnCheckpoint]) -> list[tuple[OwnCheckpoint, bool]]:
         return [

@@ -13,7 +13,6 @@ are left, and removes the job's files. Not here: what these processes do; how ea
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -31,7 +30,7 @@ from holdfast.proto.messages import HeldBefore
 from ..client import ControlClient
 from ..eventlog import EventLog
 from ..messages import Topology, placement_of
-from ..processes import tell
+from ..processes import as_typed, tell
 from .child import GOODBYE_S, LocalJob, Service, python
 from .saving import END_S, LATEST, NEVER, Saving
 
@@ -316,7 +315,7 @@ class SaverProcess(Service):
                 self._lost = True
                 tell(f"no checkpoint of the last step {news['step']} either")
         elif self._closing_s:
-            again = os.path.relpath(news["path"]) if self._saving.every == NEVER else LATEST
+            again = as_typed(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
             how = "the same command" if self._saving.by_script else f"--resume {again}"
             advice = "" if self._finished else f"; go on with {how}"

@@ -33,7 +33,7 @@ from .. import registry
 from ..client import ControlClient
 from ..eventlog import claim
 from ..messages import Host
-from ..processes import become_subreaper, kill_leaders, tell
+from ..processes import as_typed, become_subreaper, kill_leaders, tell
 from .bootstrap import Bootstrap
 from .child import LocalJob, Service
 from .localrun import LocalRun
@@ -105,6 +105,8 @@ class HostServices:
         self.name = socket.gethostname()
         self.directory = Path(tempfile.mkdtemp(prefix="holdfast-"))
         self._here = LocalJob(self.job, self.token, self.directory)
+        SaverPage.create(self._here.saver_page)
+        self._page = self._here.saver_page.open("rb")  # for _restore_directory()
         self._address = bootstrap.coordinator if bootstrap is not None else ""
         self._events = run.events or self.directory / "events.jsonl"
         self._label = f"{self.name}-{site.index}" if site.index > 0 else self.name  # hosts may share a machine
@@ -206,6 +208,16 @@ class HostServices:
             tell(f"the allocation ends in {left_s:.0f} s: stopping")
             os.kill(os.getpid(), signal.SIGTERM)
 
+    def _restore_directory(self) -> None:
+        """Cleaners of /tmp remove what is some days old. Processes that start later need the page that others map."""
+        with contextlib.suppress(OSError):  # who needs it will tell
+            if not self.directory.exists():
+                self.directory.mkdir(0o700)
+            if not self._here.saver_page.exists():
+                self._here.saver_page.symlink_to(f"/proc/{os.getpid()}/fd/{self._page.fileno()}")
+        if not self._closed:
+            self._loop.later(1.0, self._restore_directory)
+
     def _has_own(self) -> bool:
         return self.memory is not None and any(self.memory.held().values())
 
@@ -220,7 +232,6 @@ class HostServices:
         self._smp.cleanup += [self.memory.root] if self.memory is not None else []
         self._smp.cleanup += [registry.path_of(self.job)] if site.leads else []
         self._smp.child.start()
-        SaverPage.create(self._here.saver_page)
         if self.saving.folder is not None:
             self._saver = self._make_saver(self.saving)
         if site.several and options.redundancy != "none":
@@ -356,6 +367,7 @@ class HostServices:
         if time.time() + self.saving.grace_s < self.run.end_time < math.inf:  # else every run would stop at once
             self._watch_time_limit()
         session.start(self._address)
+        self._loop.later(1.0, self._restore_directory)
         self._loop.start()
 
     def _moved(self, address: str) -> None:
@@ -372,8 +384,8 @@ class HostServices:
         self.supervisor.on_coordinator_moved(address)
         try:
             registry.publish(self.job, address, self.token, self.run.events)
-        except OSError as error:  # a full disk: training does not need the entry
-            tell(f"holdfast status on this host will not find the coordinator at {address}: {error.strerror}")
+        except (OSError, ConfigError) as error:  # a full disk, a logout: training does not need the entry
+            tell(f"holdfast status on this host will not find the coordinator at {address}: {error}")
 
     def environment(self, epoch: int) -> dict[str, str]:
         """What every rank of this host finds in its environment besides torchrun's."""
@@ -457,7 +469,7 @@ class HostServices:
             return  # who ended well has had the time to save what it wants to keep
         elif self.saving.rescue and run.folder is not None and run.events is not None and (halves := smp.halves()):
             run.saved = True  # if there is no new step
-            if any(half.whole and half.step > max(self.saving.start, 0) for half in halves):
+            if any(half.step > max(self.saving.start, 0) for half in halves):
                 saver = self._make_saver(self.saving.into(run.folder))
                 saver.child.start()
                 run.saved = saver.finish(patience_s)
@@ -481,6 +493,7 @@ class HostServices:
             # Run in reverse order, each whatever the others do.
             stack.callback(self._end_records, finished)  # last: nothing that saves state waits for a report
             stack.callback(shutil.rmtree, self.directory, ignore_errors=True)
+            stack.callback(self._page.close)
             stack.callback(registry.remove, self.job)
             if self.memory is not None:
                 stack.callback(self.memory.close)
@@ -499,6 +512,7 @@ class HostServices:
                 stack.callback(self._save, finished)
             if self._supervisor is not None:
                 stack.callback(self._supervisor.close)
+            stack.callback(self._restore_directory)
             stack.callback(self._loop.stop)
 
     def _end_records(self, finished: bool) -> None:
@@ -532,7 +546,7 @@ def save_own(memory: MemoryFolder, saving: Saving, run: Path | None) -> bool | N
     except OSError as error:
         tell(f"the checkpoint in {env.MEMORY} is lost: {error}")
         return False
-    again = f"; go on with --checkpoint-dir {os.path.relpath(folder)} --resume latest"
+    again = f"; go on with --checkpoint-dir {as_typed(folder)} --resume latest"
     tell(f"{path.name} saved: {path}{'' if memory.ended_well else again}")
     return True
 

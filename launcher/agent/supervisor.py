@@ -15,6 +15,7 @@ Not here: where processes come from, and the standbys (starter.py); what is done
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -511,7 +512,8 @@ class Supervisor:
     def on_crash(self, error: BaseException) -> None:
         """A callback raised: a bug of ours. The job ends in order instead of hanging."""
         if self._stop is None:
-            traceback.print_exception(error)
+            with contextlib.suppress(OSError, ValueError):  # as in tell()
+                traceback.print_exception(error)
         self._end_job(JobFailed(f"the agent failed: {type(error).__name__}: {error}", host=self._host))
 
     def _housekeep(self) -> None:

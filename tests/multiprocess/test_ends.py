@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -23,17 +25,22 @@ HELPERS = Path(__file__).resolve().parents[1] / "helpers"
 sys.path.insert(0, str(HELPERS))
 
 import warm  # noqa: E402
+from protected import wait_for  # noqa: E402
 
 SCRIPT = HELPERS / "scripts/ends.py"
 DEADLINE_S = 240.0
 
 
 @contextlib.contextmanager
-def started(folder: Path, kind: str, **more: str) -> Iterator[subprocess.Popen[bytes]]:
+def started(
+    folder: Path, kind: str, *options: str, cwd: Path | None = None, **more: str
+) -> Iterator[subprocess.Popen[bytes]]:
     environment = {**os.environ, "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": str(folder), **more}
     command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--job-id", "ends"]
     with (folder / "out").open("wb") as out, (folder / "err").open("wb") as err:
-        run = warm.Popen([*command, str(SCRIPT), kind], cwd=folder, env=environment, stdout=out, stderr=err)
+        run = warm.Popen(
+            [*command, *options, str(SCRIPT), kind], cwd=cwd or folder, env=environment, stdout=out, stderr=err
+        )
     try:
         yield run
     finally:
@@ -53,19 +60,42 @@ def await_step(run: subprocess.Popen[bytes], folder: Path, step: int) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize(("blocked", "code"), [(False, 75), (True, 1)], ids=["removed", "a file is in its place"])
-def test_a_stopped_job_whose_folder_is_gone_asks_to_be_run_again_only_if_it_is_saved(
-    tmp_path: Path, blocked: bool, code: int
-) -> None:
+def test_a_stopped_job_that_cannot_be_saved_does_not_ask_to_be_run_again(tmp_path: Path) -> None:
     with started(tmp_path, "wait") as run:
         await_step(run, tmp_path, 3)
         (tmp_path / "holdfast-runs").rename(tmp_path / "moved")
-        if blocked:
-            (tmp_path / "holdfast-runs").touch()
+        (tmp_path / "holdfast-runs").touch()
         run.terminate()
-        assert run.wait(DEADLINE_S) == code, (tmp_path / "err").read_text()
+        assert run.wait(DEADLINE_S) == 1, (tmp_path / "err").read_text()
     assert "Traceback" not in (tmp_path / "err").read_text()
-    assert blocked or load(tmp_path / "holdfast-runs/ends")
+
+
+def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_path: Path) -> None:
+    """Within a month somebody tidies up, /tmp is cleaned, and the user logs out."""
+    swept = [tmp_path / name for name in ("logs", "checkpoints", "tmp", "runtime", "work")]
+    for folder in swept:
+        folder.mkdir()
+    logs, checkpoints, temporary, runtime, work = swept
+    options = "--log-dir", str(logs), "--checkpoint-dir", str(checkpoints), "--checkpoint-every", "1000000"
+    options += "--job-id", f"swept{os.getpid()}"
+    with started(tmp_path, "wait", *options, cwd=work, TMPDIR=str(temporary), XDG_RUNTIME_DIR=str(runtime)) as run:
+        await_step(run, tmp_path, 3)
+        events = [json.loads(line) for line in (logs / "events.jsonl").read_text().splitlines()]
+        pids = {event["event"]: event["pid"] for event in events if "pid" in event}
+        for folder in (logs, checkpoints, runtime, *temporary.glob("holdfast-*")):
+            shutil.rmtree(folder.rename(tmp_path / "swept"))  # at once: the job goes on writing
+        shutil.rmtree(next(Path("/dev/shm").glob(f"holdfast-swept{os.getpid()}-*")))
+        wait_for(lambda: any(temporary.glob("holdfast-*/saver.page")), "no page")
+        for process in ("coordinator", "saver", "rank"):
+            with contextlib.suppress(ProcessLookupError):  # a saver that was still starting has found no page
+                os.kill(pids[f"{process}_started"], signal.SIGKILL)
+        await_step(run, tmp_path, max(steps(tmp_path)) + 50)
+        work.rmdir()
+        run.terminate()
+        assert run.wait(DEADLINE_S) == 75, (tmp_path / "err").read_text()
+    assert '"members":{"0":0,"1":0}' not in (logs / "events.jsonl").read_text().rpartition('"formed"')[2]
+    assert "Traceback" not in (tmp_path / "err").read_text()
+    assert load(checkpoints)
 
 
 def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:

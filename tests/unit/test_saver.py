@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import sys
 import threading
 import time
@@ -259,6 +260,17 @@ def test_a_job_whose_ranks_have_no_step_in_common_is_not_called_saved(
         run = Run(shelf, page, tmp_path / "runs")
         run.end()
         assert run.saved == [safe]
+
+
+def test_the_last_step_is_written_again_if_its_folder_was_removed(
+    shelf: Shelf, page: SaverPage, tmp_path: Path
+) -> None:
+    run = Run(shelf, page, tmp_path / "runs")
+    fill(shelf, 0, 10)
+    run.await_(lambda: page.due == 20)
+    shutil.rmtree(tmp_path / "runs")
+    assert run.end() == ["checkpoint_written 10"] * 2
+    assert list(committed_steps(tmp_path / "runs")) == [10]
 
 
 def test_a_full_disk_is_told_once_and_tried_again_at_the_next_due_step(
