@@ -8,7 +8,7 @@
 After a failure a replacement begins such a number anew, and a survivor counts the broken step twice. It cannot be
 restored from here: what it belongs to (a cache's length and the cache) only the module knows. So the script's owner is
 told after the first steps, and no later recovery is called exact. Found are numbers among a module's attributes, and
-tensors that it changes in place (`persistent=False` buffers too), if every one of those steps changes them. Not found
+tensors that it changes in place, and `persistent=False` buffers, if every one of those steps changes them. Not found
 are lists, dictionaries, and what changes now and then. Not here: what modules tell by themselves (get_extra_state).
 """
 
@@ -73,7 +73,10 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
             if name not in _EVERY_MODULE_HAS and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
                 yield (unit, path, name), _version(value)
         for name in part._non_persistent_buffers_set:
-            yield (unit, path, name), _version(part._buffers.get(name))
+            buffer = part._buffers.get(name)
+            if isinstance(version := _version(buffer), tuple) and buffer is not None and not buffer.is_meta:
+                version += (buffer.shape, repr(buffer.detach().sum().item()))
+            yield (unit, path, name), version
 
 
 def _version(value: Any) -> Any:
@@ -82,7 +85,7 @@ def _version(value: Any) -> Any:
 
 
 def _differs(before: Any, now: Any) -> bool:
-    """Another tensor in its place is what a forward made for others to see, or a cache."""
+    """Another tensor in its place is for others to see, or a cache; unless it is a buffer of the same shape."""
     if isinstance(before, tuple) and isinstance(now, tuple):
-        return bool(before[0] == now[0] and before[1] != now[1])
+        return bool(before[0] == now[0] and before[1] != now[1]) or (before[2:3] == now[2:3] and before[3:] != now[3:])
     return type(before) is type(now) and isinstance(now, (int, float)) and before != now

@@ -27,6 +27,8 @@ from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 
 DEPTH_MAX: Final = 100
 _INT_BITS_MAX: Final = 63
+_NUMPY: Final = frozenset({"|b1", "|i1", "|u1", *(f"<{kind}{size}" for kind in "iuf" for size in (2, 4, 8))})
+"""Types of numpy's numbers: a rate out of np.cos(), a loss out of np.mean()."""
 _DICTS: Final = {dict: "d", OrderedDict: "o", Counter: "c"}
 _DICT_TYPES: Final[dict[str, Callable[[], dict[Any, Any]]]] = {"d": dict, "o": OrderedDict, "c": Counter}
 
@@ -40,6 +42,12 @@ def encode(
     """
     encoder = _Encoder(is_tensor)
     return encoder.encode(value, path, 0), encoder.tensors
+
+
+def is_numpys(value: Any) -> bool:
+    """Whether it is one of numpy's numbers or truth values; not an array."""
+    dtype = getattr(value, "dtype", None) if type(value).__module__ == "numpy" else None
+    return dtype is not None and type(value) is dtype.type and dtype.str in _NUMPY
 
 
 def unmarked(metadata: Any) -> Any:
@@ -84,6 +92,9 @@ class _Encoder:
         if self._is_tensor(value):
             return ["T", self._tensor(value, path)]
         kind = type(value)
+        if is_numpys(value):
+            number: Any = value
+            return ["n", number.dtype.str + number.tobytes().hex()]
         raise ConfigError(
             f"cannot capture {path or 'this value'}", path=path, type=f"{kind.__module__}.{kind.__qualname__}"
         )
@@ -140,6 +151,11 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
             return _float_value(item)
         if tag == "i":
             return int(item, 16)
+        if tag == "n" and item[:3] in _NUMPY:
+            import numpy  # a saver starts without it
+
+            (number,) = numpy.frombuffer(bytes.fromhex(item[3:]), item[:3])
+            return number
         if tag == "b":
             return binascii.a2b_base64(item, strict_mode=True)
         if tag == "T" and type(item) is int and 0 <= item < len(tensors):

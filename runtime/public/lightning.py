@@ -3,7 +3,7 @@
     trainer = lightning.Trainer(max_epochs=3, devices=2, accelerator="cpu")
     holdfast.lightning.fit(trainer, module, loader)               # instead of trainer.fit(module, loader)
 
-    on_train_batch_start   the step before is committed: it has been logged, validated and saved
+    a batch is read        the step before is committed: it has been logged, validated and saved
     on_train_start         after a failure: weights, moments, the loops' counters and the callbacks' state come back
     on_run_start           what on_train_epoch_start did to that state is undone; the epoch goes on at the next batch
 
@@ -54,6 +54,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         self._epochs = run.reads(lambda: _follow(loop._combined_loader, run))
         self._committed = trainer.global_step
         self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
+        self._convert, trainer.precision_plugin.convert_input = trainer.precision_plugin.convert_input, self._on_batch
         if run.step and trainer.reload_dataloaders_every_n_epochs:
             run.inexact("the position in a loader that reload_dataloaders_every_n_epochs makes is not kept")
         if pl_module.automatic_optimization:  # forward and backward run inside of optimizer.step()
@@ -69,7 +70,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         self._epochs.begin(trainer.current_epoch)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        """The step before has been logged, validated and saved."""
+        """For a training_step() that takes the iterator: it has no _on_batch()."""
         self._commit()
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
@@ -86,6 +87,12 @@ class _Keeper(Callback):  # type: ignore[misc]
         if self._trainer.global_step != self._committed:
             self._committed, loss, self._loss = self._trainer.global_step, self._loss, 0.0
             self._run.commit(float(loss))
+
+    def _on_batch(self, batch: Any) -> Any:
+        """Instead of the first that the Trainer does to a batch: hooks around its transfer may draw, to augment it."""
+        if self._trainer.training:
+            self._commit()
+        return self._convert(batch)
 
     def _on_run_start(self, fetcher: Any) -> None:
         """Instead of the epoch loop's own method, which follows on its reset() for a new epoch."""
@@ -133,7 +140,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         loop.epoch_loop.load_state_dict(self._counts["loops"])
         for one in (loop.epoch_loop, *(each for each in vars(loop.epoch_loop).values() if isinstance(each, _Loop))):
             one.on_iteration_done()
-        batches = loop.epoch_loop.batch_progress  # the next one was there already
+        batches = loop.epoch_loop.batch_progress  # the next one may have been there already
         batches.total.reset_on_restart()
         batches.current.reset_on_restart()
         batches.is_last_batch = False

@@ -49,6 +49,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._go_through = trainer._run_epoch
         trainer._run_epoch = self._run_epoch
         trainer.get_resumed_dataloader = self._go_on
+        self._tell_step_begin = trainer.callback_handler.on_step_begin
+        trainer.callback_handler.on_step_begin = self._on_step_begin
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Everything is wrapped and on its device, and no step is done."""
@@ -62,10 +64,6 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._committed = state.global_step
         if run.step:
             args.eval_on_start = args.ignore_data_skip = False
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """The step before has been logged, evaluated and saved."""
-        self._commit()
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """A batch is used."""
@@ -102,6 +100,11 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._go_through(epoch=epoch, **named)
         if trainer.control.should_training_stop:
             self._commit()
+
+    def _on_step_begin(self, *given: Any, **named: Any) -> Any:
+        """The step before has been logged, evaluated and saved, and no callback has heard of the next one."""
+        self._commit()
+        return self._tell_step_begin(*given, **named)
 
     def _go_on(self, dataloader: Any, num_batches: int) -> Any:
         """Without reading what is skipped."""

@@ -26,7 +26,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, fields
 from functools import cache
-from itertools import chain, count
+from itertools import chain, count, islice
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -42,6 +43,8 @@ from ..samples import SampleReader, loading
 from ..steps import CPU
 
 END: Final = object()
+LOOKED_AT_MOST: Final = 5000
+ITEMS_MOST: Final = 64
 _GENERATORS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 
 
@@ -244,7 +247,7 @@ class _Indexed:
     """Which samples a batch has is known without loading it."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self.exact = _unseen(loader.dataset)
+        self.exact = _unseen(loader.dataset, loader.collate_fn)
         self._dataset = loader.dataset
         self._noise = loader.generator
         self._order = _Order(loader)
@@ -273,13 +276,24 @@ class _Indexed:
         return iter(self._loader)
 
 
-def _unseen(dataset: Any) -> str:
-    """Names a random generator that only the dataset knows, and that begins anew with the process."""
-    while dataset is not None:
-        for name, value in getattr(dataset, "__dict__", {}).items():
-            if isinstance(value, _GENERATORS):
-                return f"{_name(dataset)}.{name} is a random generator of its own, which begins anew with the process"
-        dataset = getattr(dataset, "dataset", None)
+def _unseen(*readers: Any) -> str:
+    """Names a random generator that only a dataset, its transforms or a collator know."""
+    kept = vars(random)["_inst"], np.random.mtrand._rand, torch.default_generator
+    seen, queue = set(map(id, kept)), deque((_name(reader), reader) for reader in readers)
+    while queue and len(seen) < LOOKED_AT_MOST:
+        path, thing = queue.popleft()
+        if id(thing) in seen or isinstance(thing, (type, ModuleType)):
+            continue
+        seen.add(id(thing))
+        named = getattr(thing, "__dict__", {})
+        makes_one = named.get("seed") is not None and named.get("generator", "") is None  # transformers' collators
+        if isinstance(thing, _GENERATORS) or makes_one:
+            path = f"{_name(thing)}.generator" if makes_one else path
+            return f"{path} is a random generator of its own, which begins anew with the process"
+        queue += ((f"{_name(thing)}.{name}", value) for name, value in islice(named.items(), ITEMS_MOST))
+        if isinstance(thing, (list, tuple, dict)) and len(thing) <= ITEMS_MOST:  # not the samples
+            items = thing.items() if isinstance(thing, dict) else enumerate(thing)
+            queue += ((f"{path}[{key!r}]", value) for key, value in items)
     return ""
 
 
@@ -313,7 +327,7 @@ class _Read:
                 self._keeper.load_state_dict(copy.deepcopy(at.own))
             given = iter(self._loader)
         # A sampler may shuffle when it is first asked: after a state was loaded, for the batch that is read again.
-        again = range(1 if kept else at.taken)
+        again = range(min(1, at.taken) if kept else at.taken)
         for number in chain(again, count(at.taken)):
             with self._apart(at, number):
                 # A copy, as it may go on changing what it hands out.

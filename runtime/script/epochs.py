@@ -30,6 +30,7 @@ class Epochs(Batches):
         """
         super().__init__(loader)
         self._draw_on, self._goes_on = draw_on, False
+        self._before: dict[int, Any] = {}  # number of a batch that is read and not used -> the loader's state before it
         self.loader = _Loader(self, loader)
         """What the framework gets instead of `loader`."""
 
@@ -40,7 +41,7 @@ class Epochs(Batches):
 
     @used.setter
     def used(self, count: int) -> None:
-        self._at.taken = count
+        self._at.taken, self._at.own = count, self._before.pop(count - 1, self._at.own)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """The next batch is the one that came after `state` was taken."""
@@ -57,11 +58,15 @@ class Epochs(Batches):
         at = copy.copy(self._at)
         assert at.seeds is not None
         given, number = self._source.batches(at), at.taken
+        self._before = {}
         while True:
             with rng.seeded(CPU, rng.key(at.seeds[2], at.epoch, number)):
                 batch = next(given, END)
             if batch is END:
                 return
+            self._before[number] = at.own
+            if not number:  # the last step of an epoch is committed when the next epoch has begun
+                self._at.own = at.own
             number += 1
             yield batch
 

@@ -17,6 +17,7 @@ import torch
 from ..optimizer import OptimizerState
 from ..sharded import like, local_of
 
+Tensors = Mapping[str, torch.Tensor]
 _NUMBERS: Final = (bool, int, float, np.float64)
 
 
@@ -77,37 +78,52 @@ class Attributes:
 
 
 class WaitingGradients:
-    """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none."""
+    """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none.
+
+    Of the others only that they are there is kept: zeros make an optimizer step where None does not.
+    """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._serials = itertools.count()
-        self._used: dict[int, list[tuple[int, int]]] = {}
+        self._used: dict[int, list[tuple[int, ...]]] = {}
         for optimizer in optimizers:
             optimizer.register_step_post_hook(self._stepped)
 
     def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self._used[id(optimizer)] = self._versions(optimizer)
 
-    def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, int]]:
+    def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, ...]]:
         """They change with a backward after the step. Not id(): a new gradient may get that of the one before it."""
         found = [one for group in optimizer.param_groups for p in group["params"] if (one := p.grad) is not None]
-        return [(vars(one).setdefault("_holdfast_serial", next(self._serials)), one._version) for one in found]
+        serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
+        return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
 
     def next_step(self) -> None:
         """A step is committed."""
         self._used.clear()
 
-    def capture(self, optimizers: Iterable[OptimizerState]) -> dict[str, torch.Tensor]:
-        """This rank's elements of them, by the names of their parameters."""
+    def capture(self, optimizers: Iterable[OptimizerState], untrained: Tensors) -> dict[str, torch.Tensor]:
+        """This rank's elements of them, by the names of their parameters.
+
+        `untrained`: parameters of no optimizer. Their gradients pile up, and count where all are clipped together.
+        """
         waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
-        found = {name: local_of(p.grad) for one in waiting for name, p in one.trained.items() if p.grad is not None}
-        nonzero = {name: gradient.any() for name, gradient in found.items() if not gradient.is_sparse}
-        return {name: found[name] for name, there in nonzero.items() if there}  # a GPU is waited for only now
+        named = itertools.chain(untrained.items(), *(one.trained.items() for one in waiting))
+        found = {name: local_of(p.grad) for name, p in named if p.grad is not None and not p.grad.is_sparse}
+        counts = {name: gradient.count_nonzero() for name, gradient in found.items()}
+        return {name: found[name] for name, count in counts.items() if count}  # a GPU is waited for only now
 
     @staticmethod
-    def restore(kept: Mapping[str, torch.Tensor], parameters: Mapping[str, torch.Tensor]) -> None:
-        """Undo capture(). A part that was cut for another number of ranks is left out."""
-        for name, parameter in parameters.items():
+    def present(parameters: Tensors) -> str:
+        """A character for each, "1" where it has a dense gradient; none for the last ones that have not."""
+        return "".join("01"[p.grad is not None and not p.grad.is_sparse] for p in parameters.values()).rstrip("0")
+
+    @staticmethod
+    def restore(kept: Tensors, present: str, parameters: Tensors) -> None:
+        """Undo capture() and present(). A part that was cut for another number of ranks is left out."""
+        for number, (name, parameter) in enumerate(parameters.items()):
             part = local_of(parameter)
             if name in kept and kept[name].shape == part.shape:
                 parameter.grad = like(torch.empty_like(part).copy_(kept[name]), parameter)
+            elif present[number : number + 1] == "1":
+                parameter.grad = like(torch.zeros_like(part), parameter)

@@ -343,7 +343,8 @@ class ScriptState:
             "outside": self.outside.names,
             "flags": [flags.capture() for flags in self._flags],
             "attributes": self._attributes.capture(),
-            "gradients": self.gradients.capture(self._kept),
+            "gradients": self.gradients.capture(self._kept, self._still),
+            "graded": self.gradients.present(self._parameters),
             "grown": counts if (counts := self._group_counts()) != self._first_groups else [],
             "config": self._named.config,
             "early": sorted(self._early),
@@ -374,7 +375,7 @@ class ScriptState:
                 count = len(kept.optimizer.param_groups)
                 kept.load(tensors, metadata["scalars"], groups[:count])
                 groups = groups[count:]
-            self.gradients.restore(metadata.get("gradients", {}), self._parameters)
+            self.gradients.restore(metadata.get("gradients", {}), metadata.get("graded", ""), self._parameters)
         self._set_flags(metadata.get("flags", []))
         self._kept_attributes = metadata.get("attributes", {})
         self.set_attributes()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import json
 import random
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,6 +22,7 @@ from torch.utils.data import (
     IterableDataset,
     RandomSampler,
     SequentialSampler,
+    TensorDataset,
     WeightedRandomSampler,
 )
 
@@ -26,6 +30,7 @@ from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import rng
 from holdfast.runtime.script.batches import Batches
+from holdfast.runtime.script.epochs import Epochs
 
 CPU = torch.device("cpu")
 SAMPLES, SIZE, STEPS = 10, 3, 11
@@ -396,3 +401,55 @@ def test_workers_end_when_it_is_closed() -> None:
     assert len(workers) == 2
     batches.close()
     assert not workers & set(multiprocessing.active_children())
+
+
+class Endless(Told):
+    """Its position goes on from epoch to epoch."""
+
+    def __iter__(self) -> Iterator[Any]:
+        first = self.state["next"] - self.state["next"] % self.length
+        while self.state["next"] < first + self.length:
+            self.state["next"] += 1
+            yield self.state["next"]
+
+
+@pytest.mark.parametrize("ahead", [1, 2])
+@pytest.mark.parametrize("after", range(7))
+def test_a_frameworks_loop_that_reads_ahead_goes_on_where_a_loader_with_a_state_was(after: int, ahead: int) -> None:
+    def loop(state: Any) -> tuple[list[int], list[Any]]:
+        """As Trainers do: a step is committed when the batch of the next one is there."""
+        epochs, samples, states = Epochs(DataLoader(Endless(3)), lambda: None), [], []
+        if state is not None:
+            epochs.load_state_dict(state)
+        for epoch in range(epochs.epoch, 3):
+            epochs.begin(epoch)
+            given = iter(epochs.loader)
+            while batches := list(itertools.islice(given, ahead)):
+                for batch in batches:
+                    states.append(kept(epochs.state_dict()))
+                    samples.append(batch.item())
+                    epochs.used += 1
+        return samples, states
+
+    samples, states = loop(None)
+    assert samples == list(range(1, 10))
+    assert loop(states[after])[0] == samples[after:]
+
+
+@pytest.mark.parametrize(
+    ("dataset", "collator", "named"),
+    [
+        ({"transform": SimpleNamespace(steps=[SimpleNamespace(own=random.Random())])}, {}, "SimpleNamespace.own"),
+        ({}, {"own": np.random.default_rng()}, ".own"),
+        ({}, {"seed": 0, "generator": None}, ".generator"),
+        ({"shared": torch.default_generator, "module": np.random, "seed": 3}, {"seed": None, "generator": None}, ""),
+    ],
+)
+def test_a_generator_of_a_transform_or_a_collator_is_named(
+    dataset: dict[str, Any], collator: dict[str, Any], named: str
+) -> None:
+    samples, collate = TensorDataset(torch.ones(4)), functools.partial(stack)
+    vars(samples).update(dataset, itself=samples)
+    vars(collate).update(collator)
+    told = Batches(DataLoader(samples, collate_fn=collate)).exact
+    assert f"{named} is a random generator" in told if named else not told

@@ -9,6 +9,7 @@ import struct
 from collections import Counter, OrderedDict, defaultdict
 from typing import Any, NamedTuple
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -165,3 +166,13 @@ def test_a_blob_nested_without_end_is_corrupt() -> None:
         coded = ["l", coded]
     with pytest.raises(SnapshotCorrupt):
         decode(coded)
+
+
+@pytest.mark.parametrize("kind", [np.float64, np.float32, np.float16, np.int64, np.uint8, np.bool_])
+def test_numbers_of_numpy_come_back_as_they_were_and_its_arrays_are_refused(kind: Any) -> None:
+    assert same(through([kind(1.1)]), [kind(1.1)])
+    with pytest.raises(ConfigError, match="ndarray"):
+        encode(np.ones((), kind))
+    for text in ("|O8" + "00" * 8, "<f8", "<f4" + "00" * 8):
+        with pytest.raises(SnapshotCorrupt):
+            decode(["n", text])

@@ -489,14 +489,18 @@ class Counting(nn.Module):
             self.calls += 1
         elif self.where == "buffer":
             self.seen += 1
+        else:
+            self.seen = self.seen + (self.where == "buffer, put anew")
         return self.linear(x) * 0.9 ** (self.calls + self.seen.item())
 
 
-@pytest.mark.parametrize("where", ["attribute", "buffer", "nowhere"])
+@pytest.mark.parametrize("where", ["attribute", "buffer", "buffer, put anew", "nowhere"])
 def test_a_recovery_is_not_called_exact_if_a_layer_remembers_what_no_snapshot_keeps(
     where: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    named = {"attribute": "layer 1: calls of 0 (Counting)", "buffer": "layer 1: seen of 0 (Counting)"}.get(where)
+    named = {"attribute": "layer 1: calls of 0 (Counting)", "buffer": "layer 1: seen of 0 (Counting)"}.get(
+        where.partition(",")[0]
+    )
     layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Counting(where)), block(), nn.Linear(DIM, WORDS)]
     ranks = crew(layers, {"stages": 2}, keep_every=1)
     ranks.train(5)

@@ -10,11 +10,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -123,6 +126,43 @@ class Script:
 
 def bits(state: ScriptState) -> dict[str, torch.Tensor]:
     return {f"{entry.name}@{entry.state}": entry.tensor.clone() for entry in state.entries()}
+
+
+class Heads:
+    """One head a step, zeros for the gradient of the other; a body that is only clipped; a rate out of numpy."""
+
+    def __init__(self, seed: int) -> None:
+        torch.manual_seed(seed)
+        self.model = nn.ModuleList(nn.Linear(3, 3) for _ in range(3))
+        self.adam = torch.optim.AdamW(self.model[1:].parameters())
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(
+            self.adam, lambda at: np.cos(np.float32(at / 9)) if at else 1
+        )
+        self.state = protect(**vars(self))
+
+    def train(self, steps: int) -> None:
+        for _ in range(steps):
+            self.adam.zero_grad(set_to_none=False)
+            self.model[1 + self.state.step % 2](self.model[0](torch.randn(4, 3))).square().sum().backward()
+            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+            self.adam.step()
+            self.scheduler.step()
+            self.state.step += 1
+
+
+def test_gradients_of_zeros_gradients_that_pile_up_and_a_rate_of_numpy_come_back(host: Host, tmp_path: Path) -> None:
+    unbroken = Heads(0)
+    keeper = Keeper(unbroken.state, 0, 1, host.smp)
+    unbroken.train(3)
+    keeper.keep()
+    save(host.smp, 3, 1, tmp_path)
+    unbroken.train(2)
+    for way in ("from_memory", "from_disk"):
+        script = Heads(1)
+        getattr(Keeper(script.state, 0, 1, host.smp, tmp_path), way)(3)
+        assert type(script.adam.param_groups[0]["lr"]) is np.float32
+        script.train(2)
+        torch.testing.assert_close(bits(script.state), bits(unbroken.state), rtol=0, atol=0)
 
 
 def test_a_new_process_goes_on_with_the_same_bits_from_memory_and_from_disk(host: Host, tmp_path: Path) -> None:
@@ -419,6 +459,17 @@ def test_the_loop_waits_for_a_free_half_only_where_that_helps(
         snapshots.fence()
         assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
         assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts go on keeping the protected one"
+
+
+def test_a_backward_that_adds_to_the_local_part_of_a_used_gradient_is_noticed(four: None) -> None:
+    model = fully_shard(nn.Linear(4, 4), mesh=init_device_mesh("cpu", (4,)))
+    optimizer = torch.optim.SGD(model.parameters())
+    state = protect(2, 4, model=model, optimizer=optimizer)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    assert not state.metadata()["gradients"]
+    model.bias.grad._local_tensor.fill_(1)  # as FSDP2 adds to it; these ranks exchange nothing
+    assert "bias" in state.metadata()["gradients"]
 
 
 def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> None:
