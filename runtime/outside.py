@@ -14,6 +14,7 @@ are lists, dictionaries, and what changes now and then. Not here: what modules t
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -74,8 +75,9 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
                 yield (unit, path, name), _version(value)
         for name in part._non_persistent_buffers_set:
             buffer = part._buffers.get(name)
-            if isinstance(version := _version(buffer), tuple) and buffer is not None and not buffer.is_meta:
-                version += (buffer.shape, repr(buffer.detach().sum().item()))
+            if isinstance(version := _version(buffer), tuple) and buffer is not None:
+                with contextlib.suppress(RuntimeError):  # torch cannot add up all types: float8, quantized, meta
+                    version += (buffer.shape, repr(buffer.detach().sum().item()))
             yield (unit, path, name), version
 
 

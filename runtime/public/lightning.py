@@ -90,7 +90,8 @@ class _Keeper(Callback):  # type: ignore[misc]
 
     def _on_batch(self, batch: Any) -> Any:
         """Instead of the first that the Trainer does to a batch: hooks around its transfer may draw, to augment it."""
-        if self._trainer.training:
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress.current
+        if self._trainer.training and batches.ready == batches.completed:  # a training_step() may call it too
             self._commit()
         return self._convert(batch)
 

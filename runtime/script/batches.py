@@ -25,9 +25,9 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, fields
-from functools import cache
-from itertools import chain, count, islice
-from types import ModuleType
+from functools import cache, partial
+from itertools import chain, count
+from types import MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -246,8 +246,10 @@ class _Order:
 class _Indexed:
     """Which samples a batch has is known without loading it."""
 
+    has_state = False
+
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self.exact = _unseen(loader.dataset, loader.collate_fn)
+        self.exact = _unseen(loader)
         self._dataset = loader.dataset
         self._noise = loader.generator
         self._order = _Order(loader)
@@ -276,25 +278,36 @@ class _Indexed:
         return iter(self._loader)
 
 
-def _unseen(*readers: Any) -> str:
-    """Names a random generator that only a dataset, its transforms or a collator know."""
-    kept = vars(random)["_inst"], np.random.mtrand._rand, torch.default_generator
-    seen, queue = set(map(id, kept)), deque((_name(reader), reader) for reader in readers)
+def _unseen(loader: DataLoader[Any]) -> str:
+    """Names a random generator that only the dataset, its transforms or the collator know."""
+    anew, collator = "is a random generator of its own, which begins anew with the process", loader.collate_fn
+    if (named := dict(_parts(collator))).get(".seed") is not None and named.get(".generator", "") is None:
+        return f"{_name(collator)}.generator {anew}"  # those of transformers make it at their first batch
+    kept = [vars(random)["_inst"], np.random.mtrand._rand, torch.default_generator]
+    kept += [getattr(one, "generator", None) for one in nested(loader)]
+    seen, queue = set(map(id, kept)), deque[tuple[str, Any]]([("", loader.dataset), ("", collator)])
     while queue and len(seen) < LOOKED_AT_MOST:
-        path, thing = queue.popleft()
-        if id(thing) in seen or isinstance(thing, (type, ModuleType)):
-            continue
-        seen.add(id(thing))
-        named = getattr(thing, "__dict__", {})
-        makes_one = named.get("seed") is not None and named.get("generator", "") is None  # transformers' collators
-        if isinstance(thing, _GENERATORS) or makes_one:
-            path = f"{_name(thing)}.generator" if makes_one else path
-            return f"{path} is a random generator of its own, which begins anew with the process"
-        queue += ((f"{_name(thing)}.{name}", value) for name, value in islice(named.items(), ITEMS_MOST))
-        if isinstance(thing, (list, tuple, dict)) and len(thing) <= ITEMS_MOST:  # not the samples
-            items = thing.items() if isinstance(thing, dict) else enumerate(thing)
-            queue += ((f"{path}[{key!r}]", value) for key, value in items)
+        name, thing = queue.popleft()
+        if id(thing) not in seen:
+            seen.add(id(thing))
+            if isinstance(thing, _GENERATORS):
+                return f"{name} {anew}"
+            owner = name if type(thing) in (list, tuple, dict) else _name(thing)
+            queue += ((owner + key, value) for key, value in _parts(thing))
     return ""
+
+
+def _parts(thing: Any) -> list[tuple[str, Any]]:
+    """(".attribute" or "[key]", value) of what it holds. Its __getattr__ does not run; samples are left out."""
+    if type(thing) in (list, tuple, dict):
+        items = thing.items() if type(thing) is dict else enumerate(thing)
+        return [(f"[{key!r}]", value) for key, value in items] if len(thing) <= ITEMS_MOST else []
+    if isinstance(thing, MethodType):
+        return [("", thing.__self__)]
+    found = {"args": thing.args, "keywords": thing.keywords, "func": thing.func} if type(thing) is partial else {}
+    with suppress(AttributeError):
+        found |= {} if isinstance(thing, (type, ModuleType)) else object.__getattribute__(thing, "__dict__")
+    return [(f".{name}", value) for name, value in found.items()]
 
 
 # ---- anything else ----------------------------------------------------------------------------------------
@@ -308,6 +321,7 @@ class _Read:
         self._draws = type(loader) not in (list, tuple, range)
         self._shuffler = Shuffler(loader)
         self._keeper = _keeper(loader)
+        self.has_state = self._keeper is not None
         self.exact = _unsure(loader, self._keeper) if self._draws else ""
 
     def new_epoch(self, at: _Position) -> None:
@@ -333,6 +347,8 @@ class _Read:
                 # A copy, as it may go on changing what it hands out.
                 own = None if self._keeper is None else copy.deepcopy(self._keeper.state_dict())
                 batch = next(given, END)
+                if batch is END and kept and not number:  # before an epoch's first batch it told the end of the last
+                    batch = next(given := iter(self._loader), END)
             if batch is END:
                 return
             if number >= at.taken:

@@ -15,6 +15,11 @@ import copy
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import ConfigError
+
 from .. import rng
 from ..steps import CPU
 from .batches import END, Batches
@@ -43,10 +48,20 @@ class Epochs(Batches):
     def used(self, count: int) -> None:
         self._at.taken, self._at.own = count, self._before.pop(count - 1, self._at.own)
 
+    def state_dict(self) -> dict[str, Any]:
+        """The position after the last batch that was used; without a loader's state that no snapshot can hold."""
+        try:
+            blob.encode(self._at.own, is_tensor=torch.is_tensor)
+        except ConfigError:
+            self._at.own = None
+        return super().state_dict()
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """The next batch is the one that came after `state` was taken."""
         super().load_state_dict(state)
         self._goes_on = self._at.order is not None
+        if self._at.own is None and self._at.epoch and self._goes_on and self._source.has_state:
+            self.exact = self.exact or "the loader's own state was not kept: it begins anew, and is read up to there"
 
     def __iter__(self) -> Iterator[Any]:
         """What is left of the epoch."""

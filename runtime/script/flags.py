@@ -123,7 +123,8 @@ class WaitingGradients:
         """Undo capture() and present(). A part that was cut for another number of ranks is left out."""
         for number, (name, parameter) in enumerate(parameters.items()):
             part = local_of(parameter)
-            if name in kept and kept[name].shape == part.shape:
-                parameter.grad = like(torch.empty_like(part).copy_(kept[name]), parameter)
-            elif present[number : number + 1] == "1":
-                parameter.grad = like(torch.zeros_like(part), parameter)
+            waits = name in kept and kept[name].shape == part.shape
+            if waits or present[number : number + 1] == "1":
+                dtype = kept[name].dtype if waits else getattr(parameter, "grad_dtype", None)
+                made = torch.zeros_like(part, dtype=dtype)
+                parameter.grad = like(made.copy_(kept[name]) if waits else made, parameter)

@@ -37,6 +37,7 @@ from ..recovery.rejoin import Session
 from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import keep_buckets
 from .changes import refill
+from .epochs import Epochs
 from .foreign import Foreign, connect
 from .overlooked import COMMITS, overlooked
 from .saving import CheckpointRequest
@@ -205,6 +206,8 @@ class Protected:
         batches: AnyBatches = self._session.guarded(make)
         self._batches = batches
         if self._position is not None:
+            if isinstance(batches, Epochs) and self._ranks_before != self._session.identity.world_size:
+                self._position["own"] = None  # of another share of the data
             self._session.guarded(lambda: batches.load_state_dict(self._position))
             if batches.exact:
                 self.inexact(f"other data may come after step {self.step}: {batches.exact}")

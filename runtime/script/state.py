@@ -319,8 +319,9 @@ class ScriptState:
         return Entry(name, state, part, early, cut.whole, cut.start)
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What the optimizers will keep after their first step (optimizer.py)."""
-        return [entry for kept in self._kept for entry in kept.future_entries(at_most=at_most)]
+        """What the optimizers will keep after their first step (optimizer.py); `at_most`: gradients that pile up."""
+        piled = [self._entry(name, "gradient", p) for name, p in self._still.items() if at_most and p.requires_grad]
+        return [*piled, *(entry for kept in self._kept for entry in kept.future_entries(at_most=at_most))]
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
         """The elements that are here; None: all."""

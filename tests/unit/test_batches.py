@@ -7,7 +7,6 @@ import itertools
 import json
 import random
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -413,43 +412,85 @@ class Endless(Told):
             yield self.state["next"]
 
 
-@pytest.mark.parametrize("ahead", [1, 2])
-@pytest.mark.parametrize("after", range(7))
-def test_a_frameworks_loop_that_reads_ahead_goes_on_where_a_loader_with_a_state_was(after: int, ahead: int) -> None:
-    def loop(state: Any) -> tuple[list[int], list[Any]]:
-        """As Trainers do: a step is committed when the batch of the next one is there."""
-        epochs, samples, states = Epochs(DataLoader(Endless(3)), lambda: None), [], []
-        if state is not None:
-            epochs.load_state_dict(state)
-        for epoch in range(epochs.epoch, 3):
-            epochs.begin(epoch)
-            given = iter(epochs.loader)
-            while batches := list(itertools.islice(given, ahead)):
-                for batch in batches:
-                    states.append(kept(epochs.state_dict()))
-                    samples.append(batch.item())
-                    epochs.used += 1
-        return samples, states
+class Rewinds(Told):
+    """Its position is set when it is next read: to the one that was loaded, else to 0."""
 
-    samples, states = loop(None)
-    assert samples == list(range(1, 10))
-    assert loop(states[after])[0] == samples[after:]
+    loaded = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        self.state["next"], self.loaded = self.loaded, 0
+        while self.state["next"] < self.length:
+            self.state["next"] += 1
+            yield self.state["next"]
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.loaded = state["next"]
+
+
+def frameworks_loop(dataset: Any, state: Any = None, ahead: int = 1) -> tuple[list[int], list[Any], str]:
+    """Samples, the state before each, and what is not exact. A step is committed when the next batch is there."""
+    epochs, samples, states = Epochs(DataLoader(dataset), lambda: None), [], []
+    if state is not None:
+        epochs.load_state_dict(state)
+    for epoch in range(epochs.epoch, 3):
+        epochs.begin(epoch)
+        given = iter(epochs.loader)
+        while batches := list(itertools.islice(given, ahead)):
+            for batch in batches:
+                states.append(kept(epochs.state_dict()))
+                samples.append(batch.item())
+                epochs.used += 1
+    return samples, states, epochs.exact
+
+
+@pytest.mark.parametrize("ahead", [1, 2])
+@pytest.mark.parametrize(("kind", "expected"), [(Endless, [*range(1, 10)]), (Rewinds, [1, 2, 3] * 3)])
+def test_a_frameworks_loop_goes_on_where_a_loader_with_a_state_was(kind: type, expected: list[int], ahead: int) -> None:
+    samples, states, _ = frameworks_loop(kind(3), ahead=ahead)
+    assert samples == expected
+    for after, state in enumerate(states):
+        assert frameworks_loop(kind(3), state, ahead)[::2] == (expected[after:], "")
+
+
+def test_a_loaders_state_that_no_snapshot_can_hold_ends_no_frameworks_loop_and_is_missed() -> None:
+    dataset: Any = Endless(3)
+    dataset.state["seen"] = {1}
+    assert "was not kept" in frameworks_loop(Endless(3), frameworks_loop(dataset)[1][4])[2]
+
+
+class Collator:
+    def __init__(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+    def __call__(self, samples: Any) -> Any:
+        return samples
+
+
+class Strict:
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        raise KeyError(name)
+
+
+GIVEN = torch.Generator()
 
 
 @pytest.mark.parametrize(
-    ("dataset", "collator", "named"),
+    ("attributes", "collator", "named"),
     [
-        ({"transform": SimpleNamespace(steps=[SimpleNamespace(own=random.Random())])}, {}, "SimpleNamespace.own"),
-        ({}, {"own": np.random.default_rng()}, ".own"),
-        ({}, {"seed": 0, "generator": None}, ".generator"),
-        ({"shared": torch.default_generator, "module": np.random, "seed": 3}, {"seed": None, "generator": None}, ""),
+        ({"transform": Collator(steps=[Collator(own=random.Random())])}, None, "Collator.own"),
+        ({}, Collator(own=np.random.default_rng()).__call__, "Collator.own"),
+        ({}, functools.partial(stack, own=random.Random()), "partial.keywords['own']"),
+        ({}, Collator(seed=0, generator=None), "Collator.generator"),
+        ({"kept": (torch.default_generator, GIVEN, np.random)}, Collator(seed=None, generator=None), ""),
+        ({"config": Collator(seed=3, generator=None), "odd": Strict()}, None, ""),
     ],
 )
 def test_a_generator_of_a_transform_or_a_collator_is_named(
-    dataset: dict[str, Any], collator: dict[str, Any], named: str
+    attributes: dict[str, Any], collator: Any, named: str
 ) -> None:
-    samples, collate = TensorDataset(torch.ones(4)), functools.partial(stack)
-    vars(samples).update(dataset, itself=samples)
-    vars(collate).update(collator)
-    told = Batches(DataLoader(samples, collate_fn=collate)).exact
-    assert f"{named} is a random generator" in told if named else not told
+    samples = TensorDataset(torch.ones(4))
+    vars(samples).update(attributes, itself=samples)
+    told = Batches(DataLoader(samples, shuffle=True, generator=GIVEN, collate_fn=collator)).exact
+    assert told.partition(" is a random generator")[0] == named

@@ -482,6 +482,7 @@ class Counting(nn.Module):
         super().__init__()
         self.linear, self.where, self.calls, self.longest = nn.Linear(DIM, DIM), where, 0, 0
         self.register_buffer("seen", torch.zeros(1), persistent=False)
+        self.register_buffer("table", torch.zeros(1, dtype=torch.float8_e4m3fn), persistent=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.last, self.longest = x, max(self.longest, x.shape[1])

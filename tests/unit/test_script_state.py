@@ -31,6 +31,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Keep
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.device import CpuDevice
+from holdfast.runtime.script.flags import WaitingGradients
 from holdfast.runtime.script.snapshots import ScriptSnapshots
 from holdfast.runtime.script.state import ScriptState
 
@@ -459,6 +460,24 @@ def test_the_loop_waits_for_a_free_half_only_where_that_helps(
         snapshots.fence()
         assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
         assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts go on keeping the protected one"
+
+
+def test_parity_has_room_for_gradients_that_pile_up(host: Host) -> None:
+    model = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
+    optimizer = torch.optim.SGD(model[1].parameters())
+    snapshots = Keeper(protect(model=model, optimizer=optimizer), 0, 1, host.smp).snapshots
+    planned, _ = snapshots._whole(at_most=True)
+    model(torch.ones(200)).backward()
+    optimizer.step()
+    assert 2 * model[0].weight.nbytes < snapshots._whole(at_most=False)[0] <= planned
+
+
+def test_a_gradient_of_another_type_than_its_parameter_comes_back() -> None:
+    parameter = nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
+    parameter.grad_dtype = torch.float32
+    for kept in ({}, {"p": torch.ones(2)}):
+        WaitingGradients.restore(kept, "1", {"p": parameter})
+        torch.testing.assert_close(parameter.grad, kept.get("p", torch.zeros(2)))
 
 
 def test_a_backward_that_adds_to_the_local_part_of_a_used_gradient_is_noticed(four: None) -> None:
