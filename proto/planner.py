@@ -32,8 +32,8 @@ def to_ticks(costs: Sequence[float]) -> list[int]:
     for index, cost in enumerate(costs):
         if not (math.isfinite(cost) and cost >= 0):
             raise ConfigError("a cost must be a finite number, at least 0", index=index, cost=cost)
-    largest = max(costs, default=0.0)
-    return [round(cost / largest * TICKS) for cost in costs] if largest else [0] * len(costs)
+    _, exponent = math.frexp(max(costs, default=0.0))  # a power of two rounds no whole number: 2 + 2 + 2 stays 4 + 2
+    return [round(math.ldexp(cost, -exponent) * TICKS) for cost in costs]
 
 
 def partition(costs: Sequence[float], stages: int) -> tuple[tuple[int, int], ...]:

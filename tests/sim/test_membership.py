@@ -114,8 +114,8 @@ class World:
         self.tell(self.coordinator.on_rank_started(self.now_ns, rank, process.incarnation, 1, 0, "fresh"))
         self.soon(hello, 40.0)
 
-    def kill(self) -> None:
-        rank = self.chance.randrange(self.size)
+    def kill(self, rank: int | None = None) -> None:
+        rank = self.chance.randrange(self.size) if rank is None else rank
         process = self.processes[rank]
         if not process.alive:
             return
@@ -159,7 +159,8 @@ class World:
         for rank in form.ranks:
             source = form.sources[rank]
             live = source.rung == "live" and self.processes[rank].live == form.resume_step
-            assert live or form.resume_step in self.halves[rank] or not self.processes[rank].alive, (
+            fails = source.rung == "parity" or not self.processes[rank].alive  # see formed()
+            assert live or form.resume_step in self.halves[rank] or fails, (
                 f"seed {self.seed}: rank {rank} cannot reach step {form.resume_step}"
             )
         if len(self.forms) > 1:
@@ -167,6 +168,9 @@ class World:
 
     def formed(self, process: Process, rank: int, form: Form) -> None:
         if process.target != form.generation or process.waiting_for != form.generation:
+            return
+        if form.sources[rank].rung == "parity":  # only another rank's report had it, from before it was overwritten
+            self.kill(rank)
             return
         if process.live != form.resume_step:
             assert form.resume_step in self.halves[rank], f"seed {self.seed}: restore of rank {rank} found nothing"

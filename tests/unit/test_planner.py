@@ -38,6 +38,10 @@ def test_equal_layers_are_cut_as_evenly_as_they_can_be_longer_runs_first() -> No
     assert sizes(partition([0.0] * 8, 3)) == [3, 3, 2]
 
 
+def test_whole_costs_with_equal_sums_are_a_tie() -> None:
+    assert sizes(partition([2, 2, 2, 4, 2, 5], 4)) == [2, 2, 1, 1]
+
+
 def test_sums_of_equal_floats_are_equal_whatever_their_place() -> None:
     # 0.1 added up has another last bit than the difference of two such sums: floats would cut 2/3/3/2.
     assert sizes(partition([0.1] * 10, 4)) == [3, 3, 2, 2]

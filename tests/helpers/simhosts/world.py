@@ -238,7 +238,10 @@ class World(Oracle):
         if fault.kind in ("drain", "back"):
             self.order(fault.kind, victims)
             return
-        kind = "kill" if fault.safe and fault.kind == "power" and not self.may_fall_silent(victims) else fault.kind
+        kind = "kill" if fault.safe and fault.kind == "power" and not self.keeps_quorum(victims) else fault.kind
+        if fault.safe and kind == "kill" and not self.keeps_quorum(victims, proven=True):
+            self.after(100 * MS, lambda: None if self.left else self.strike(fault))  # until a silent host is given up
+            return
         self.fired.append(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
         if kind == "cut":
             self.cut(victims, fault.lasts_ns)
@@ -254,13 +257,14 @@ class World(Oracle):
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
 
-    def may_fall_silent(self, victims: list[Machine]) -> bool:
-        """Whether the others are a majority without these, of whose death nobody would have proof."""
+    def keeps_quorum(self, victims: list[Machine], *, proven: bool = False) -> bool:
+        """Whether the others are a majority without these; `proven`: their death will be certain."""
         leader = self.leader()
         if leader is None or leader.job is None:
             return False
         left = {m.agent.protocol.me.index for m in self.machines if m.agent is not None and m not in victims}
-        return leader.job.quorum.decides(left, leader.job.book.dead())
+        dead = {m.agent.protocol.me.index for m in victims if proven and m.agent is not None}
+        return leader.job.quorum.decides(left, leader.job.book.dead() | dead)
 
     def cut(self, victims: list[Machine], lasts_ns: int) -> None:
         cut = frozenset(m.number for m in victims)
