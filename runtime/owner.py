@@ -42,6 +42,8 @@ class Entry:
     whole: tuple[int, ...] | None = None
     """Shape of the logical tensor, if `tensor` is a flat range of it (ZeRO-1), from element `start` on."""
     start: int = 0
+    frozen: bool = False
+    """No optimizer updates it. A hint only: user code can still write to it, also through `.data`."""
 
 
 def needed(tensors: Tensors, name: str, state: str) -> torch.Tensor:

@@ -165,7 +165,7 @@ class ModelState:
         found = []
         for unit, module in self.modules.items():
             for name, parameter in module.named_parameters():
-                found.append(Entry(f"{unit}.{name}", "weight", parameter.detach()))
+                found.append(Entry(f"{unit}.{name}", "weight", parameter.detach(), frozen=not parameter.requires_grad))
                 if parameter.requires_grad and self._kept is not None:
                     found += self._kept.entries(f"{unit}.{name}")
             found += [Entry(f"{unit}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
