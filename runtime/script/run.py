@@ -35,7 +35,7 @@ from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
 from .batches import END, Batches, seed_persistent_workers_apart
-from .buckets import keep_buckets
+from .buckets import fix_buckets
 from .changes import refill
 from .epochs import Epochs
 from .foreign import Foreign, connect
@@ -115,8 +115,6 @@ class Protected:
 
     def _hook(self, objects: list[Any]) -> None:
         """Hear of updates and wrappers, and keep torch from doing in a process' first steps what it does not later."""
-        for wrapper in self._state.replicated:
-            keep_buckets(wrapper)
         seed_persistent_workers_apart()
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
         register_module_module_registration_hook(self._wrapped)
@@ -379,6 +377,8 @@ class Protected:
         else:
             self.say(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
+        for wrapper in self._state.replicated:  # after the join, so that no rank waits long in its collective
+            fix_buckets(wrapper)
         if self.source == "disk" and self._own_resume:
             self.say(f"resuming from step {self.step} in {identity.checkpoints}")
         if self.step:

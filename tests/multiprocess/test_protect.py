@@ -156,6 +156,16 @@ def test_gradients_that_are_added_up_over_batches_are_added_up_again(tmp_path: P
     assert [event["resume_step"] % 4 for event in broken.of("recovery")] == [0, 0]
 
 
+def test_three_ranks_with_several_buckets_end_bit_identical_after_a_kill(tmp_path: Path) -> None:
+    def with_faults(name: str, *options: str) -> Ended:
+        (tmp_path / name).mkdir()
+        return run(tmp_path / name, *options, arguments=("--bucket-mb", "0.0002", "--steps", "12"))
+
+    unbroken, faults = with_faults("unbroken"), ["rank=1,step=6,at=backward,kind=kill"]
+    leaves_no_trace(unbroken, with_faults("broken", "--faults", *faults), faults)
+    assert unbroken.seen[0]["buckets"] == 3
+
+
 def test_a_loop_over_epochs_redoes_what_follows_one_and_what_is_drawn_before_it(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()

@@ -53,6 +53,7 @@ def main() -> None:
     parser.add_argument("--stay", default=":-1", metavar="PLACE:STEP", help="rank 0 waits there to be ended")
     parser.add_argument("--patience", type=float, metavar="S", help="longest that it does")
     parser.add_argument("--saves", type=Path, help="the script's own folder for checkpoints, of each 40th step")
+    parser.add_argument("--bucket-mb", type=float, help="DDP's bucket_cap_mb")
     arguments = parser.parse_args()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
@@ -61,7 +62,8 @@ def main() -> None:
     torch.manual_seed(7 if arguments.sharded else 100 + rank)
     width = arguments.width
     model = nn.Sequential(nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1), nn.Linear(width, 1))
-    wrapped = fully_shard(model) if arguments.sharded else DistributedDataParallel(model)
+    buckets = {"bucket_cap_mb": arguments.bucket_mb}
+    wrapped = fully_shard(model) if arguments.sharded else DistributedDataParallel(model, **buckets)
     torch.manual_seed(100 + rank)
     optimizer = torch.optim.AdamW(wrapped.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
@@ -118,6 +120,8 @@ def main() -> None:
     torch.save(whole, arguments.out / f"state{rank}.pt")
     where = [int(os.environ.get(name, 0)) for name in PLACE]
     noted = {"losses": losses, "scores": scores, "seen": seen, "place": where}
+    if arguments.bucket_mb:
+        noted["buckets"] = wrapped._get_ddp_logging_data()["num_buckets_reduced"]
     (arguments.out / f"seen{rank}.json").write_text(json.dumps(noted))
     dist.destroy_process_group()
 
