@@ -61,8 +61,9 @@ class _Depends(BaseException):
 
 
 class _Unfilled(TorchFunctionMode):
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, *, clone_operands: bool) -> None:
         super().__init__()
+        self._clone_operands = clone_operands
         self._device = device
         self._generators: dict[str, torch.Tensor] = {}  # as they were when the first fill was left out
         self._owed: list[Callable[[], object]] = []  # what was left out, in its order
@@ -81,8 +82,9 @@ class _Unfilled(TorchFunctionMode):
         if (draws or (name in _IN_PLACE and undrawn[:1] == [True])) and named.get("generator") is None:
             self._check_generators()
             self._generators = self._generators or rng.states(self._device)
-            self._owed.append(_later(func, args, named))
-            return self._show(tensors[0])
+            self._show(tensors[0])
+            self._owed.append(_later(func, args, named, self._operand))
+            return tensors[0]
         if any(undrawn) and name not in _BLIND:
             raise _Depends
         result = func(*args, **named)
@@ -91,10 +93,15 @@ class _Unfilled(TorchFunctionMode):
             self._show(tensors[0])
         if any(undrawn) and isinstance(result, torch.Tensor):
             if id(_memory(result)) not in self._unfilled:  # a copy
-                copy, again = result.detach(), _later(func, args, named)
+                copy, again = result.detach(), _later(func, args, named, torch.Tensor.detach)
                 self._owed.append(lambda: copy.copy_(again()))
             self._show(result)
         return result
+
+    def _operand(self, tensor: torch.Tensor) -> torch.Tensor:
+        """An argument of a deferred call. The script may change a tensor that has values before the call is made."""
+        has_values = id(_memory(tensor)) not in self._unfilled
+        return tensor.detach().clone() if has_values and self._clone_operands else tensor.detach()
 
     def _check_generators(self) -> None:
         """What draws now gets other random numbers than it would have, had the fills before it taken theirs."""
@@ -123,9 +130,9 @@ class _Unfilled(TorchFunctionMode):
                 call()
 
 
-def _later(func: Any, args: Any, named: Any) -> Callable[[], Any]:
-    """The call, on the memory that its tensors have now."""
-    args, named = tree_map_only(torch.Tensor, torch.Tensor.detach, (args, named))
+def _later(func: Any, args: Any, named: Any, operand: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[], Any]:
+    """The call, on what `operand` returns for its tensors now."""
+    args, named = tree_map_only(torch.Tensor, operand, (args, named))
     return partial(func, *args, **named)
 
 
@@ -135,7 +142,18 @@ def _memory(tensor: torch.Tensor) -> object:
 
 def unfilled(make: Callable[[], object], device: torch.device) -> nn.Module | None:
     """What `make` returns, with any values in its parameters; None if it has to be made in full."""
-    mode, made = _Unfilled(device), None
+    return _attempt(make, _Unfilled(device, clone_operands=False))
+
+
+def deferred(make: Callable[[], object], device: torch.device) -> tuple[nn.Module, Callable[[], None]] | None:
+    """Like unfilled(), with a function that gives the parameters their values later. That function sets generators."""
+    mode = _Unfilled(device, clone_operands=True)
+    made = _attempt(make, mode)
+    return None if made is None else (made, mode.make_up)
+
+
+def _attempt(make: Callable[[], object], mode: _Unfilled) -> nn.Module | None:
+    made = None
     # An error of its own comes again when it is made in full.
     with contextlib.suppress(_Depends, RuntimeError, ValueError, TypeError), mode:
         made = make()

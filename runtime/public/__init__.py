@@ -14,14 +14,16 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from holdfast.proto.errors import ConfigError
     from holdfast.runtime import Trainer
+    from holdfast.runtime.script.building import build
     from holdfast.runtime.script.run import Protected, protect
 
-__all__ = ["ConfigError", "Protected", "Trainer", "protect"]
+__all__ = ["ConfigError", "Protected", "Trainer", "build", "protect"]
 
 _WHERE: Final = {
     "ConfigError": "holdfast.proto.errors",
     "Protected": "holdfast.runtime.script.run",
     "Trainer": "holdfast.runtime",
+    "build": "holdfast.runtime.script.building",
     "protect": "holdfast.runtime.script.run",
 }
 

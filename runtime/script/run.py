@@ -36,6 +36,7 @@ from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
 from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import fix_buckets
+from .building import Built, claim
 from .changes import refill
 from .epochs import Epochs
 from .foreign import Foreign, connect
@@ -95,6 +96,7 @@ class Protected:
             self._others = others = self._meet(disk or CheckpointRequest())
             session.check_faults()
             identity = session.identity
+            built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
@@ -109,7 +111,7 @@ class Protected:
             if others is not None:
                 others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
             session.begin()
-            self._join()
+            self._join(built)
         except ConfigError as error:
             session.refuse(error)
 
@@ -366,7 +368,7 @@ class Protected:
 
     # ---- a generation (rejoin.StatefulRank) -----------------------------------------------------------
 
-    def _join(self) -> None:
+    def _join(self, built: list[Built]) -> None:
         identity, found = self._session.identity, rng.capture(self._device.device)
         if self._session.managed:
             self._session.rejoin(self, PeerLost("start"))
@@ -377,6 +379,9 @@ class Protected:
         else:
             self.say(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
+        if not self._ranks_before:  # no state was loaded
+            for model in built:
+                model.initialize(self._state.replicated)
         for wrapper in self._state.replicated:  # after the join, so that no rank waits long in its collective
             fix_buckets(wrapper)
         if self.source == "disk" and self._own_resume:

@@ -166,6 +166,15 @@ def test_three_ranks_with_several_buckets_end_bit_identical_after_a_kill(tmp_pat
     assert unbroken.seen[0]["buckets"] == 3
 
 
+def test_a_model_from_build_ends_bit_identical_with_and_without_a_snapshot_to_restore(
+    unbroken: Ended, tmp_path: Path
+) -> None:
+    faults = "rank=1,step=0,at=backward,kind=kill;rank=2,step=9,at=backward,kind=kill"
+    broken = run(tmp_path, "--faults", faults, arguments=("--build",))
+    assert different(unbroken.states, broken.states) == [], broken.output
+    assert len(broken.of("rank_lost")) == 2
+
+
 def test_a_loop_over_epochs_redoes_what_follows_one_and_what_is_drawn_before_it(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()

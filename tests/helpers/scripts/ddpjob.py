@@ -54,6 +54,7 @@ def main() -> None:
     parser.add_argument("--patience", type=float, metavar="S", help="longest that it does")
     parser.add_argument("--saves", type=Path, help="the script's own folder for checkpoints, of each 40th step")
     parser.add_argument("--bucket-mb", type=float, help="DDP's bucket_cap_mb")
+    parser.add_argument("--build", action="store_true", help="construct the model with holdfast.build()")
     arguments = parser.parse_args()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
@@ -61,7 +62,11 @@ def main() -> None:
     stays = int(at) if rank == 0 else -1
     torch.manual_seed(7 if arguments.sharded else 100 + rank)
     width = arguments.width
-    model = nn.Sequential(nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1), nn.Linear(width, 1))
+
+    def make() -> nn.Module:
+        return nn.Sequential(nn.Linear(width, width), nn.GELU(), nn.Dropout(0.1), nn.Linear(width, 1))
+
+    model = holdfast.build(make) if arguments.build else make()
     buckets = {"bucket_cap_mb": arguments.bucket_mb}
     wrapped = fully_shard(model) if arguments.sharded else DistributedDataParallel(model, **buckets)
     torch.manual_seed(100 + rank)
