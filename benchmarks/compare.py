@@ -5,7 +5,8 @@
     holdfast bench compare                three rounds; they go to benchmarks/results/, and the table to README.md
 
 The measuring is that of recovery.py, protect.py, engine.py and checkpoints.py. Within a contest the sides take turns in
-every round. A side that cannot be installed, or fails, has the reason in its row, and the exit code is 1.
+every round. The contests of real_size.py follow, with a table and a file of their own; --short leaves them out unless
+--only names them. A side that cannot be installed, or fails, has the reason in its row, and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -28,12 +29,13 @@ sys.path.insert(0, str(HERE))
 
 import checkpoints
 import protect
+import real_size
 import recovery
 from checkpoint_peers import fixtures
 from environments import CACHE, INSTALLS, draw, environment, packages_of
-from table import Report, machine, markdown, spread
+from table import Report, between_markers, machine, markdown, reason, seconds, spread
 
-BEGIN, END = "<!-- bench compare -->", "<!-- /bench compare -->"
+MARKER = "bench compare"
 OURS = "Holdfast"
 COLUMNS = ["", "peer", "peer's seconds", "Holdfast's seconds", "peer / Holdfast"]
 FAILURES = (RuntimeError, SystemExit, subprocess.SubprocessError, checkpoints.NotInstalled)
@@ -41,25 +43,19 @@ Sides = dict[str, Any]
 """Contestant -> the spread of its seconds, or why there is none."""
 
 
-def reason(error: BaseException) -> str:
-    """For a cell of the table; all of it goes to the terminal."""
-    print(error, file=sys.stderr)
-    return "not run: " + str(error).strip().rpartition("\n")[2].replace("|", "/")[:120]
-
-
 def in_turns(sides: dict[str, Callable[..., dict[str, float]]], preset: str, rounds: int) -> Sides:
     """One job and one kill for each side in each round."""
-    seconds: dict[str, list[float]] = {name: [] for name in sides}
+    times: dict[str, list[float]] = {name: [] for name in sides}
     failed: dict[str, str] = {}
     for number in range(rounds):
         for name in [name for name in sides if name not in failed]:
             with tempfile.TemporaryDirectory(prefix="holdfast-bench-", ignore_cleanup_errors=True) as folder:
                 try:
-                    seconds[name].append(sides[name](Path(folder), preset, random.Random(number))["recovery_s"])
-                    print(f"  round {number + 1} of {rounds}, {name}: {seconds[name][-1]:.2f} s", file=sys.stderr)
+                    times[name].append(sides[name](Path(folder), preset, random.Random(number))["recovery_s"])
+                    print(f"  round {number + 1} of {rounds}, {name}: {times[name][-1]:.2f} s", file=sys.stderr)
                 except FAILURES as error:
                     failed[name] = reason(error)
-    return {name: failed.get(name) or spread(seconds[name]) for name in sides}
+    return {name: failed.get(name) or spread(times[name]) for name in sides}
 
 
 def pipeline(rounds: int) -> Sides:
@@ -174,9 +170,7 @@ def rows(found: dict[str, Sides]) -> list[list[str]]:
     """One for each peer."""
 
     def cell(one: Any) -> str:
-        if isinstance(one, str):
-            return one
-        return f"{one['median']:.2f}" + f" ({one['min']:.2f}-{one['max']:.2f})" * (one["min"] < one["max"])
+        return one if isinstance(one, str) else seconds(one)
 
     table = []
     for title, sides in found.items():
@@ -185,11 +179,6 @@ def rows(found: dict[str, Sides]) -> list[list[str]]:
             ratio = "" if str in (type(ours), type(theirs)) else f"{theirs['median'] / ours['median']:.3g}"
             table.append(["" if at else title, name, cell(theirs), cell(ours), ratio])
     return table
-
-
-def with_table(readme: str, table: str) -> str:
-    """The text with `table` between its markers. Raises ValueError if it has none."""
-    return f"{readme[: readme.index(BEGIN)]}{BEGIN}\n{table}\n{readme[readme.index(END) :]}"
 
 
 def publish(report: Report, path: Path, found: dict[str, Sides], notes: list[str]) -> None:
@@ -207,22 +196,9 @@ def publish(report: Report, path: Path, found: dict[str, Sides], notes: list[str
     print(f"\n{markdown(COLUMNS, rows(found))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--short", action="store_true", help="one round, and README.md stays as it is")
-    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3")
-    parser.add_argument("--only", nargs="+", choices=CONTESTS, help="these contests, and README.md stays as it is")
-    parser.add_argument("--prepare", action="store_true", help=f"measure nothing; all is kept in {CACHE}")
-    arguments = parser.parse_args()
-    os.environ["OMP_NUM_THREADS"] = "1"
-    if arguments.prepare:
-        try:
-            prepare()
-        except FAILURES as error:
-            parser.exit(1, f"holdfast: error: {error}\n")
-        return 0
-    whole, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
-    today, names = time.strftime("%Y-%m-%d"), arguments.only or list(CONTESTS)
+def run(names: list[str], rounds: int, *, whole: bool) -> int:
+    """Measure these contests; `whole` also rewrites README.md. Returns the exit code."""
+    today = time.strftime("%Y-%m-%d")
     path = (HERE / "results" if whole else Path("holdfast-runs")) / f"compare_{os.cpu_count()}vcpu_{today}.md"
     report, found = Report(path, "Holdfast beside its peers"), dict[str, Sides]()
     pinned = ", ".join(steps[-1][-1] for steps in INSTALLS.values() if "==" in steps[-1][-1])
@@ -243,8 +219,36 @@ def main() -> int:
     if whole:
         readme, link = HERE.parent / "README.md", f"[Settings and plot](benchmarks/results/{path.name})"
         where = f"Median (least-most) of {rounds} rounds; {machine()}; {today}.\n{link}."
-        readme.write_text(with_table(readme.read_text(), f"\n{markdown(COLUMNS, rows(found))}\n\n{where}\n"))
+        readme.write_text(
+            between_markers(readme.read_text(), MARKER, f"\n{markdown(COLUMNS, rows(found))}\n\n{where}\n")
+        )
     return int(any(isinstance(one, str) for sides in found.values() for one in sides.values()))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--short", action="store_true", help="one round, and README.md stays as it is")
+    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=[*CONTESTS, *real_size.CONTESTS],
+        help="these contests, and README.md stays as it is",
+    )
+    parser.add_argument("--prepare", action="store_true", help=f"measure nothing; all is kept in {CACHE}")
+    arguments = parser.parse_args()
+    os.environ["OMP_NUM_THREADS"] = "1"
+    if arguments.prepare:
+        try:
+            prepare()
+        except FAILURES as error:
+            parser.exit(1, f"holdfast: error: {error}\n")
+        return 0
+    whole, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
+    names = arguments.only or [*CONTESTS, *(real_size.CONTESTS if whole else ())]
+    small, large = ([name for name in names if name in known] for known in (CONTESTS, real_size.CONTESTS))
+    failed = run(small, rounds, whole=whole) if small else 0
+    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=whole) if large else 0)
 
 
 if __name__ == "__main__":

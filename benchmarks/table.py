@@ -41,6 +41,23 @@ def shown(values: dict[str, float], unit: str = "") -> str:
     return f"{values['median']:g}{unit} ({values['min']:g}-{values['max']:g})"
 
 
+def seconds(values: dict[str, float]) -> str:
+    """A spread as a cell, with two decimals."""
+    return f"{values['median']:.2f}" + f" ({values['min']:.2f}-{values['max']:.2f})" * (values["min"] < values["max"])
+
+
+def reason(error: BaseException) -> str:
+    """For a cell of the table; all of it goes to the terminal."""
+    print(error, file=sys.stderr)
+    return "not run: " + str(error).strip().rpartition("\n")[2].replace("|", "/")[:120]
+
+
+def between_markers(text: str, marker: str, content: str) -> str:
+    """`text` with `content` between <!-- marker --> and <!-- /marker -->. Raises ValueError if they are missing."""
+    begin, end = f"<!-- {marker} -->", f"<!-- /{marker} -->"
+    return f"{text[: text.index(begin)]}{begin}\n{content}\n{text[text.index(end) :]}"
+
+
 def markdown(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """A table."""
     body = [columns, ["---"] * len(columns), *rows]

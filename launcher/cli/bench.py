@@ -19,6 +19,7 @@ from .values import OneLineParser
 
 BENCHMARKS: Final = {
     "compare": "the table of README: against torchrun with DCP, torchft, lm-resiliency, pipelining, DeepSpeed",
+    "real_size": "step time, peak memory and recovery at 1.5 GB of state, against DDP, FSDP2, pipelining and DCP",
     "soak": "ten minutes of mixed chaos over four hosts; the end is bit-identical to the unbroken run",
     "goodput": "the goodput that holdfast advise predicts, against a chaos run",
     "recovery": "SIGKILL to the next committed step, against torchrun --max-restarts with DCP",
@@ -35,6 +36,7 @@ BENCHMARKS: Final = {
 
 EXAMPLES: Final = """examples:
   holdfast bench compare --short
+  holdfast bench real_size --only replicas_2
   holdfast bench recovery --rounds 5
   holdfast bench engine --help
 """

@@ -9,6 +9,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
 import compare  # noqa: E402
+from table import between_markers  # noqa: E402
 
 
 def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> None:
@@ -29,6 +30,7 @@ def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> No
 
 def test_only_what_is_between_the_markers_of_the_readme_is_rewritten() -> None:
     readme = (ROOT / "README.md").read_text()
-    before, after = readme.partition(compare.BEGIN)[0], readme.partition(compare.END)[2]
-    twice = compare.with_table(compare.with_table(readme, "old"), "new")
-    assert twice == f"{before}{compare.BEGIN}\nnew\n{compare.END}{after}"
+    begin, end = "<!-- bench compare -->", "<!-- /bench compare -->"
+    before, after = readme.partition(begin)[0], readme.partition(end)[2]
+    twice = between_markers(between_markers(readme, compare.MARKER, "old"), compare.MARKER, "new")
+    assert twice == f"{before}{begin}\nnew\n{end}{after}"
