@@ -40,9 +40,11 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planner import grid_plan
+    from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.inject import Injector
     from holdfast.runtime.lease import Lease
     from holdfast.runtime.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.pipeline.reducer import GradientReducer
     from holdfast.runtime.pipeline.schedule import make_schedule
     from holdfast.runtime.state import build_unit
 
@@ -73,15 +75,16 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
     def ours(exact: bool) -> Callable[[int], None]:
         executor = Executor(
             plan=plan, schedule=make_schedule(plan).ranks[rank.rank], rank=rank.rank, modules=modules, loss=loss,
-            numerics=Numerics(0, exact=exact), device=device, lease=Lease(page), injector=Injector(0, (), page),
+            numerics=Numerics(0), device=device, lease=Lease(page), injector=Injector(0, (), page),
             proven=set(),
         )  # fmt: skip
         executor.attach(group)
+        reducer = GradientReducer(plan, rank.rank, {u: [*m.parameters()] for u, m in modules.items()}, exact=exact)
 
         def step(number: int) -> None:
-            outcome = executor.run(number, Fixed(), train=True)
-            for unit, total in outcome.sums.items():
-                values = total.total(microbatches)
+            reducer.begin(SocketShares(group))
+            executor.run(number, Fixed(), reducer)
+            for unit, values in reducer.finish().items():
                 for p, g in zip(modules[unit].parameters(), values, strict=True):
                     p.grad = g
 

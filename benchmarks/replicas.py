@@ -18,6 +18,7 @@ import json
 import statistics
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -68,15 +69,16 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
     from torch import nn
 
     from holdfast.proto.planner import grid_plan
-    from holdfast.runtime.pipeline.dyadic import DyadicSum
-    from holdfast.runtime.pipeline.exchange import Exchanges
+    from holdfast.runtime.comm.shares import SocketShares
+    from holdfast.runtime.pipeline.buckets import Bucket
+    from holdfast.runtime.pipeline.reducer import GradientReducer
 
     torch.set_num_threads(1)
     torch.manual_seed(0)
     layer = nn.Linear(width, width)
     parameters = list(layer.parameters())
     plan = grid_plan(units=1, stages=1, replicas=rank.world_size, microbatches=MICROBATCHES)
-    exchanges = Exchanges(plan, rank.rank, {0: parameters}, exact=True)
+    reducer, bucket = GradientReducer(plan, rank.rank, {0: parameters}), Bucket(parameters)
     world, group = rank.torch_group(), Counting(rank.group())
     times: dict[str, list[float]] = {way: [] for way in WAYS}
     sent = dict.fromkeys(WAYS, 0)
@@ -85,16 +87,18 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
         for way in WAYS[number % 3 :] + WAYS[: number % 3]:
             torch.distributed.barrier(world)
             started, before = time.perf_counter(), group.sent
-            total = DyadicSum()
+            reducer.begin(SocketShares(group))  # type: ignore[arg-type]
+            bucket.clear()
             for microbatch in plan.microbatches_at(rank.rank, 0):
-                layer(torch.full((SAMPLES, width), 0.1 + microbatch)).square().mean().backward()
-                total.add(microbatch, [p.grad for p in parameters])
-                layer.zero_grad()
-            sums = total.nodes
+                with reducer.collecting(microbatch, [0]) if way == "shares" else nullcontext():
+                    layer(torch.full((SAMPLES, width), 0.1 + microbatch)).square().mean().backward()
+                if way != "shares":
+                    bucket.add(microbatch, [p.grad for p in parameters])
+                    layer.zero_grad()
             if way == "shares":
-                gradients = exchanges.totals(group, {0: total})[0]  # type: ignore[arg-type]
+                gradients = reducer.finish()[0]
             else:
-                nodes = {node: torch.cat([g.view(-1) for g in held if g is not None]) for node, held in sums.items()}
+                nodes = {node: torch.cat([g.view(-1) for g in held.views]) for node, held in bucket.nodes.items()}
                 if way == "everybody":
                     flat = everybody(group, plan, rank.rank, nodes)
                 else:
@@ -104,6 +108,7 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
                 gradients = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
             with torch.no_grad():
                 updated = [p.sub(g, alpha=1e-3) for p, g in zip(parameters, gradients, strict=True) if g is not None]
+            del gradients
             times[way].append(time.perf_counter() - started)
             sent[way] = group.sent - before
             weights += [updated] if way != "allreduce" else []

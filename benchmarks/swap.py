@@ -96,9 +96,11 @@ def rank_main(
     from torch import nn
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
+    from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.inject import Injector
     from holdfast.runtime.lease import Lease
     from holdfast.runtime.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.pipeline.reducer import GradientReducer
     from holdfast.runtime.pipeline.schedule import make_schedule
     from holdfast.runtime.pipeline.shadow import Shadows
     from holdfast.runtime.state import ModelState, build_unit
@@ -141,10 +143,13 @@ def rank_main(
             numerics=Numerics(0), device=device, lease=Lease(page), injector=Injector(0, (), page), proven=set(),
         )  # fmt: skip
         executor.attach(group)
+        reducer = GradientReducer(plan, rank.rank, state.by_unit)
 
         def step(number: int) -> None:
-            sums = executor.run(number, Fixed(), train=True).sums
-            flat = [g for unit in sorted(sums) for g in sums[unit].total(microbatches)]
+            reducer.begin(SocketShares(group))
+            executor.run(number, Fixed(), reducer)
+            sums = reducer.finish()
+            flat = [g for unit in sorted(sums) for g in sums[unit]]
             gradients = dict.fromkeys(state.parameters)
             gradients.update(zip(state.keys(sums), flat, strict=True))
             shadows.hand_on(group, gradients)

@@ -26,6 +26,7 @@ from .universal.account import notes_of, strange
 from .universal.errors import IncompleteError, UsageError
 from .universal.geometry import intersect, lengths_of, share, volume
 from .universal.model import Box, Checkpoint, TensorState
+from .universal.model_names import under_model_names
 from .universal.read import Reader
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def load(
         chosen = of in states and (selected is None or name in selected)
         return chosen and intersect(mine(name, shape), box) is not None
 
-    checkpoint = open_any(path, wanted_part)
+    checkpoint = under_model_names(open_any(path, wanted_part))
     held, tied = _held(checkpoint, states)
     every = [name for name in held if state == "weight" or name not in tied]
     wanted = list(into if into is not None else every if names is None else names)

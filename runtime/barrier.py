@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import torch
@@ -21,6 +21,8 @@ import torch
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Plan
 from holdfast.proto.recovery.durability import Holdings, common, newest_common
+
+from .data import readers
 
 PARTS: Final = 13
 """Of a sum: 689 bits, enough for any squares of float32 numbers."""
@@ -45,7 +47,7 @@ class DataRead:
     """What tells whether ranks that read the same microbatch have read the same data."""
 
     balance: int = 0
-    """Of each microbatch: what its first rank has read, less what its last one has. 0 if that is the same."""
+    """Of each microbatch: what its first rank has read, less what each later reader has. 0 if that is the same."""
     whole: int = 0
     """Of each microbatch what its first rank has read: tells the step's data."""
     least: tuple[float, float] = (math.inf, math.inf)
@@ -53,13 +55,13 @@ class DataRead:
     """Of those who read microbatch 0, and of those who read all."""
 
     @staticmethod
-    def of(digests: Mapping[int, int], plan: Plan, rank: int) -> DataRead:
-        """What this rank has read."""
+    def of(digests: Mapping[int, int], plan: Plan, rank: int, *, every_hop: bool = False) -> DataRead:
+        """What this rank has read; `every_hop`: see data.readers()."""
         balance = whole = 0
         for microbatch, read in digests.items():
-            hops, mixed = plan.paths[microbatch].hops, _mixed(microbatch, read)
-            whole += mixed * (hops[0].rank == rank)
-            balance += mixed * ((hops[0].rank == rank) - (hops[-1].rank == rank))
+            (first, *later), mixed = readers(plan.paths[microbatch], every_hop=every_hop), _mixed(microbatch, read)
+            whole += mixed * (first == rank)
+            balance += mixed * ((first == rank) * len(later) - later.count(rank))
         least, most = [math.inf, math.inf], [-math.inf, -math.inf]
         if 0 in digests:
             least[0] = most[0] = float(digests[0])
@@ -171,6 +173,7 @@ class Gathered:
     """They stand for those of every rank."""
     data: int = 0
     """Tells what all ranks together have read."""
+    metrics: dict[str, float] = field(default_factory=dict)
 
     @property
     def sealed(self) -> int:

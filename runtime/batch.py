@@ -22,9 +22,14 @@ Batch = tuple[Any, Any]
 TARGETS: Final = ("labels", "label", "targets", "target")
 
 
-def pair(batch: Any, what: str, names: Sequence[str] = ()) -> Batch:
-    """(inputs, target). `names`: parameters of the first layer's forward; `what` names the batch in a ConfigError."""
+def pair(batch: Any, what: str, names: Sequence[str] | None = ()) -> Batch:
+    """(inputs, target). `what` names the batch in a ConfigError.
+
+    `names`: parameters of the first layer's forward; None for a model, which takes a dictionary as it is.
+    """
     if isinstance(batch, Mapping):
+        if names is None:
+            return batch, None
         found = [name for name in TARGETS if name in batch]
         if len(found) != 1 or len(batch) < 2:
             raise ConfigError(
@@ -35,7 +40,7 @@ def pair(batch: Any, what: str, names: Sequence[str] = ()) -> Batch:
     if not isinstance(batch, (tuple, list)) or len(batch) != 2:
         raise ConfigError(f"{what} must be a pair (input, target), got {_named(batch)}")
     inputs, target = batch
-    return _inputs(inputs, names) if isinstance(inputs, Mapping) else inputs, target
+    return _inputs(inputs, names) if isinstance(inputs, Mapping) and names is not None else inputs, target
 
 
 def _inputs(named: Mapping[str, Any], names: Sequence[str]) -> Any:

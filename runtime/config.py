@@ -17,8 +17,12 @@ from holdfast.proto.recovery.neighbours import NeighbourOptions
 class TrainerConfig:
     """Arguments of Trainer, one field each; Trainer's docstring explains them."""
 
-    layers: Sequence[Any]
-    loss: Callable[[Any, Any], Any]
+    layers: Sequence[Any] | None = None
+    model: nn.Module | None = None
+    split_at: Sequence[str | type[nn.Module]] | None = None
+    dtype: torch.dtype | None = None
+    loss: Callable[[Any, Any], Any] | None = None
+    metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None
     optimizer: Callable[[list[nn.Parameter]], torch.optim.Optimizer]
     data: Any
     microbatch_size: int
@@ -45,13 +49,15 @@ class TrainerConfig:
     seed: int = 0
     shuffle: bool = True
     exact: bool = True
+    accumulate: int = 1
     state: Mapping[str, Any] = field(default_factory=dict)
     device: str | None = None
     zero: int | None = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
     def __post_init__(self) -> None:
-        for name in ("microbatch_size", "interleave", "snapshot_every"):
+        self._check_model()
+        for name in ("microbatch_size", "interleave", "snapshot_every", "accumulate"):
             _positive(name, getattr(self, name))
         for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches"):
             if getattr(self, name) is not None:
@@ -61,6 +67,10 @@ class TrainerConfig:
         if self.batch_size is not None and self.batch_size % self.microbatch_size:
             raise ConfigError(
                 f"batch_size {self.batch_size} is not divisible by microbatch_size {self.microbatch_size}"
+            )
+        if self.step_microbatches % self.accumulate:
+            raise ConfigError(
+                f"{self.step_microbatches} microbatches do not divide into groups of accumulate={self.accumulate}"
             )
         if self.zero not in (None, 0, 1) or isinstance(self.zero, bool):
             raise ConfigError(f"zero is 0 or 1 (optimizer state sharded over replicas), got {self.zero!r}")
@@ -81,13 +91,28 @@ class TrainerConfig:
             raise ConfigError(f"state is a dict of name -> object, got a {type(self.state).__qualname__}")
         if not isinstance(self.neighbours, NeighbourOptions):
             raise ConfigError(f"neighbours is a NeighbourOptions(...), got a {type(self.neighbours).__qualname__}")
-        if not callable(self.loss):
-            raise ConfigError("loss is a function of (output of the last layer, target)")
         if not callable(self.optimizer):
             raise ConfigError("optimizer is a function of a list of parameters, such as lambda p: AdamW(p, lr=3e-4)")
         if _remembers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
             name = "loss" if "loss" not in self.state else "loss function"
             object.__setattr__(self, "state", {**self.state, name: self.loss})
+
+    def _check_model(self) -> None:
+        if (self.layers is None) == (self.model is None):
+            raise ConfigError("give either model (an nn.Module) or layers (an ordered list of modules)")
+        if self.model is not None and not isinstance(self.model, nn.Module):
+            raise ConfigError(f"model is an nn.Module, got a {type(self.model).__qualname__}")
+        for name in ("split_at", "dtype"):
+            if self.model is None and getattr(self, name) is not None:
+                raise ConfigError(f"{name} has an effect only with model=, not with layers=")
+        if isinstance(self.split_at, (str, type)):
+            object.__setattr__(self, "split_at", [self.split_at])
+        if self.dtype is not None and not (isinstance(self.dtype, torch.dtype) and self.dtype.is_floating_point):
+            raise ConfigError(f"dtype is a floating-point type such as torch.float32, got {self.dtype!r}")
+        if not callable(self.loss) and (self.model is None or self.loss is not None):
+            raise ConfigError("loss is a function of (output of the last layer, target)")
+        if self.metrics is not None and not callable(self.metrics):
+            raise ConfigError("metrics is a function of (output, target) that returns a dictionary of numbers")
 
     def with_zero(self, option: str, recovery: str) -> TrainerConfig:
         """With `--zero` of the command, which the environment told (empty: not given). Raises ConfigError.

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Plan
+from holdfast.proto.plan import Path, Plan
 
 from .batch import Batch, copied, pair, stacked
 from .order import Counted, order_of
@@ -28,8 +28,8 @@ from .steps import Position, Steps
 class DataSource(Protocol):
     """What the executor reads from."""
 
-    names: tuple[str, ...]
-    """Parameters of the first layer's forward, for batches that are dictionaries."""
+    names: tuple[str, ...] | None
+    """How batches that are dictionaries are taken apart; see batch.pair()."""
 
     @property
     def position(self) -> Position:
@@ -59,7 +59,7 @@ class StreamSource:
 
     def __init__(self, stream: Any, *, microbatches: int, seed: int) -> None:
         self.position = Steps(stream, count=microbatches, seed=seed, what="the data stream")
-        self.names: tuple[str, ...] = ()
+        self.names: tuple[str, ...] | None = ()
 
     def resume(self) -> None:
         """What was read is kept by step."""
@@ -84,10 +84,15 @@ class StreamSource:
         """The stream is the user's."""
 
 
-def wanted(plan: Plan, rank: int) -> dict[int, int]:
-    """Microbatch -> how often `rank` asks for it in a step: for the input of its first hop, the target of its last."""
-    ends = {m: (path.hops[0].rank, path.hops[-1].rank) for m, path in enumerate(plan.paths)}
-    return {microbatch: both.count(rank) for microbatch, both in ends.items() if rank in both}
+def readers(path: Path, *, every_hop: bool) -> list[int]:
+    """The rank of each read of a microbatch: for the first hop's input and the last one's target, or for every hop."""
+    return [hop.rank for hop in (path.hops if every_hop else (path.hops[0], path.hops[-1]))]
+
+
+def wanted(plan: Plan, rank: int, *, every_hop: bool = False) -> dict[int, int]:
+    """Microbatch -> how often `rank` asks for it in a step."""
+    counts = (readers(path, every_hop=every_hop).count(rank) for path in plan.paths)
+    return {microbatch: count for microbatch, count in enumerate(counts) if count}
 
 
 def make_source(

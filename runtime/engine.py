@@ -13,7 +13,7 @@ import json
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import torch
@@ -29,7 +29,9 @@ from . import rng
 from .adjust import Adjustments
 from .barrier import Brought, DataRead, Gathered, add, check_data, entered, exact
 from .batch import parameters_of
+from .building import LayerBuilder, origin_of
 from .comm.group import Group
+from .comm.shares import SocketShares
 from .config import TrainerConfig
 from .device import choose_device, numerics_identity
 from .feed import Feed
@@ -38,18 +40,21 @@ from .identity import Identity
 from .inject import Injector
 from .layout import Layout
 from .lease import Lease
+from .loop_memory import LoopMemory
+from .metrics import gather_metrics
+from .model.split import SplitModel
 from .norm import squared_norms
 from .outside import Outside
 from .owner import Entry, Tensors
-from .pipeline.exchange import Exchanges
 from .pipeline.executor import LOSS, Executor, Numerics, Outcome
+from .pipeline.reducer import GradientReducer
 from .pipeline.schedule import make_schedule
 from .pipeline.shadow import Shadows
 from .recovery.lossy import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .scaler import LossScaler
-from .state import ModelState, build_unit, check_layers, kind_of, resting
-from .ties import Tie, agree, equalise, exchange_ties, find_ties, living, refuse_parts, reunite, separate
+from .state import check_layers, kind_of
+from .ties import Tie, agree, exchange_ties
 from .undo import Undo
 from .validation import Validation
 
@@ -71,6 +76,7 @@ class StepReport:
     snapshot_step: int
     ledger: int = 0
     """Tells the data of all steps so far, each once and in their order."""
+    metrics: dict[str, float] = field(default_factory=dict)
 
 
 class Engine:
@@ -86,20 +92,24 @@ class Engine:
         self._identity = identity
         self._lease = lease
         self.injector = injector
-        self.layers = check_layers(config.layers)
-        self.layout = Layout.of(config, self.layers, identity.world_size, identity.recovery)
+        self.layers = check_layers(config.layers) if config.layers is not None else []
+        layout = (
+            Layout.of(config, self.layers, identity.world_size, identity.recovery) if config.model is None else None
+        )
+        # Before the device is touched: processes that load data are forked here.
+        self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
+        self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
+        self.device = choose_device(config.device, identity.local_rank)
+        self.model: SplitModel | None = None
+        self.layout = layout or self._split_model()
         self.division = AT_FIRST
         self.plan = self.layout.training()
         self._home = self.plan.digest()
-        # Before the device is touched: processes that load data are forked here.
-        self.feed = Feed(config, self.plan, self.rank)
-        validates = config.validation is not None
-        self._validation = Validation(config, self.layout, self.rank, lease) if validates else None
-        self.device = choose_device(config.device, identity.local_rank)
         self.scaler = LossScaler(config.loss_scale)
         self.roll_forward = RollForward()
         self.adjustments = Adjustments()
-        self.numerics = Numerics(config.seed, config.exact, config.autocast, config.checkpoint_activations)
+        self.loop = LoopMemory(self.rank)
+        self.numerics = Numerics(config.seed, config.autocast, config.checkpoint_activations)
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
         self._group: Group | None = None
@@ -108,28 +118,29 @@ class Engine:
         self._trained_ties: tuple[Tie, ...] = ()
         # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
-        self._host({})
+        self._builder = LayerBuilder(config, self.layers, self.model, self.device.device)
+        self._host(filled=not (identity.incarnation or identity.resume))
         self._lay_out()
 
     # ---- building -----------------------------------------------------------------------------------
 
-    def _host(self, built: Mapping[int, torch.nn.Module], *, filled: bool = True) -> None:
-        """Make the layers that the plan gives this rank, but for those that are `built`, and their optimizer."""
-        config, identity, layers, device = self.config, self._identity, self.layers, self.device.device
-        hosted = self.plan.hosted(self.rank)
-        makes = any(not isinstance(layers[unit], torch.nn.Module) for unit in hosted)  # proven, if it replaces another
+    def _split_model(self) -> Layout:
+        identity = self._identity
+        with self.feed.sample() as sample:
+            self.model = model = SplitModel(self.config, self.device.device, sample)
+        self.layers = [*model.layers]
+        layout = Layout.of(self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs)
+        if layout.swap:
+            model.check_swap()
+        return layout
+
+    def _host(self, *, filled: bool) -> None:
+        """Build this rank's layers and their optimizer. Unless `filled`, load() is to give the weights their values."""
+        config, identity = self.config, self._identity
         first = not identity.incarnation and self.division is AT_FIRST
-        before = {id(p) for p in living(torch.nn.Parameter)} if makes and first else None
-        modules = {u: build_unit(built.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
-        if before is not None:
-            refuse_parts(layers, modules, before, config.seed)
-        self.ties = find_ties(layers, modules)
-        separate(layers, modules)
-        self._resting = resting(layers, modules)
-        # ZeRO-1 cuts each layer for its own holders: there every place keeps its memory.
-        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
-        self.state = ModelState(modules, config.optimizer, config.scheduler, config.state, same)
-        self.outside = Outside(modules)
+        self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
+        self.ties, self._filled = self._builder.ties, filled
+        self.outside = Outside(self.state.modules if self.model is None else {"the model": self.model.module})
         if config.zero:
             self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0)
         self.adjustments.watch(self.state)
@@ -138,52 +149,58 @@ class Engine:
 
     def _lay_out(self) -> None:
         """All that follows from the plan for what is hosted here."""
-        config = self.config
         self.plan_digest = bytes.fromhex(self.plan.digest())
-        self.feed.source.names = parameters_of(self.state.modules.get(0))
+        self.feed.follow(self.plan, self.rank)
+        self.feed.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
         self._worked = self.state.keys(self.plan.worked(self.rank))
         self.shadows = Shadows(self.plan, self.rank, self.state)
-        self._exchanges = Exchanges(self.plan, self.rank, self.state.by_unit, exact=config.exact)
+        self._reducer = self._make_reducer({})
         # Stages that were cut anew differ in length, and a schedule that does not know it makes them wait.
         costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.units
         self._executor = self._make_executor(self.plan, costs)
         if self._validation is not None:
-            self._validation.prepare(self.feed.source.names, self._make_executor)
-        self._origin = self._unchanging()
+            self._validation.prepare(self.layout, self.division, self.feed.source.names, self._make_executor)
+        self._origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
+        if self.partition:
+            self._origin["ranks"] = [rank for rank in range(self.plan.world_size) if self.plan.worked(rank)]
 
     def follow(self, division: Partition, step: int = 0, warn: Callable[[Collection[int]], None] | None = None) -> bool:
-        """Be a rank of that partition from now on. Whether it is another one.
+        """Be a rank of that partition from now on. Whether anything has changed.
 
         Only layers that come are built. If any come or go there is no state until load() of `step`: but for that of
         step 0, which is the same wherever it is made. `warn` is told the new units before that.
         """
-        if division.number == self.division.number:
+        # A replacement has skipped the initialisation, which it needs after all if the job starts from step 0.
+        initialise = not step and not self._filled and not self.begun
+        if division.number == self.division.number and not initialise:
             return False
         before, self.division, self.plan = self.plan, division, self.layout.training(division)
-        self.feed.follow(self.plan, self.rank)
-        if self._validation is not None:
-            self._validation.follow(division)
         mine, same = self.plan.hosted(self.rank), self.plan.hosted(self.rank) == before.hosted(self.rank)
-        if not same or (self.config.zero and any(self.plan.workers(u) != before.workers(u) for u in mine)):
+        if (
+            initialise
+            or not same
+            or (self.config.zero and any(self.plan.workers(u) != before.workers(u) for u in mine))
+        ):
             if self.step or step:
                 self.forget()
             if warn is not None:
                 warn(mine)
-            self._host(self._let_go(mine), filled=not step)
-            self._proven.update(self.plan.hosted(self.rank))
+            self._reducer.abort()
+            self._builder.let_go(self.state, mine, rebuild=initialise)
+            self._host(filled=not step)
+            self._proven.update(mine if self.partition else ())
         self._lay_out()
         return True
 
-    def _let_go(self, staying: Collection[int]) -> dict[int, torch.nn.Module]:
-        """Make room on the device for other layers. Returns what factories made and is still needed."""
-        tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
-        if self.state.optimizer is not None:
-            self.state.optimizer.state.clear()
-        reunite(self.ties, self.state.modules)
-        for unit in self.state.modules.keys() - staying:
-            self.state.modules[unit].to("cpu")  # it may be the script's, also if a function gave it, and come back
-        made = {unit for unit in staying if not isinstance(self.layers[unit], torch.nn.Module)} - tied
-        return {unit: module for unit, module in self.state.modules.items() if unit in made}
+    def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
+        return GradientReducer(
+            self.plan,
+            self.rank,
+            self.state.by_unit,
+            apart=apart,
+            exact=self.config.exact,
+            accumulate=self.config.accumulate,
+        )
 
     def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
         if self.rank >= plan.world_size:  # the job has grown by this rank, which has no layers until follow()
@@ -199,7 +216,9 @@ class Engine:
             lease=self._lease,
             injector=self.injector,
             proven=self._proven,
-            resting=self._resting,
+            resting=self._builder.resting,
+            metrics=self.config.metrics,
+            model=self.model,
         )
 
     def _take_parts(self, whole: Collection[str] = ()) -> dict[str, str]:
@@ -214,7 +233,7 @@ class Engine:
         shards.take_parts(keys)
         units = self.plan.worked(self.rank)
         apart = {unit: {i for i, key in enumerate(state.keys([unit])) if key in shards.apart} for unit in units}
-        self._exchanges = Exchanges(self.plan, self.rank, state.by_unit, exact=self.config.exact, apart=apart)
+        self._reducer = self._make_reducer(apart)
         return {f"{unit}.{name}": shards.label((unit, name)) for unit, name in shards.apart}
 
     def signature(self) -> str:
@@ -222,6 +241,8 @@ class Engine:
         config, identity = self.config, self._identity
         parts = [self._home[:16], config.seed, config.microbatch_size, config.clip_norm, config.exact]
         parts += [config.validate_every, config.snapshot_every, config.zero]
+        parts += [f"accumulate={config.accumulate}"] if config.accumulate > 1 else []
+        parts += [self.model.digest] if self.model is not None else []
         # Only jobs that may recover inexactly depend on how.
         parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []
         return ":".join(map(str, parts))
@@ -317,11 +338,13 @@ class Engine:
         before = Undo(self.state, self.device.device)
         self.adjustments.begin(step)
         gradients: Gradients | None = None
+        self._reducer.begin(SocketShares(group))
         try:
-            outcome = self._executor.run(step, self.feed.source, train=True, loss_scale=self.scaler.scale)
-            gradients = self._exchange(group, outcome, step)
+            outcome = self._executor.run(step, self.feed.source, self._reducer, loss_scale=self.scaler.scale)
+            gradients = self._exchange(group, step)
             return self._gather(group, step, outcome, gradients, ready()), gradients
         except (Fenced, PeerLost):
+            self._reducer.abort()
             # With ZeRO-1 the update needs the other holders, who may have made it.
             if gradients is not None and self.state.shards is None:
                 self.roll_forward.pending = PendingStep(step, gradients, Undo(self.state, self.device.device))
@@ -329,11 +352,11 @@ class Engine:
             self.adjustments.take_back()
             raise
 
-    def _exchange(self, group: Group, outcome: Outcome, step: int) -> Gradients:
+    def _exchange(self, group: Group, step: int) -> Gradients:
         self._lease.renew(Phase.EXCHANGE)
         self.injector.at("exchange", step)
         self._lease.renew(Phase.WAITING)
-        totals = self._exchanges.totals(group, outcome.sums)
+        totals = self._reducer.finish()
         gradients: Gradients = dict.fromkeys(self.state.parameters)
         flat = [gradient for unit in sorted(totals) for gradient in totals[unit]]
         gradients.update(zip(self._worked, flat, strict=True))
@@ -355,25 +378,28 @@ class Engine:
             self.rank,
             rate,
             math.inf if math.isnan(rate) else self.rank,
-            DataRead.of(digests, self.plan, self.rank),
+            DataRead.of(digests, self.plan, self.rank, every_hop=self.feed.every_hop),
             exact(float(value) for value, _ in losses.values()),
             exact(float(count) for _, count in losses.values()),
             exact(map(float, (outcome.tokens[microbatch] for microbatch in losses))),
             exact(part for (key, _), own in zip(present, squares, strict=True) if key in self._counted for part in own),
         )
         self._lease.renew(Phase.WAITING)
+        metrics = gather_metrics(group, outcome.metrics) if self.config.metrics is not None else {}
         told = Brought.of(group.reduce(mine.vector(), add))
         if not told.data.same:
             row = torch.full((self.plan.microbatches,), math.nan, dtype=torch.float64)
             for microbatch, read in digests.items():
                 row[microbatch] = read
             check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
-        return Gathered.of(told)
+        return replace(Gathered.of(told), metrics=metrics)
 
     def apply(self, gathered: Gathered, gradients: Gradients) -> None:
         """Become the state after the next step. Only this process can fail in it, until ranks send each other parts."""
         config, lease, step = self.config, self._lease, self.step + 1
         lease.renew(Phase.OPTIMIZER)
+        if self.model is not None:
+            self.model.weights.release()
         # Where nothing counts (all labels masked) there is nothing to learn, and nothing wrong either.
         scale = mean = 1.0 / (gathered.count * self.scaler.scale) if gathered.count else 0.0
         norm = gathered.norm * scale if gathered.count else 0.0
@@ -403,7 +429,7 @@ class Engine:
         self.step, self.born = step, self.group.generation
         ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
         told = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
-        self.report = StepReport(step, *told, ledger)
+        self.report = StepReport(step, *told, ledger, gathered.metrics)
         self.roll_forward.applied(step, gathered)
         self.lossy.applied(mean, scale)
 
@@ -427,13 +453,16 @@ class Engine:
             return None
         return validation.run(self.group, self.step)
 
-    def validation_loss(self, step: int) -> float | None:
-        """Validation loss of `step`, if it was due there."""
-        newest = self._validation.newest if self._validation is not None else None
-        return newest[1] if newest is not None and newest[0] == step else None
+    def validated(self, step: int) -> tuple[float | None, dict[str, float]]:
+        """Validation loss and metrics of `step`, if a validation was due there."""
+        validation = self._validation
+        if validation is None or validation.newest is None or validation.newest[0] != step:
+            return None, {}
+        return validation.newest[1], validation.metrics
 
     def leave(self) -> None:
         """Training is over: nothing is read any more."""
+        self._reducer.abort()
         for user in (self.feed, self._validation):
             if user is not None:
                 user.source.close()
@@ -478,7 +507,7 @@ class Engine:
 
     def stages(self) -> tuple[Stage, ...]:
         """Those of the script's own plan, if a coordinator may make others of them."""
-        return stages_of(self.layout.training()) if self.lossy.mode == "exact" else ()
+        return stages_of(self.layout.of_groups()) if self.lossy.mode == "exact" else ()
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """Ranks that kept any of the layers that are here, when the job was divided so."""
@@ -499,31 +528,6 @@ class Engine:
         """The elements that are kept here; None: all."""
         return self.state.region(name, state)
 
-    def _unchanging(self) -> dict[str, Any]:
-        """What a checkpoint must know of this rank and is the same at every step: a plan of many paths is long.
-
-        Who had what under which plan, and what the order of data and random numbers depends on.
-        """
-        config, plan, optimizer = self.config, self.plan, self.state.optimizer
-        worked = plan.worked(self.rank)
-        return {
-            "world_size": plan.world_size,
-            "ranks": [rank for rank in range(plan.world_size) if plan.worked(rank)] if self.partition else [],
-            "units": plan.units,
-            "hosted": list(worked),
-            "replica": plan.workers(worked[0]).index(self.rank) if worked else 0,
-            "replicas": len(plan.workers(0)),
-            "ties": [[tie.names[0], name] for tie in self.ties for name in tie.names[1:]],
-            "optimizer": f"{type(optimizer).__module__}.{type(optimizer).__qualname__}" if optimizer else "",
-            "seed": config.seed,
-            "shuffle": config.shuffle,
-            "microbatch_size": config.microbatch_size,
-            "microbatches": config.step_microbatches,
-            "exact": config.exact,
-            "compute": self.compute_identity,
-            "validates": config.validation is not None and config.validate_every > 0,
-        }
-
     def metadata(self) -> dict[str, Any]:
         """Everything to capture that is not a tensor of the model or the optimizer.
 
@@ -542,11 +546,15 @@ class Engine:
             "outside": self.outside.names,
             "by_hand": self.adjustments.newest,
             **self.lossy.metadata(),
+            **self.loop.metadata(self.step),
+            **(self.model.description if self.model is not None else {}),
         }
 
     def load(self, step: int, tensors: Tensors, metadata: Any, *, moments: bool = True) -> None:
         """Become the state after `step`. `moments` False: the caller loads them, before the next update."""
         self.forget()
+        if self.model is not None:
+            self.model.weights.restored(step)
         self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
         self.adjustments.newest = metadata.get("by_hand", NO_STEP)
@@ -556,6 +564,7 @@ class Engine:
         self.outside.names = sorted({*self.outside.names, *metadata.get("outside", ())})
         self.roll_forward.forget()
         self.lossy.load(metadata)
+        self.loop.load(step, metadata)
         # A survivor may be moved forward to a step that it never finished, and must still report it.
         self.report = StepReport(**metadata["report"]) if metadata["report"] is not None else None
         self.step, self.born, self.begun = step, metadata["origin"]["generation"], True

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -25,7 +26,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.plan import Plan
 
-from .batch import copied
+from .batch import Batch, copied
 from .comm.group import Group
 from .config import TrainerConfig
 from .data import StreamSource, make_source, wanted
@@ -38,16 +39,18 @@ log = logging.getLogger(__name__)
 class Feed:
     """See the module's docstring. Main thread only."""
 
-    def __init__(self, config: TrainerConfig, plan: Plan, rank: int) -> None:
-        """Forks the processes that load data, if there are to be any."""
+    def __init__(self, config: TrainerConfig, plan: Plan | None, rank: int) -> None:
+        """Forks the processes that load data, if there are to be any. A model has no `plan` until it is traced."""
+        self.every_hop = config.model is not None
         self.source = make_source(
             config.data,
             microbatch_size=config.microbatch_size,
             microbatches=config.step_microbatches,
             seed=config.seed,
             shuffle=config.shuffle,
-            wanted=wanted(plan, rank),
+            wanted=wanted(plan, rank) if plan is not None else {0: 1},
         )
+        self.source.names = None if self.every_hop else ()
         self._objects = config.state
         self._begun = NO_STEP
         self._before: dict[str, Any] = {}
@@ -57,10 +60,10 @@ class Feed:
         self._giver, self._takers = -1, frozenset[int]()
         self._given = 0
 
-    def begin(self, step: int, group: Group) -> None:
+    def begin(self, step: int, group: Group | None) -> None:
         """Read the data of `step`, if that was not done. Raises Fenced or PeerLost while data is handed on."""
         before = self._before if step == self._begun else self._states()
-        if self._takers and self._given < step:
+        if group is not None and self._takers and self._given < step:
             self._hand_on(step, group)
         try:
             self.source.begin(step)
@@ -73,9 +76,18 @@ class Feed:
         self._after[step] = self._states()
         self._begun, self._before = step, before
 
+    @contextmanager
+    def sample(self) -> Iterator[Batch]:
+        """The job's first microbatch. What reading and using it does to the user's objects is undone."""
+        self.begin(1, None)
+        try:
+            yield self.source.microbatch(1, 0)
+        finally:
+            self._put(self._after[1])
+
     def follow(self, plan: Plan, rank: int) -> None:
         """The job is divided in another way."""
-        self.source.want(wanted(plan, rank))
+        self.source.want(wanted(plan, rank, every_hop=self.every_hop))
 
     def forget(self, step: int) -> None:
         """No step up to this one will be done again."""

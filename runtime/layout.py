@@ -44,13 +44,29 @@ class Layout:
     """All of it on one rank."""
     blocks: tuple[int, ...] = ()
     """Known if stages are swapped."""
+    balance: tuple[float, ...] | None = None
+    """Costs of the layers by which stages are cut, unless the script gives a split; None: equal costs."""
 
     @staticmethod
-    def of(config: TrainerConfig, layers: Sequence[LayerSpec], world_size: int, recovery: Mode) -> Layout:
+    def of(
+        config: TrainerConfig,
+        layers: Sequence[LayerSpec],
+        world_size: int,
+        recovery: Mode,
+        balance: tuple[float, ...] | None = None,
+    ) -> Layout:
         """Raises ConfigError, one line, for what cannot be laid out so."""
         plus = recovery == "neighbours+"
         if not (config.swap or plus):
-            return Layout(config, len(layers), *choose_grid(world_size, config.stages, config.replicas))
+            stages, replicas = choose_grid(world_size, config.stages, config.replicas)
+            if config.accumulate > 1 and config.step_microbatches < replicas * config.accumulate:
+                raise ConfigError(
+                    f"{replicas} replicas need {replicas * config.accumulate} microbatches a step with accumulate="
+                    f"{config.accumulate}, there are {config.step_microbatches}: one replica runs a whole group"
+                )
+            return Layout(config, len(layers), stages, replicas, balance=balance)
+        if config.accumulate > 1:
+            raise ConfigError("accumulate needs consecutive microbatches on one rank, which swapped stages alternate")
         if config.interleave > 1:
             raise ConfigError("swapped stages and interleave are two ways to visit the stages: use one of them")
         single = world_size == 1 and not plus
@@ -61,11 +77,16 @@ class Layout:
 
     def training(self, division: Partition = AT_FIRST) -> Plan:
         """The plan of a step."""
+        plan, size = self.of_groups(division), self.config.accumulate
+        return replace(plan, paths=tuple(path for path in plan.paths for _ in range(size))) if size > 1 else plan
+
+    def of_groups(self, division: Partition = AT_FIRST) -> Plan:
+        """The plan with one path for each group of `accumulate` microbatches. A coordinator deals out whole groups."""
         if division.stages:
             last = max(rank for stage in division.stages for rank in stage.ranks)
             return staged_plan(max(self.stages * self.replicas, last + 1), division.stages, self.config.schedule)
         if not self.swap:
-            return self._chain(self.config.step_microbatches, self.config.split)
+            return self._chain(self.config.step_microbatches // self.config.accumulate, self.config.split)
         plan = swapped_plan(
             units=self.units,
             blocks=self.blocks,
@@ -87,7 +108,7 @@ class Layout:
             microbatches = max(microbatches, *(len(stage.ranks) for stage in division.stages))
             dealt = [tuple(map(len, share(microbatches, len(stage.ranks)))) for stage in division.stages]
             stages = tuple(replace(s, microbatches=each) for s, each in zip(division.stages, dealt, strict=True))
-            return self.training(replace(division, stages=stages))
+            return self.of_groups(replace(division, stages=stages))
         microbatches = max(microbatches, self.replicas)
         if not self.swap:
             return self._chain(microbatches, self.config.split)
@@ -107,6 +128,7 @@ class Layout:
             microbatches=microbatches,
             interleave=self.config.interleave,
             schedule=self.config.schedule,
+            costs=self.balance if split is None else None,
             split=split,
         )
 

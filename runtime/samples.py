@@ -3,7 +3,7 @@
     order ─▶ Task(step, microbatch, indices) ─▶ Reader: seeded by (seed, step, microbatch); dataset[i], collate
                                                  └ in this process, or in the workers of torch's own DataLoader
 
-A rank reads only the microbatches whose first or last hop it is. What a microbatch holds follows from its Task alone:
+A rank reads only the microbatches that it needs (data.wanted). What a microbatch holds follows from its Task alone:
 it is the same in every layout, with any number of workers, and when it is read again after a failure. Replicas share no
 microbatch: in the first step of a generation each reads the first one too, so that their datasets can be compared.
 
@@ -171,7 +171,7 @@ class DatasetSource:
     ) -> None:
         """`wanted`: microbatch -> how often this rank asks for it in a step; `once`: there is only step 1."""
         self.position = order
-        self.names: tuple[str, ...] = ()
+        self.names: tuple[str, ...] | None = ()
         self._reader = reader
         self._once = once
         self._step = self._shared = 0

@@ -51,7 +51,7 @@ def start_alike(engine: Engine, group: Group) -> None:
         for unit, layer in enumerate(engine.layers)
         if isinstance(layer, nn.Module)
     }
-    told = {str(unit): (kind_of(modules[unit]), _digest(tensors.values())) for unit, tensors in given.items()}
+    told = {str(unit): (kind_of(modules[unit]), digest_of_tensors(tensors.values())) for unit, tensors in given.items()}
     told_by = group.allgather_bytes(json.dumps([engine.begun, told]).encode())
     rows = {rank: json.loads(row) for rank, row in told_by.items()}
     first = next((rank for rank, (begun, _) in rows.items() if not begun), None)
@@ -71,7 +71,8 @@ def start_alike(engine: Engine, group: Group) -> None:
                 modules[other].get_parameter(there).detach().copy_(modules[unit].get_parameter(name).detach())
 
 
-def _digest(tensors: Iterable[torch.Tensor]) -> str:
+def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
+    """Of their bytes."""
     whole: Any = xxhash.xxh3_128()
     for tensor in tensors:
         whole.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())

@@ -87,6 +87,18 @@ def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> li
     return found
 
 
+class NamedParameters(list[nn.Parameter]):
+    """What the optimizer's function is given: the list of parameters that this rank trains, with their names."""
+
+    def __init__(self, names: Mapping[nn.Parameter, str]) -> None:
+        super().__init__(names)
+        self._names = names
+
+    def named_parameters(self) -> list[tuple[str, nn.Parameter]]:
+        """(name, parameter): the model's own names, or "layer.name" for a list of layers."""
+        return [(self._names[parameter], parameter) for parameter in self]
+
+
 class ModelState:
     """Everything of a rank that an optimizer step changes, by name."""
 
@@ -130,7 +142,10 @@ class ModelState:
         # What the optimizer updates: of one memory the first parameter, of parameters that are cut the own parts.
         self._same = {key: first for key, first in (same or {}).items() if key in self.parameters}
         self.trained = {key: self.parameters[self._same.get(key, key)] for key in self.parameters}
-        self.optimizer = _make_optimizer(optimizer, list(dict.fromkeys(self.trained.values())))
+        names: dict[nn.Parameter, str] = {}
+        for (unit, name), parameter in self.trained.items():
+            names.setdefault(parameter, name if hasattr(modules[unit], "block_prefix") else f"{unit}.{name}")
+        self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
         self._kept = self._keeps()
         self.scheduler = scheduler(self.optimizer) if scheduler is not None and self.optimizer is not None else None
         if isinstance(self.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -305,12 +320,23 @@ def kind_of(module: nn.Module) -> str:
     """What a module's tensors are, as a short text; empty if it has none."""
     tensors = [(name, p.shape, p.dtype, p.requires_grad) for name, p in module.named_parameters()]
     tensors += [(name, buffer.shape, buffer.dtype, False) for name, buffer in _persistent(module)]
+    tensors = [(name_in_block(module, name), *rest) for name, *rest in tensors]  # type: ignore[misc]
     return hashlib.sha256(repr(tensors).encode()).hexdigest()[:12] if tensors else ""
+
+
+def name_in_block(layer: LayerSpec, name: str) -> str:
+    """A tensor's name without what tells one block of a model from another (model/layers.py)."""
+    return name.removeprefix(getattr(layer, "block_prefix", ""))
 
 
 def one_line(error: BaseException) -> str:
     """An error's class and text."""
     return f"{type(error).__name__}: {' '.join(str(error).split())}"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Memory may be there for the next process; the set-up is not to blame."""
+    return isinstance(error, torch.OutOfMemoryError) or "can't allocate memory" in str(error)
 
 
 def _sparse(module: nn.Module) -> bool:

@@ -19,6 +19,7 @@ import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -29,6 +30,7 @@ from holdfast.proto.plan import Plan
 
 from .comm.group import Group, Work
 from .comm.tags import TIES
+from .pipeline.buckets import allocate
 from .state import Key, LayerSpec, build_unit, make_layer, one_line
 
 _SAME = "holdfast_same"
@@ -287,10 +289,10 @@ def exchange_ties(
             total = _add(own[position], below) if group.rank in holders[position] else []
         having = set(holders[0])
         for position, place in enumerate(keys):
-            total = _hand(group, total, holders[0], holders[position], like, having)
+            total = _hand(group, total, holders[0], holders[position], like, having, own[position])
             having.update(holders[position])
             if group.rank in holders[position]:
-                gradients.update({k: None if g is None else g.clone() for k, g in zip(place, total, strict=True)})
+                gradients.update(zip(place, map(_kept, own[position], total), strict=True))
 
 
 def _hand(
@@ -300,11 +302,12 @@ def _hand(
     targets: Sequence[int],
     like: Sequence[torch.Tensor],
     having: Collection[int] = (),
+    room: Values = (),
 ) -> Values:
     """Give each of `targets` what the source in its place has, unless it has them: it is a source, or in `having`.
 
     Returns this rank's. A gradient that does not exist crosses as zeros, under a flag that says so: what crosses is
-    known beforehand.
+    known beforehand. `room`: tensors that may be received into.
     """
     serves = {t: sources[i % len(sources)] for i, t in enumerate(targets) if t not in (*sources, *having)}
     clients = [target for target, source in serves.items() if source == group.rank]
@@ -316,7 +319,10 @@ def _hand(
         works = [group.isend(tensor, client, TIES[i]) for client in clients for i, tensor in enumerate(sent)]
     if group.rank in serves:
         flags = torch.empty(len(like), dtype=torch.uint8)
-        fresh = [torch.empty_like(p, memory_format=torch.contiguous_format, requires_grad=False) for p in like]
+        fresh = [
+            own if own is not None and own.is_contiguous() else allocate(p.numel(), p.detach()).view(p.shape)
+            for own, p in zip_longest(room, like)
+        ]
         source = serves[group.rank]
         works += [group.irecv(tensor, source, TIES[i]) for i, tensor in enumerate([flags, *fresh])]
     for work in works:
@@ -327,5 +333,12 @@ def _hand(
 
 
 def _add(above: Values, below: Values) -> Values:
-    """Both, where both are: neither is changed, as it may still be on its way to somebody."""
-    return [b if a is None else a if b is None else a + b for a, b in zip(above, below, strict=True)]
+    """The sum, in the memory of `above` where that exists."""
+    return [b if a is None else a if b is None else a.add_(b) for a, b in zip(above, below, strict=True)]
+
+
+def _kept(own: torch.Tensor | None, total: torch.Tensor | None) -> torch.Tensor | None:
+    """The total in memory that only this place has: each place's gradient is scaled in place."""
+    if total is None or total is own:
+        return total
+    return total.clone() if own is None else own.copy_(total)

@@ -1,7 +1,6 @@
 """Trainer: the entry point. A training loop that survives the death of any rank, bit for bit.
 
-    trainer = Trainer(layers=[...], loss=loss_fn, optimizer=lambda p: AdamW(p), data=dataset,
-                      microbatch_size=4, microbatches=8)
+    trainer = Trainer(model=model, optimizer=lambda p: AdamW(p), data=dataset, microbatch_size=4, microbatches=8)
     for step in trainer.steps(until=1000):
         result = step.run()
 
@@ -13,9 +12,14 @@ steps and generations (worker.py).
 
 from __future__ import annotations
 
+import atexit
+import os
+import sys
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -25,6 +29,9 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 
 from .config import TrainerConfig
+from .model.gather import WeightGatherer
+from .model.saving import copied_state, save_pretrained
+from .model.split import Collected
 from .owner import Entry
 from .recovery.rejoin import Session
 from .worker import Worker
@@ -55,6 +62,10 @@ class StepResult:
     ledger: int
     """Tells the data of all steps so far, each once and in their order: two runs in which it is equal have trained on
     the same samples. The event record has that of the last step."""
+    metrics: dict[str, float] = field(default_factory=dict, hash=False)
+    """What `Trainer(metrics=...)` returned, averaged over the global batch like the loss."""
+    validation_metrics: dict[str, float] = field(default_factory=dict, hash=False)
+    """The same of the validation, when one was due at this step."""
 
 
 class Step:
@@ -74,21 +85,27 @@ class Step:
 
 
 class Trainer:
-    """Pipeline- and data-parallel training of an ordered list of layers.
+    """Pipeline- and data-parallel training of a model, or of an ordered list of layers. See docs/TRAINER.md.
 
     Arguments (keyword only):
-      layers: ordered list of nn.Modules, or functions that return one. A function is called only on ranks
-        that host the layer, with generators seeded by (seed, index): cheap and the same in every layout. It may be
+      model: an nn.Module with a list of blocks, such as a transformers or PEFT model. It is split into layers: what
+        precedes the first block, each block, and what follows the last. Each rank keeps only its own weights, and the
+        job starts from those of rank 0. split_at: paths or classes of the blocks, if they are not the members of the
+        outermost ModuleLists. dtype: each rank converts its own weights to this type.
+      layers: instead of a model, an ordered list of nn.Modules, or functions that return one. A function is called only
+        on ranks that host the layer, with generators seeded by (seed, index): the same in every layout. It may be
         called several times in a process, and must give the same layer each time. Of modules the job takes the weights
         that rank 0 made, however the others were seeded.
-        A layer takes and returns a tensor, or a tuple of at most 8 tensors, of any shape in each microbatch.
+        A layer takes and returns a tensor, or a tuple of tensors, of any shape in each microbatch.
         A Parameter or a module may be in any number of layers, and a module be listed again: it stays one weight,
         wherever the layers are. Buffers (a batch norm's averages) are each place's own.
       loss: function of (last layer's output, target) -> scalar mean over the microbatch, or (sum, count) when
         counts differ between microbatches; the step's loss is then sum over sums / sum over counts. A step in which
-        nothing counts is left out (`skipped`), with nan for its loss.
+        nothing counts is left out (`skipped`), with nan for its loss. Optional for a model that returns its own loss.
+      metrics: function of (output, target) -> dictionary of name -> scalar or (sum, count); see StepResult.metrics.
       optimizer: function of a list of parameters -> torch optimizer. It is called on each rank that trains something,
-        with what that rank trains: groups and rates may differ between layers. A loop may set a group's lr by hand,
+        with what that rank trains: groups and rates may differ between layers, and the list's named_parameters()
+        gives the names. A loop may set a group's lr by hand,
         before step.run(), from the step's number. Bits are the same in every layout only if the update of one
         parameter does not depend on the others: use clip_norm, not an optimizer's own clipping (LAMB's max_grad_norm).
       scheduler: function of an optimizer -> LR scheduler, stepped after each committed step.
@@ -97,8 +114,10 @@ class Trainer:
         collated (inputs, targets) microbatches with state_dict/load_state_dict. Every rank is given the same data; the
         Trainer divides it. Random numbers drawn in any of these are the job's, whatever the script seeded. A
         dictionary is a batch if "labels" (label, targets, target) is in it; the rest goes to the first layer, by the
-        names of its forward's parameters.
+        names of its forward's parameters. A model is called with the whole dictionary.
       microbatch_size, and microbatches per step over all replicas (or batch_size = their product).
+      accumulate: sum each group of so many consecutive microbatches in place. Without it a rank holds about
+        log2(its microbatches) copies of its gradients. The bits depend on this number, but still not on the layout.
       validation, validate_every, validation_microbatches: evaluated inside run() every so many steps.
       stages, replicas: the grid; rank = replica * stages + stage. Default: one pipeline over all ranks.
       split: layers per stage; interleave: chunks per rank; schedule: "1f1b" or "gpipe".
@@ -123,7 +142,8 @@ class Trainer:
     def __init__(self, **arguments: Any) -> None:
         self._session = Session.from_environment()
         self._over = NO_STEP
-        """The last step, if it was over when this process came."""
+        """A step that was over when this process came, and that its loop is given all the same."""
+        self._finished = False
         try:
             try:
                 config = TrainerConfig(**arguments)
@@ -149,6 +169,16 @@ class Trainer:
         """Steps committed so far."""
         return self._worker.step
 
+    @property
+    def memory(self) -> dict[str, Any]:
+        """What this rank's loop remembers from step to step: numbers, text, tensors, lists and dictionaries of them.
+
+        Give it its entries before the loop. It is part of every snapshot and checkpoint. A process that resumes from
+        step n is given step n once more, so that the loop's body can update the memory from that step's result; its
+        run() trains nothing.
+        """
+        return self._session.guarded(self._worker.engine.loop.values)
+
     def steps(self, until: int) -> Iterator[Step]:
         """Every step that is still to be run, up to `until`, wherever the job is.
 
@@ -166,9 +196,17 @@ class Trainer:
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
         self._session.guarded(self._join)
-        if (self._session.solo or self.step == until) and self._worker.engine.report is not None:
+        engine = self._worker.engine
+        engine.loop.begin()
+        if self._worker.gatherer is not None:
+            atexit.register(_linger, weakref.ref(self._worker.gatherer), os.getpid())
+        if (self._session.solo or self.step == until) and engine.report is not None:
             self._worker.until = until = self._over = self.step  # wherever the others ended
             yield Step(self, until)
+        elif engine.loop.has(self.step):
+            self._over = self.step
+            self._session.lease.renew(Phase.USER)
+            yield Step(self, self.step)
         while self.step < until:
             number = self.step + 1
             self._session.lease.renew(Phase.USER)
@@ -177,8 +215,56 @@ class Trainer:
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
             self._session.guarded(self._worker.engine.adjustments.check_behind)
-        self._session.guarded(self._worker.finish)
+        self._finish()
         self._session.lease.renew(Phase.USER)
+
+    def state_dict(self) -> dict[str, Any]:
+        """A copy of the whole model's `state_dict()` on the CPU, after the current step.
+
+        Call it inside or after the loop, on every rank or on rank 0 only.
+
+        Returns:
+            The state on rank 0 (on the lowest rank, if an elastic job has lost rank 0), and an empty dictionary on
+            the other ranks.
+
+        Raises:
+            ConfigError: The Trainer was given `layers`, or its loop has not begun.
+        """
+        with self._whole_model("state_dict") as model:
+            return {} if model is None else copied_state(model)
+
+    def save_pretrained(self, path: str | os.PathLike[str], **options: Any) -> None:
+        """Save the whole model after the current step, on the rank that state_dict() gives it to.
+
+        Args:
+            path: Folder for the files. Each file appears complete or not at all; other files in it are kept.
+            options: Passed to the model's own `save_pretrained`, which transformers and PEFT models have. Of any other
+                model the `state_dict()` is written to `model.safetensors`.
+
+        Raises:
+            ConfigError: As state_dict(), or the files cannot be written.
+        """
+        with self._whole_model("save_pretrained") as model:
+            if model is not None:
+                save_pretrained(model, path, options)
+
+    @contextmanager
+    def _whole_model(self, caller: str) -> Iterator[torch.nn.Module | None]:
+        worker, model = self._worker, self._worker.engine.model
+        try:
+            if model is None or worker.gatherer is None:
+                raise ConfigError(f"{caller}() needs Trainer(model=...); with layers use final_state() or a checkpoint")
+            if not worker.engine.begun:
+                raise ConfigError(f"{caller}() is called before trainer.steps(), where a replacement has no state yet")
+            collected = Collected() if self._finished else worker.collect()
+            if collected is None or not worker.gatherer.asks:
+                yield None
+                return
+            with model.completed(collected):
+                model.check_complete()
+                yield model.module
+        except ConfigError as error:
+            self._session.refuse(error)
 
     def final_state(self) -> dict[str, torch.Tensor]:
         """This rank's weights, buffers and optimizer state: "unit.name" and "unit.name@state" -> copy.
@@ -205,10 +291,16 @@ class Trainer:
     def _break_off(self) -> None:
         """The script left the loop before its end, and trains with another trainer now."""
         self._worker.until = self.step
+        self._finish()
+
+    def _finish(self) -> None:
         self._session.guarded(self._worker.finish)
+        self._finished = True
 
     def _run(self, number: int) -> StepResult:
-        if number == self._over:
+        if number == self._over == self.step:
+            self._worker.engine.adjustments.take_back()
+            self._worker.engine.loop.restore(number)
             return self._result(number, time.monotonic(), [])
         if number != self.step + 1:
             self._session.refuse(ConfigError(f"step {number} was run already; each step is run once"))
@@ -222,6 +314,7 @@ class Trainer:
         self._session.stopping.border()
         started = time.monotonic()
         self._session.guarded(lambda: self._worker.engine.adjustments.made_for(number))
+        self._worker.engine.loop.capture(number)
         recovered = self._session.guarded(lambda: self._worker.survive(lambda: self._worker.advance(number)))
         return self._result(number, started, recovered)
 
@@ -230,10 +323,11 @@ class Trainer:
         assert report is not None and report.step == number
         self._session.lease.renew(Phase.USER)
         self._session.stopping.border()  # what is not told need not be kept
+        validation_loss, validation_metrics = self._worker.engine.validated(number)
         return StepResult(
             step=number,
             loss=report.loss,
-            validation_loss=self._worker.engine.validation_loss(number),
+            validation_loss=validation_loss,
             tokens=report.tokens,
             seconds=time.monotonic() - started,
             grad_norm=report.grad_norm,
@@ -242,7 +336,15 @@ class Trainer:
             recovered=tuple(recovered),
             snapshot_step=report.snapshot_step,
             ledger=report.ledger,
+            metrics=dict(report.metrics),
+            validation_metrics=dict(validation_metrics),
         )
+
+
+def _linger(gatherer: Callable[[], WeightGatherer | None], process: int) -> None:
+    """At exit, but not after an uncaught exception, nor in a child that the script forked."""
+    if (alive := gatherer()) is not None and os.getpid() == process and not hasattr(sys, "last_value"):
+        alive.linger()
 
 
 def _label(entry: Entry) -> str:

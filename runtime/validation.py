@@ -21,37 +21,43 @@ from .config import TrainerConfig
 from .data import make_source, wanted
 from .layout import Layout
 from .lease import Lease
+from .metrics import gather_metrics
 from .pipeline.executor import Executor
 
 
 class Validation:
     """The validation data of a job, and its newest result."""
 
-    def __init__(self, config: TrainerConfig, layout: Layout, rank: int, lease: Lease) -> None:
+    def __init__(self, config: TrainerConfig, layout: Layout | None, rank: int, lease: Lease) -> None:
+        """Forks the processes that load data. A model has no `layout` until it is traced."""
         self._count = config.validation_microbatches or config.step_microbatches
-        self._plan = layout.validation(self._count)  # of more paths if there are more replicas
         self.source = make_source(
             config.validation,
             microbatch_size=config.microbatch_size,
             microbatches=self._count,
             seed=config.seed,
             shuffle=False,
-            wanted=wanted(self._plan, rank),
+            wanted=wanted(layout.validation(self._count), rank) if layout is not None else {0: 1},
             once=True,
         )
         self._executor: Executor | None = None
-        self._layout, self._rank, self._lease = layout, rank, lease
+        self._config, self._rank, self._lease = config, rank, lease
         self.newest: tuple[int, float] | None = None
         """Step and loss of the newest validation in this generation."""
+        self.metrics: dict[str, float] = {}
+        """Of that validation."""
 
-    def follow(self, division: Partition) -> None:
-        """The job is divided in another way."""
-        self._plan = self._layout.validation(self._count, division)
-        self.source.want(wanted(self._plan, self._rank))
-
-    def prepare(self, names: tuple[str, ...], make_executor: Callable[[Plan], Executor]) -> None:
-        """The layers are made: that comes after the data (engine.py). `names`: see data.Source."""
-        self.source.names, self._executor = names, make_executor(self._plan)
+    def prepare(
+        self,
+        layout: Layout,
+        division: Partition,
+        names: tuple[str, ...] | None,
+        make_executor: Callable[[Plan], Executor],
+    ) -> None:
+        """The layers of a partition are built. `names`: see DataSource."""
+        plan = layout.validation(self._count, division)  # of more paths if there are more replicas
+        self.source.want(wanted(plan, self._rank, every_hop=self._config.model is not None))
+        self.source.names, self._executor = names, make_executor(plan)
 
     def attach(self, group: Group) -> None:
         """A new generation: what was validated before may have to be done again by a replacement, so by all."""
@@ -64,11 +70,12 @@ class Validation:
         self._lease.renew(Phase.USER)
         assert self._executor is not None
         self.source.begin(1)  # every validation sees the same
-        outcome = self._executor.run(1, self.source, train=False, first=self._count)
+        outcome = self._executor.run(1, self.source, None, first=self._count)
         vector = torch.full((2 * self._count,), math.nan, dtype=torch.float64)
         for microbatch, (value, tokens) in outcome.losses.items():
             vector[microbatch], vector[self._count + microbatch] = value, tokens
         self._lease.renew(Phase.WAITING)
         values = merge(group.allgather(vector))
+        self.metrics = gather_metrics(group, outcome.metrics) if self._config.metrics is not None else {}
         self.newest = (step, mean(values[: self._count], values[self._count :]))
         return self.newest

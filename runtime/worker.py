@@ -25,6 +25,9 @@ from holdfast.proto.recovery.durability import Holdings
 from .comm.group import Group
 from .config import TrainerConfig
 from .engine import Engine
+from .model.gather import WeightGatherer
+from .model.initial import share_initial_weights
+from .model.split import Collected
 from .pace import PaceWindow
 from .recovery.disk import Checkpoints
 from .recovery.memory import Memory
@@ -49,6 +52,7 @@ class Worker:
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
+        self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
         self._migration: Migration | None = None
         """Until the moments of layers that have moved are in place."""
@@ -96,7 +100,10 @@ class Worker:
         if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
             session.pace(pace)
         lease.renew(Phase.USER)
-        engine.feed.forget(durability.reached() if snapshots.enabled else step - 2)
+        for kept in (engine.feed, engine.loop):
+            kept.forget(durability.reached() if snapshots.enabled else step - 2)
+        if self.gatherer is not None:
+            self.gatherer.publish()
         engine.outside.look()
         try:
             engine.feed.begin(step + 1, engine.group)
@@ -207,8 +214,13 @@ class Worker:
         if self._migration is not None:
             self._migration.start()
         if engine.step == 0:
-            start_alike(engine, group)
+            if engine.model is None:
+                start_alike(engine, group)
+            else:
+                share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
+        if self.gatherer is not None:
+            self.gatherer.attach(group)
         engine.begun = self._first = True
         self._pace = PaceWindow()
         session.lease.owe(True)  # others may have told of this step
@@ -236,20 +248,49 @@ class Worker:
 
     def finish(self) -> list[str]:
         """Wait until every rank holds the last state whole, so that none can lose what another reported; then leave."""
-        engine, session = self.engine, self.session
+        engine, session, gatherer = self.engine, self.session, self.gatherer
+        collected: Collected | None = None
 
         def attempt() -> None:
+            nonlocal collected
             self.advance(self.until)  # a rank that died now may have taken everybody back a step
             self.settle()
-            if session.solo:
+            session.lease.renew(Phase.WAITING)
+            if gatherer is not None:
+                collected = self._collect(gatherer)
+            elif session.solo:
                 recall(engine, self.memory)
             elif session.managed:
-                session.lease.renew(Phase.WAITING)
                 spread(engine, engine.group)
+            if session.managed and not session.solo:
                 self.snapshots.finish(engine.group, self.step)
 
         recovered = self.survive(attempt)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)
         engine.leave()
         self.snapshots.leave()
+        if gatherer is not None:
+            gatherer.detach(collected)
         return recovered
+
+    def collect(self) -> Collected | None:
+        """What the other ranks have of the model after the current step; None on all ranks but the lowest."""
+        gatherer, step = self.gatherer, self.step
+        collected: Collected | None = None
+        assert gatherer is not None
+
+        def attempt() -> None:
+            nonlocal collected
+            self.advance(step)
+            self.session.lease.renew(Phase.WAITING)
+            collected = self._collect(gatherer)
+
+        if gatherer.asks:
+            self.survive(attempt)
+            self.session.lease.renew(Phase.USER)
+        return collected
+
+    def _collect(self, gatherer: WeightGatherer) -> Collected | None:
+        if not gatherer.asks:
+            return None
+        return gatherer.recall(self.memory) if self.session.solo else gatherer.collect()

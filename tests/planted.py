@@ -39,17 +39,17 @@ resume decision: half of a replicated snapshot counts as all of it
     proto/recovery/decide.py ─▶ unit/test_decide.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
-    runtime/pipeline/dyadic.py ─▶ property/test_dyadic.py
-    return [a if a is not None else b for a, b in zip(left, right, strict=True)] ─▶ return left
+    runtime/pipeline/buckets.py ─▶ property/test_dyadic.py
+    self.include([gradient is not None for gradient in gradients]) ─▶ pass
 exchange of replicas: the last node alone says which gradients there are
     runtime/pipeline/exchange.py ─▶ unit/test_exchange.py
-    there = [one or other for one, other in zip(there, known, strict=True)] ─▶ there = known
-devices: flags of the host go into one message with gradients of a GPU
-    runtime/pipeline/exchange.py ─▶ unit/test_device.py
-    for value in node]).to(like) ─▶ for value in node]).to(like.dtype)
+    total.include(other.present) ─▶ total.present = other.present
+devices: gradients of a GPU are summed in host memory
+    runtime/pipeline/buckets.py ─▶ unit/test_device.py
+    like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
 ties: two places have one gradient in one memory, which is then scaled twice
     runtime/ties.py ─▶ unit/test_owners_models.py
-    None if g is None else g.clone() ─▶ g
+    total.clone() if own is None else own.copy_(total) ─▶ total
 undo: what a user's object hands out is not copied, and goes on changing
     runtime/undo.py ─▶ unit/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()

@@ -68,9 +68,10 @@ def add(parser: Parser) -> None:
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    with open_reader(arguments, arguments.source) as reader:
-        export = console.verb == "export"
-        spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
+    export = console.verb == "export"
+    spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
+    # Our own format keeps the layer numbers, without which a Trainer cannot resume.
+    with open_reader(arguments, arguments.source, model_names=spec != transfer.OURS) as reader:
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
         job = transfer.Transfer(target=Path(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)

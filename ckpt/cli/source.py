@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from ..universal.errors import UsageError
 from ..universal.latest import ITERATION, POINTER, committed, read_latest
 from ..universal.model import Checkpoint, safe_path
+from ..universal.model_names import under_model_names
 from ..universal.open import is_ours, open_checkpoint
 from ..universal.tools.adopt import default_home
 from .arguments import variables
@@ -66,12 +67,16 @@ def _pointed_to(folder: Path) -> Path | None:
     return folder / name if safe_path(name) and "/" not in name else None
 
 
-def open_reader(arguments: argparse.Namespace, path: str) -> Reader:
-    """A reader of the checkpoint at `path`, seen through each --layout in turn. The caller closes it."""
+def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool = False) -> Reader:
+    """A reader of the checkpoint at `path`, seen through each --layout in turn. The caller closes it.
+
+    `model_names`: a checkpoint of `Trainer(model=...)` is read under the model's own tensor names.
+    """
     from ..universal.read import Reader
 
     verify = not getattr(arguments, "no_verify", False)
-    reader = Reader(open_path(path), verify=verify)
+    checkpoint = open_path(path)
+    reader = Reader(under_model_names(checkpoint) if model_names else checkpoint, verify=verify)
     layouts: list[str] = getattr(arguments, "layout", [])
     if not layouts:
         return reader

@@ -29,6 +29,7 @@ from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
 from ..universal.hyper import Small, spelt
 from ..universal.model import ParamGroup, Role
+from ..universal.model_names import MODEL_NAMES
 from ..universal.write.save import Part
 from ..universal.write.writer import Details
 from .copy import Taken
@@ -272,6 +273,8 @@ def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | N
             for share in shares
         },
     }
+    if "model" in first.meta:
+        topics[MODEL_NAMES] = plain(first.meta["model"])
     if first.meta.get("config"):
         topics["model_config"] = json.loads(first.meta["config"])
     scheduler = next((share.meta["scheduler"] for share in shares if share.meta.get("scheduler") is not None), None)

@@ -97,9 +97,12 @@ class Group:
         self._mailbox.post(message, tag)
         return message if room is tensor else _Landing(message, room, tensor)
 
-    def wait(self, work: Work) -> None:
-        """Wait for an operation. Raises Fenced (ordered to leave) or PeerLost (connection broke)."""
-        self._mailbox.wait(work.message if isinstance(work, _Landing) else work)
+    def wait(self, work: Work, *, forever: bool = False) -> None:
+        """Wait for an operation; `forever` for a message that may never be sent.
+
+        Raises Fenced (ordered to leave) or PeerLost (connection broke).
+        """
+        self._mailbox.wait(work.message if isinstance(work, _Landing) else work, forever=forever)
         if isinstance(work, _Landing):  # in this thread: its stream is the one that uses the tensor
             work.target.copy_(work.room, non_blocking=True)
 

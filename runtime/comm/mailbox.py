@@ -63,7 +63,7 @@ class Mailbox:
                 return
         self._fill(receive, data)
 
-    def wait(self, message: Message) -> None:
+    def wait(self, message: Message, *, forever: bool = False) -> None:
         """Until it is done. Raises Fenced, PeerLost, or ProtocolViolation for a message of another size."""
         waker: SimpleQueue[None] | None = None
         with self._lock:
@@ -71,7 +71,7 @@ class Mailbox:
                 waker = self._waiting[message] = SimpleQueue()
         if waker is not None:
             with contextlib.suppress(Empty):
-                waker.get(timeout=WAIT_S)
+                waker.get(timeout=None if forever else WAIT_S)
         if self._fenced is not None or not message.done:
             self.check()
             why = self._ended.get(message.source, f"nothing came for {WAIT_S:.0f} s")

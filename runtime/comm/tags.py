@@ -1,7 +1,7 @@
 """Which tags each kind of message between ranks has. Messages of two ranks are told apart by them alone.
 
     activations and gradients of a step | exchange of gradients | ties | shadows | ZeRO-1 | parcels |
-    layers that move | what all tell all
+    layers that move | requests for weights | collectives
 
 Each kind numbers its own messages from 0: what the number means stands there. Invariant: no tag is of two kinds.
 """
@@ -32,6 +32,6 @@ def _in_a_row(*counts: int) -> Iterator[Tags]:
         first += count
 
 
-STEP, EXCHANGE, TIES, SHADOWS, ZERO, PARCELS, MOVES, GATHER, REDUCE = _in_a_row(
-    1 << 29, 1 << 20, 1 << 20, 1 << 28, 1 << 20, 1 << 24, 4, 1, 1
+STEP, EXCHANGE, TIES, SHADOWS, ZERO, PARCELS, MOVES, WEIGHTS, GATHER, REDUCE = _in_a_row(
+    1 << 29, 3, 1 << 20, 1 << 28, 1 << 20, 1 << 24, 4, 1, 1, 1
 )

@@ -15,10 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
-import torch
-
 Node = tuple[int, int]
-Values = list[torch.Tensor | None]
 T = TypeVar("T")
 
 
@@ -61,50 +58,3 @@ def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T],
         return add(left, at(level - 1, 2 * index + 1))
 
     return at(max(0, (microbatches - 1).bit_length()), 0)
-
-
-def add_values(left: Values, right: Values) -> Values:
-    """left += right, tensor by tensor, in place; None counts as absent, not as zero."""
-    both = [(a, b) for a, b in zip(left, right, strict=True) if a is not None and b is not None]
-    if both:
-        torch._foreach_add_([a for a, _ in both], [b for _, b in both])
-    if len(both) == len(left):
-        return left
-    return [a if a is not None else b for a, b in zip(left, right, strict=True)]
-
-
-class DyadicSum:
-    """Collects one list of gradients per microbatch, in any order; keeps only maximal complete nodes."""
-
-    def __init__(self) -> None:
-        self.nodes: dict[Node, Values] = {}
-
-    def add(self, microbatch: int, values: Values) -> None:
-        """Add a microbatch. Takes ownership of the tensors."""
-        node = (0, microbatch)
-        while (other := self.nodes.pop(sibling(node), None)) is not None:
-            values = add_values(other, values)
-            node = parent(node)
-        self.nodes[node] = values
-
-    def total(self, microbatches: int) -> Values:
-        """Sum over all microbatches."""
-        return tree_total(self.nodes, microbatches, add_values)
-
-
-class SequentialSum:
-    """exact="off": adds in order of arrival, as plain gradient accumulation does. Not layout-independent."""
-
-    def __init__(self) -> None:
-        self.nodes: dict[Node, Values] = {}
-        self._sum: Values | None = None
-
-    def add(self, microbatch: int, values: Values) -> None:
-        """Add a microbatch. Takes ownership of the tensors."""
-        self._sum = values if self._sum is None else add_values(self._sum, values)
-        self.nodes = {(0, 0): self._sum}
-
-    def total(self, microbatches: int) -> Values:
-        """Sum of what was added."""
-        assert self._sum is not None
-        return self._sum

@@ -3,8 +3,8 @@
     for each action:  post the next receive ▸ wait for this one ▸ compute ▸ send
 
 All state of a step is local to `run`: on any error (a fence above all) it is dropped, and nothing has to be
-cleared. Gradients of each microbatch go into a dyadic sum per unit; nothing is scaled here. Not here: what
-order the actions have (schedule.py), gradient exchange between replicas (exchange.py), the optimizer.
+cleared. The gradients of each microbatch go to a GradientReducer, unscaled. The order of the actions is decided in
+schedule.py.
 """
 
 from __future__ import annotations
@@ -30,9 +30,13 @@ from ..comm.group import Group
 from ..data import DataSource
 from ..inject import Injector
 from ..lease import Lease
-from .dyadic import DyadicSum, SequentialSum
+from ..metrics import Totals, totals_of
+from ..model.split import SplitModel
+from ..model.stage import StageSpan
+from ..state import is_out_of_memory
+from .reducer import GradientReducer
 from .schedule import Action, RankSchedule
-from .transfer import Gradients, Incoming, Pending, Tensors, Wire, laid_out, order_in_memory
+from .transfer import Gradients, Incoming, Pending, Tensors, Wire, handed_on
 
 LossFn = Callable[[Any, Any], Any]
 
@@ -45,18 +49,17 @@ class Numerics:
     """Options that decide bits."""
 
     seed: int
-    exact: bool = True
     autocast: torch.dtype | None = None
     checkpoint_activations: bool = False
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What a step left on this rank: gradient sums per unit, losses by microbatch (value, count)."""
+    """What a step left on this rank: by microbatch the loss as (value, count), the targets, and the metrics."""
 
-    sums: dict[int, DyadicSum | SequentialSum] = field(default_factory=dict)
     losses: dict[int, tuple[torch.Tensor, float]] = field(default_factory=dict)
     tokens: dict[int, int] = field(default_factory=dict)
+    metrics: dict[int, Totals] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -78,17 +81,20 @@ class Executor:
         schedule: RankSchedule,
         rank: int,
         modules: Mapping[int, nn.Module],
-        loss: LossFn,
+        loss: LossFn | None,
         numerics: Numerics,
         device: torch.device,
         lease: Lease,
         injector: Injector,
         proven: set[int],
         resting: Collection[nn.Module] = (),
+        metrics: LossFn | None = None,
+        model: SplitModel | None = None,
     ) -> None:
         """`proven`: units whose forward has succeeded in this process; errors of others are the user's setup.
 
-        `resting`: parts of the modules that stay in evaluation mode.
+        `resting`: parts of the modules that stay in evaluation mode. `model`: runs the layers and the loss, if the
+        modules are its layers.
         """
         self._plan = plan
         self._schedule = schedule
@@ -101,10 +107,8 @@ class Executor:
         self._injector = injector
         self._proven = proven
         self._resting = resting
-        self._parameters = {
-            unit: [p for p in module.parameters() if p.requires_grad] for unit, module in modules.items()
-        }
-        self._worked = plan.worked(rank)
+        self._metrics = metrics
+        self._model = model
         here = [hop for path in plan.paths for hop in path.hops if hop.rank == rank]
         self._visits = Counter(unit for hop in here for unit in hop.units)
         self.seconds: dict[int, float] = {}
@@ -123,13 +127,19 @@ class Executor:
         self._wire = Wire(group, self._plan, self._device)
 
     def run(
-        self, step: int, source: DataSource, *, train: bool, loss_scale: float = 1.0, first: int | None = None
+        self,
+        step: int,
+        source: DataSource,
+        reducer: GradientReducer | None,
+        *,
+        loss_scale: float = 1.0,
+        first: int | None = None,
     ) -> Outcome:
-        """Run this rank's actions. `train=False`: forward only, in evaluation mode, of the `first` microbatches.
+        """Run this rank's actions. Without a `reducer`: forward only, in evaluation mode, of the `first` microbatches.
 
         Raises Fenced, PeerLost, ConfigError, or what a user's layer raised.
         """
-        run = _Run(self, step, source, train, loss_scale, first)
+        run, train = _Run(self, step, source, reducer, loss_scale, first), reducer is not None
         self._set_mode(train)
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train):
@@ -139,6 +149,8 @@ class Executor:
                 self._set_mode(True)
 
     def _set_mode(self, train: bool) -> None:
+        if self._model is not None:
+            return self._model.set_mode(train=train)
         for module in self._modules.values():
             module.train(train)
         for part in self._resting:
@@ -149,12 +161,19 @@ class _Run:
     """The local state of one step."""
 
     def __init__(
-        self, executor: Executor, step: int, source: DataSource, train: bool, loss_scale: float, first: int | None
+        self,
+        executor: Executor,
+        step: int,
+        source: DataSource,
+        reducer: GradientReducer | None,
+        loss_scale: float,
+        first: int | None,
     ) -> None:
         self.x = executor
         self.step = step
         self.source = source
-        self.train = train
+        self.reducer = reducer
+        self.train = reducer is not None
         self.loss_scale = loss_scale
         self.first = executor._plan.microbatches if first is None else first
         assert executor._wire is not None
@@ -176,9 +195,6 @@ class _Run:
         actions = x._schedule.actions
         if not self.train:
             actions = tuple(a for a in actions if a.kind == "F" and a.microbatch < self.first)
-        made: Callable[[], DyadicSum | SequentialSum] = DyadicSum if x._numerics.exact else SequentialSum
-        if self.train:
-            self.outcome.sums = {unit: made() for unit in x._worked}
         for index, action in enumerate(actions):
             for wanted in actions[index : index + 2]:
                 self.post(wanted)
@@ -235,13 +251,9 @@ class _Run:
             x._injector.at("forward", self.step, microbatch)
         dtype = x._numerics.autocast
         cast = torch.autocast(x._device.type, dtype=dtype) if dtype is not None else nullcontext()
-        loss = None
         with cast:
-            outputs = tuple(_crossed(t) if t.requires_grad else t for t in inputs)
-            for unit in hops[action.hop].units:
-                outputs = tuple(map(_handed_on, self.unit_forward(unit, outputs, microbatch)))
-            if action.hop == len(hops) - 1:
-                loss = self.loss(outputs, microbatch)
+            crossed = tuple(_crossed(t) if t.requires_grad else t for t in inputs)
+            outputs, loss = (self.layers_forward if x._model is None else self.model_forward)(action, crossed)
         if self.train:
             self.held[(microbatch, action.hop)] = Held(inputs, outputs if loss is None else (), loss)
         if loss is None:
@@ -254,6 +266,8 @@ class _Run:
     def inputs(self, action: Action) -> Tensors:
         """Inputs of a hop: the dataset's, or the previous hop's outputs as fresh leaves."""
         hops = self.x._plan.paths[action.microbatch].hops
+        if action.hop == 0 and self.x._model is not None:
+            return ()  # every stage of a model reads the batch itself
         if action.hop == 0:
             self.x._lease.renew(Phase.USER)  # the dataset's code, with its own lease
             batch = self.source.microbatch(self.step, action.microbatch)[0]
@@ -270,13 +284,41 @@ class _Run:
             t.detach().requires_grad_(needed and self.train) for t, needed in zip(crossing, requires, strict=True)
         )
 
+    def layers_forward(self, action: Action, tensors: Tensors) -> tuple[Tensors, torch.Tensor | None]:
+        """The outputs of a hop of a list of layers, and the loss if it is the last hop."""
+        hops = self.x._plan.paths[action.microbatch].hops
+        for unit in hops[action.hop].units:
+            tensors = tuple(map(handed_on, self.unit_forward(unit, tensors, action.microbatch)))
+        return tensors, self.loss(tensors, action.microbatch) if action.hop == len(hops) - 1 else None
+
+    def model_forward(self, action: Action, inputs: Tensors) -> tuple[Tensors, torch.Tensor | None]:
+        """The same for a split model."""
+        x, microbatch = self.x, action.microbatch
+        assert x._model is not None
+        hops = x._plan.paths[microbatch].hops
+        first = sum(len(hop.units) for hop in hops[: action.hop])
+        seed = partial(_seed, x._device, x._numerics.seed, self.step, microbatch)
+        order, last = [unit for hop in hops for unit in hop.units], first + len(hops[action.hop].units) - 1
+        span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations)
+        outputs, scored, seconds = x._model.forward(span, self.batch(microbatch), inputs, train=self.train)
+        for unit, spent in seconds.items():
+            self.forwards[unit] = self.forwards.get(unit, 0.0) + spent
+        return outputs, None if scored is None else self.record(microbatch, scored.loss, scored.target, scored.metrics)
+
+    def batch(self, microbatch: int) -> tuple[Any, Any]:
+        """Read a microbatch in the middle of a forward: the dataset is the user's code, with its own lease."""
+        self.x._lease.renew(Phase.USER)
+        batch = self.source.microbatch(self.step, microbatch)
+        self.x._lease.renew(Phase.FORWARD if self.train else Phase.VALIDATE)
+        return batch
+
     def unit_forward(self, unit: int, inputs: Tensors, microbatch: int) -> Tensors:
         """Run one unit under its own random numbers."""
         x = self.x
         module, before, began = x._modules[unit], _origins(inputs), time.perf_counter()
 
         def seeded(*given: torch.Tensor) -> Any:
-            rng.seed(x._device, rng.key(x._numerics.seed, self.step, microbatch, unit))
+            _seed(x._device, x._numerics.seed, self.step, microbatch, unit)
             return module(*given)
 
         try:
@@ -285,7 +327,7 @@ class _Run:
             else:
                 outputs = seeded(*inputs)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if unit in x._proven or _is_out_of_memory(error):
+            if unit in x._proven or is_out_of_memory(error):
                 error.add_note(f"in layer {unit} ({type(module).__name__}), step {self.step}, microbatch {microbatch}")
                 raise
             shapes = _shapes(inputs)
@@ -301,28 +343,36 @@ class _Run:
 
     def loss(self, outputs: Tensors, microbatch: int) -> torch.Tensor:
         """The user's loss of a microbatch; remembers (sum, count) and returns what to differentiate."""
-        self.x._lease.renew(Phase.USER)
-        targets = self.source.microbatch(self.step, microbatch)[1]
-        self.x._lease.renew(Phase.FORWARD if self.train else Phase.VALIDATE)
+        assert self.x._loss is not None
+        targets = self.batch(microbatch)[1]
         targets = targets.to(self.x._device, copy=True) if isinstance(targets, torch.Tensor) else targets
-        before = _origins(outputs)
+        before, output = _origins(outputs), outputs[0] if len(outputs) == 1 else outputs
         try:
-            result = self.x._loss(outputs[0] if len(outputs) == 1 else outputs, targets)
+            result = self.x._loss(output, targets)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if LOSS in self.x._proven or _is_out_of_memory(error):
+            if LOSS in self.x._proven or is_out_of_memory(error):
                 raise
             shapes = _shapes(outputs)
             raise ConfigError(
                 f"the loss does not take what the last layer gives ({shapes}): {_one_line(error)}"
             ) from None
+        with torch.no_grad():
+            metrics = self.x._metrics(output, targets) if self.x._metrics is not None else None
+        value = self.record(microbatch, result, targets, metrics)
+        if LOSS not in self.x._proven and self.train and before == _origins(outputs):
+            _refuse_strangers("the loss", (value,), before, ())
+        self.x._proven.add(LOSS)
+        return value
+
+    def record(self, microbatch: int, result: Any, targets: Any, metrics: Any) -> torch.Tensor:
+        """Check and remember what the loss and the metrics gave; returns what to differentiate."""
         value, count = result if isinstance(result, tuple) else (result, 1.0)
         if not isinstance(value, torch.Tensor) or value.numel() != 1:
             raise ConfigError("the loss must return a scalar tensor, or (sum, count); see Trainer's docstring")
         if self.train and not value.requires_grad and count:
             raise ConfigError("the loss does not depend on any parameter that is trained: is it detached?")
-        if LOSS not in self.x._proven and self.train and before == _origins(outputs):
-            _refuse_strangers("the loss", (value,), before, ())
-        self.x._proven.add(LOSS)
+        if self.x._metrics is not None:
+            self.outcome.metrics[microbatch] = totals_of(metrics)
         self.outcome.losses[microbatch] = (value.detach(), float(count))
         self.outcome.tokens[microbatch] = targets.numel() if isinstance(targets, torch.Tensor) else int(count)
         return value
@@ -340,16 +390,15 @@ class _Run:
         x._lease.renew(Phase.BACKWARD)
         x._injector.at("backward", self.step, microbatch)
         held, began = self.held.pop((microbatch, action.hop)), time.perf_counter()
-        if held.loss is not None and not held.loss.requires_grad:
-            pass  # a microbatch in which nothing counts, of a loss that then returns a constant
-        elif held.loss is not None:
-            held.loss.backward(torch.full_like(held.loss, self.loss_scale) if self.loss_scale != 1.0 else None)
-        else:
-            tracked = [t for t in held.outputs if t.requires_grad]
-            used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
-            torch.autograd.backward([t for t, _ in used], [g for _, g in used])
+        assert self.reducer is not None
+        with self.reducer.collecting(microbatch, hops[action.hop].units):
+            if held.loss is None:
+                tracked = [t for t in held.outputs if t.requires_grad]
+                used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
+                torch.autograd.backward([t for t, _ in used], [g for _, g in used])
+            elif held.loss.requires_grad:  # a loss may return a constant for a microbatch in which nothing counts
+                held.loss.backward(torch.full_like(held.loss, self.loss_scale) if self.loss_scale != 1.0 else None)
         self.divide(time.perf_counter() - began, hops[action.hop].units)
-        self.collect(hops[action.hop].units, microbatch)
         if action.hop > 0:
             inputs = tuple(t for t in held.inputs if t.requires_grad)
             outgoing = tuple(t.grad for t in inputs)
@@ -364,14 +413,6 @@ class _Run:
         whole = sum(self.forwards[unit] for unit in units) or 1.0
         for unit in units:
             self.backwards[unit] = self.backwards.get(unit, 0.0) + seconds * self.forwards[unit] / whole
-
-    def collect(self, units: Sequence[int], microbatch: int) -> None:
-        """Move the gradients of one microbatch from the parameters into the sums."""
-        for unit in units:
-            parameters = self.x._parameters[unit]
-            self.outcome.sums[unit].add(microbatch, [p.grad for p in parameters])
-            for parameter in parameters:
-                parameter.grad = None
 
 
 class _Crossed(torch.autograd.Function):
@@ -391,13 +432,8 @@ def _crossed(tensor: torch.Tensor) -> torch.Tensor:
     return found
 
 
-def _handed_on(tensor: torch.Tensor) -> torch.Tensor:
-    """A layer's output as another rank would get it, and later its gradient: so the next layer rounds alike here."""
-    order = order_in_memory(tensor)
-    tensor = laid_out(tensor, order)
-    if tensor.grad_fn is not None:
-        tensor.register_hook(partial(laid_out, order=order))
-    return tensor
+def _seed(device: torch.device, *parts: int) -> None:
+    rng.seed(device, rng.key(*parts))
 
 
 def _origins(tensors: Tensors) -> list[Any]:
@@ -440,8 +476,3 @@ def _shapes(tensors: Tensors) -> str:
 
 def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split())
-
-
-def _is_out_of_memory(error: BaseException) -> bool:
-    """Memory may be there for the next process; the set-up is not to blame."""
-    return isinstance(error, torch.OutOfMemoryError) or "can't allocate memory" in str(error)

@@ -1,6 +1,6 @@
 """Activations and gradients between the ranks of a path: what is sent, under which tag, in which shape.
 
-    tag = ((step parity, microbatch, hop), direction, tensor index)     messages are matched by it
+    tag = ((step parity, microbatch, hop), direction)      messages with one tag are matched in their order
     header      shapes, order in memory, dtypes and whether gradients flow: before every activation, since a microbatch
                 padded to its longest sample has a shape of its own
     room        elements to receive into before the header is here: the largest of that hop in earlier runs
@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import torch
@@ -29,9 +29,11 @@ from holdfast.proto.plan import Path, Plan
 from ..comm.group import Group, Work
 from ..comm.tags import STEP
 
-TENSORS_MAX: Final = 8
+HEADER_TENSORS: Final = 8
+"""So many tensors are described in the header, whose size is fixed. A second message describes any others."""
 DIMS_MAX: Final = 8
 _FIELDS: Final = 3 + 2 * DIMS_MAX
+_HEADER_SIZE: Final = 1 + HEADER_TENSORS * _FIELDS
 _DTYPES: Final = (
     *(torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8),
     *(torch.uint8, torch.bool, torch.complex64, torch.complex128),
@@ -54,6 +56,19 @@ def laid_out(tensor: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
     """The same values without gaps, with the dimensions in this order in memory. Kernels may round by that."""
     straight = tensor.permute(order)
     return tensor if straight.is_contiguous() else numbered_again(straight.contiguous(), order)
+
+
+def handed_on(tensor: torch.Tensor) -> torch.Tensor:
+    """A layer's output as another rank would get it, and later its gradient: so the next layer rounds alike here."""
+    order = order_in_memory(tensor)
+    tensor = laid_out(tensor, order)
+    if tensor.grad_fn is not None:
+        tensor.register_hook(partial(_gradient_laid_out, order))
+    return tensor
+
+
+def _gradient_laid_out(order: tuple[int, ...], gradient: torch.Tensor | None) -> torch.Tensor | None:
+    return None if gradient is None else laid_out(gradient, order)
 
 
 def numbered_again(straight: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
@@ -92,18 +107,16 @@ class Spec:
 
 @lru_cache(maxsize=256)
 def packed(spec: Spec) -> torch.Tensor:
-    """A spec as a message of fixed size, not to be written to: most microbatches have the shapes of others."""
-    if len(spec.tensors) > TENSORS_MAX or any(len(shape) > DIMS_MAX for shape, *_ in spec.tensors):
-        raise ConfigError(
-            f"a layer may hand on at most {TENSORS_MAX} tensors of at most {DIMS_MAX} dimensions, got {spec}"
-        )
+    """A spec as numbers, not to be written to: most microbatches have the shapes of others."""
+    if any(len(shape) > DIMS_MAX for shape, *_ in spec.tensors):
+        raise ConfigError(f"a layer may hand on tensors of at most {DIMS_MAX} dimensions, got {spec}")
     values = [len(spec.tensors)]
     for shape, dtype, grad, order in spec.tensors:
         if dtype not in _DTYPES:
             raise ConfigError(f"a layer hands on {dtype}, which cannot be sent to another rank")
         rest = [0] * (DIMS_MAX - len(shape))
         values += [_DTYPES.index(dtype), int(grad), len(shape), *shape, *rest, *order, *rest]
-    return torch.tensor(values + [0] * (1 + TENSORS_MAX * _FIELDS - len(values)))
+    return torch.tensor(values + [0] * (_HEADER_SIZE - len(values)))
 
 
 @dataclass(slots=True)
@@ -144,9 +157,9 @@ class Wire:
         """A run begins, on all ranks: from now on there is room for what the runs before it had."""
         self._rooms = dict(self._seen)
 
-    def _tag(self, step: int, microbatch: int, hop: int, direction: int, index: int = 0) -> int:
+    def _tag(self, step: int, microbatch: int, hop: int, direction: int) -> int:
         position = ((step & 1) * self._microbatches + microbatch) * self._hops + hop
-        return STEP[(position * 4 + direction) * TENSORS_MAX + index]
+        return STEP[position * 4 + direction]
 
     def _see(self, spec: Spec, microbatch: int, hop: int) -> None:
         """Remember the largest; both ends do. Raises ConfigError for what is of another kind than before."""
@@ -165,23 +178,24 @@ class Wire:
         spec = Spec.of(tensors)
         self._see(spec, microbatch, hop)
         header = packed(spec)
-        works = [self._group.isend(header, dst, self._tag(step, microbatch, hop, _HEADER))]
+        parts = [part for part in (header[:_HEADER_SIZE], header[_HEADER_SIZE:]) if len(part)]
+        works = [self._group.isend(part, dst, self._tag(step, microbatch, hop, _HEADER)) for part in parts]
         sizes = [size for _, size in self._rooms.get((self._ways[microbatch], hop), ())] or [0] * len(tensors)
         payload = [header]
-        for index, (tensor, size, (*_, order)) in enumerate(zip(tensors, sizes, spec.tensors, strict=True)):
+        for tensor, size, (*_, order) in zip(tensors, sizes, spec.tensors, strict=True):
             flat = tensor.detach().permute(order).contiguous().view(-1)
             body, rest = flat[:size], flat[size:]
             if len(body) < size:
                 body = torch.cat([body, body.new_zeros(size - len(body))])
             for part, direction in ((body, _FORWARD), (rest, _REST)):
                 if len(part):
-                    works.append(self._group.isend(part, dst, self._tag(step, microbatch, hop, direction, index)))
+                    works.append(self._group.isend(part, dst, self._tag(step, microbatch, hop, direction)))
                     payload.append(part)
         return Pending(works, tuple(payload))
 
     def receive_forward(self, src: int, step: int, microbatch: int, hop: int) -> Incoming:
         """Post the receive of the outputs of `hop` on `src`."""
-        header = torch.empty(1 + TENSORS_MAX * _FIELDS, dtype=torch.int64)
+        header = torch.empty(_HEADER_SIZE, dtype=torch.int64)
         posted = self._group.irecv(header, src, self._tag(step, microbatch, hop, _HEADER))
         incoming = Incoming(src, step, microbatch, hop, Pending([posted], (header,)))
         room = self._rooms.get((self._ways[microbatch], hop), ())
@@ -190,7 +204,15 @@ class Wire:
 
     def wait_forward(self, incoming: Incoming) -> tuple[Tensors, list[bool]]:
         """Wait for an activation; its tensors, and for which of them the sender wants gradients."""
-        spec = Spec.unpack(self.wait(incoming.header)[0])
+        (header,) = self.wait(incoming.header)
+        if (more := int(header[0]) - HEADER_TENSORS) > 0:
+            rest, tag = (
+                header.new_empty(more * _FIELDS),
+                self._tag(incoming.step, incoming.microbatch, incoming.hop, _HEADER),
+            )
+            self._group.wait(self._group.irecv(rest, incoming.src, tag))
+            header = torch.cat([header, rest])
+        spec = Spec.unpack(header)
         self._see(spec, incoming.microbatch, incoming.hop)
         bodies = incoming.body.tensors or tuple(torch.empty(0, dtype=t, device=self._device) for t, _ in spec.room)
         beyond = [(max(0, size - len(body)), dtype) for (dtype, size), body in zip(spec.room, bodies, strict=True)]
@@ -204,13 +226,8 @@ class Wire:
 
     def _receive(self, sizes: Sequence[tuple[int, torch.dtype]], incoming: Incoming, direction: int) -> Pending:
         buffers = tuple(torch.empty(size, dtype=dtype, device=self._device) for size, dtype in sizes)
-        at = (incoming.step, incoming.microbatch, incoming.hop, direction)
-        works = [
-            self._group.irecv(buffer, incoming.src, self._tag(*at, index))
-            for index, buffer in enumerate(buffers)
-            if len(buffer)
-        ]
-        return Pending(works, buffers)
+        tag = self._tag(incoming.step, incoming.microbatch, incoming.hop, direction)
+        return Pending([self._group.irecv(buffer, incoming.src, tag) for buffer in buffers if len(buffer)], buffers)
 
     def send_backward(
         self, gradients: Gradients, like: Tensors, dst: int, step: int, microbatch: int, hop: int
@@ -220,16 +237,16 @@ class Wire:
         payload = tuple(g.permute(order_in_memory(t)).contiguous() for g, t in zip(filled, like, strict=True))
         if len(payload) > 1:
             payload += (torch.tensor([g is not None for g in gradients]),)
-        tags = self._tags_backward(step, microbatch, hop, len(gradients))
-        return Pending([self._group.isend(t, dst, tag) for t, tag in zip(payload, tags, strict=True)], payload)
+        tag = self._tag(step, microbatch, hop, _BACKWARD)
+        return Pending([self._group.isend(tensor.view(-1), dst, tag) for tensor in payload], payload)
 
     def receive_backward(self, like: Tensors, src: int, step: int, microbatch: int, hop: int) -> Pending:
         """Post the receive of the gradients of our outputs, from the rank of `hop`."""
         orders = [order_in_memory(t) for t in like]
         fresh = [torch.empty_like(t.permute(order)) for t, order in zip(like, orders, strict=True)]
         used = [torch.empty(len(like), dtype=torch.bool)] if len(like) > 1 else []
-        tags = self._tags_backward(step, microbatch, hop, len(like))
-        works = [self._group.irecv(t, src, tag) for t, tag in zip([*fresh, *used], tags, strict=True)]
+        tag = self._tag(step, microbatch, hop, _BACKWARD)
+        works = [self._group.irecv(tensor.view(-1), src, tag) for tensor in (*fresh, *used)]
         return Pending(works, (*map(numbered_again, fresh, orders), *used))
 
     def wait_backward(self, pending: Pending) -> Gradients:
@@ -238,10 +255,6 @@ class Wire:
         if len(found) < 2:
             return found
         return tuple(g if used else None for g, used in zip(found[:-1], found[-1].tolist(), strict=True))
-
-    def _tags_backward(self, step: int, microbatch: int, hop: int, count: int) -> list[int]:
-        tags = [self._tag(step, microbatch, hop, _BACKWARD, index) for index in range(count)]
-        return [*tags, self._tag(step, microbatch, hop, _HEADER, 1)] if count > 1 else tags
 
     def wait(self, pending: Pending) -> Tensors:
         """Wait until all of `pending` is done; its tensors."""

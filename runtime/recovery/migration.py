@@ -14,13 +14,12 @@ simply the next generation (docs/adr/0016-layers-move-behind-a-step.md). Invaria
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import astuple, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -38,13 +37,14 @@ from ..comm.tags import MOVES
 from ..engine import Engine
 from ..lease import Lease
 from ..owner import MODEL_STATES, Entry
+from ..threads import in_background
 from .assemble import Keeper, Pieces, Region, old_of
 from .memory import Memory, Snapshot
 from .peer import receive_json, send_json
 from .remap import compose, trained, wanted
 
 Key = tuple[str, str]
-T = TypeVar("T")
+_THREAD: Final = "holdfast-migration"
 CHUNK_BYTES: Final = 2 << 20
 """Activations go over the same connections, and wait for at most one chunk."""
 _LISTING, _REQUEST, _DATA, _DIGEST = range(4)
@@ -278,7 +278,7 @@ class Migration:
     def start(self) -> None:
         """Have the moments move. Call it when all ranks have switched: it takes the network that those need."""
         self._engine.injector.at("move", self._formed.resume_step)
-        self._under_way = _in_background(self._moments.send), _in_background(self._receive)
+        self._under_way = in_background(self._moments.send, _THREAD), in_background(self._receive, _THREAD)
 
     def _receive(self) -> dict[Key, torch.Tensor]:
         self._moments.receive()
@@ -323,20 +323,6 @@ class Migration:
         if self.takes:
             self._engine.state.load_moments(moments, self._metadata, keep=True)
         self._opened.close()
-
-
-def _in_background(work: Callable[[], T]) -> Future[T]:
-    """In a daemon thread: an executor's would keep a process from ending while it waits for a peer."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # for the main thread, which raises it
-            future.set_exception(error.with_traceback(None))
-
-    threading.Thread(target=run, name="holdfast-migration", daemon=True).start()
-    return future
 
 
 def _checksum(tensor: torch.Tensor) -> int:

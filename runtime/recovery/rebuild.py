@@ -32,6 +32,7 @@ from ..barrier import Gathered
 from ..comm.group import Group
 from ..engine import Engine
 from ..lease import Lease
+from ..state import LayerSpec, name_in_block
 from .disk import Checkpoints
 from .memory import Memory
 from .peer import Parcel, receive_parcel, send_parcel, transfer_state
@@ -230,11 +231,13 @@ def _load_combined(
     """What the recipes make of what was sent; optimizer state is fresh but for layers that came exactly."""
     tensors: Tensors = {}
     for recipe in recipes:
-        made = combine(recipe, lambda unit, rank: _of_unit(parcels[rank].tensors, unit))
+        made = combine(recipe, lambda unit, rank: _of_unit(parcels[rank].tensors, unit, engine.layers[unit]))
+        module = engine.state.modules[recipe.unit]
+        paths = {name_in_block(module, path): path for path, _ in (*module.named_parameters(), *module.named_buffers())}
         for name, tensor in made.items():
             path, _, state = name.rpartition("@")
             if state in ("weight", "buffer") or (isinstance(recipe, Copy) and recipe.exact):
-                tensors[f"{recipe.unit}.{path}", state] = tensor
+                tensors[f"{recipe.unit}.{paths[path]}", state] = tensor
     rebuilt = {unit: since for parcel in parcels.values() for unit, since in parcel.metadata["rebuilt"].items()}
     rebuilt |= {str(r.unit): step for r in recipes if isinstance(r, Average) or not r.exact}
     own = engine.metadata()
@@ -268,13 +271,13 @@ def blend(tensors: Sequence[Any], weights: Sequence[float]) -> Any:
     return total / sum(weights)
 
 
-def _of_unit(tensors: Tensors, unit: int) -> dict[str, torch.Tensor]:
+def _of_unit(tensors: Tensors, unit: int, layer: LayerSpec) -> dict[str, torch.Tensor]:
     """A unit's tensors by "path@state"; 16-bit ones as float32, which an average is made in."""
     found: dict[str, torch.Tensor] = {}
     for (name, state), tensor in tensors.items():
         if _unit(name) == unit:
             small = tensor.is_floating_point() and tensor.element_size() < 4
-            found[f"{name.partition('.')[2]}@{state}"] = tensor.float() if small else tensor
+            found[f"{name_in_block(layer, name.partition('.')[2])}@{state}"] = tensor.float() if small else tensor
     return found
 
 

@@ -35,6 +35,7 @@ MATTERS: Final = {
     "microbatch_size": "microbatch size",
     "microbatches": "number of microbatches",
     "exact": "setting of exact",
+    "accumulate": "setting of accumulate",
     "compute": "build of torch or number of threads",
 }
 
@@ -112,7 +113,7 @@ class Old:
 
     def differences(self, now: Mapping[str, Any]) -> list[str]:
         """What of the new run would make it compute other numbers than the old one. `now`: its origin."""
-        return [text for key, text in MATTERS.items() if self.first.get(key) != now[key]]
+        return [text for key, text in MATTERS.items() if self.first.get(key) != now.get(key)]
 
     def nearest(self, now: Mapping[str, Any]) -> int:
         """The slot whose generators and user's objects this rank takes. `now`: its origin."""
@@ -169,6 +170,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         name: value for slot in (*old.slots.values(), nearest) for name, value in slot.get("extra", {}).items()
     }
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
+    if "loop" in own:  # it is each rank's own, whichever layers the rank has
+        meta["loop"] = old.slots.get(own["loop"]["rank"], nearest).get("loop")
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:

@@ -93,7 +93,7 @@ class PostGroup:
 
         return receive
 
-    def wait(self, work: Callable[[], None]) -> None:
+    def wait(self, work: Callable[[], None], *, forever: bool = False) -> None:
         work()
 
     def allgather(self, vector: torch.Tensor) -> list[torch.Tensor]:
@@ -182,7 +182,7 @@ class Crew:
         identity = replace(self.identity, rank=rank, incarnation=incarnation)
         own = {
             name: copy.deepcopy(self.arguments[name])
-            for name in ("layers", "data", "state", "loss")
+            for name in ("layers", "model", "data", "state", "loss")
             if name in self.arguments
         }
         worker = Worker(TrainerConfig(**{**self.arguments, **own}), FakeSession(identity))  # type: ignore[arg-type]

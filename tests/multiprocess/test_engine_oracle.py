@@ -62,10 +62,11 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planner import grid_plan
+    from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.inject import Injector
     from holdfast.runtime.lease import Lease
-    from holdfast.runtime.pipeline.exchange import Exchanges
     from holdfast.runtime.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.pipeline.reducer import GradientReducer
     from holdfast.runtime.pipeline.schedule import make_schedule
     from holdfast.runtime.state import build_unit
 
@@ -88,16 +89,17 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
     executor = Executor(
         plan=plan, schedule=make_schedule(plan).ranks[rank.rank], rank=rank.rank, modules=modules, loss=loss,
-        numerics=Numerics(0, exact=exact, checkpoint_activations=checkpoint), device=device, lease=Lease(page),
+        numerics=Numerics(0, checkpoint_activations=checkpoint), device=device, lease=Lease(page),
         injector=Injector(0, (), page), proven=set(),
     )  # fmt: skip
     executor.attach(group)
     parameters = {u: list(m.parameters()) for u, m in modules.items()}
-    exchanges = Exchanges(plan, rank.rank, parameters, exact=exact)
+    reducer = GradientReducer(plan, rank.rank, parameters, exact=exact)
     found: dict[str, str] = {}
     for number in (1, 2):  # twice: a step leaves nothing behind that changes the next
-        outcome = executor.run(number, Fixed(), train=True)
-        totals = exchanges.totals(group, outcome.sums)
+        reducer.begin(SocketShares(group, eager_bytes=0))
+        executor.run(number, Fixed(), reducer)
+        totals = reducer.finish()
         again = {}
         for unit, values in totals.items():
             for p, gradient in zip(parameters[unit], values, strict=True):

@@ -8,14 +8,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.runtime.pipeline.dyadic import (
-    DyadicSum,
-    SequentialSum,
-    add_values,
-    maximal_nodes,
-    sibling,
-    tree_total,
-)
+from holdfast.runtime.pipeline.buckets import Bucket, Buffer
+from holdfast.runtime.pipeline.dyadic import maximal_nodes, sibling, tree_total
+
+
+def bucket(*sizes: int) -> Bucket:
+    return Bucket([torch.nn.Parameter(torch.zeros(size)) for size in sizes])
 
 
 def gradients(microbatches: int, seed: int) -> list[torch.Tensor]:
@@ -36,7 +34,7 @@ def slow_total(values: list[torch.Tensor]) -> torch.Tensor:
 def test_any_deal_of_microbatches_to_ranks_in_any_order_gives_the_same_bits(m: int, ranks: int, seed: int) -> None:
     values = gradients(m, seed)
     deal = random.Random(seed)
-    parts: list[DyadicSum] = [DyadicSum() for _ in range(ranks)]
+    parts = [bucket(17) for _ in range(ranks)]
     order = list(range(m))
     deal.shuffle(order)
     holder = {microbatch: deal.randrange(ranks) for microbatch in order}
@@ -46,31 +44,25 @@ def test_any_deal_of_microbatches_to_ranks_in_any_order_gives_the_same_bits(m: i
     for rank, part in enumerate(parts):
         assert set(part.nodes) == set(maximal_nodes(k for k in order if holder[k] == rank))
         nodes |= part.nodes
-    (total,) = tree_total(nodes, m, add_values)
-    assert total is not None
+    (total,) = tree_total(nodes, m, Buffer.merge).views
     assert torch.equal(total, slow_total(values))
 
 
 def test_a_running_sum_differs_so_the_tree_is_what_makes_them_equal() -> None:
     values = gradients(8, 3)
-    left, right = SequentialSum(), SequentialSum()
+    left, right = bucket(17), bucket(17)
     for m in range(8):
-        left.add(m, [values[m].clone()])
-    for m in reversed(range(8)):
-        right.add(m, [values[m].clone()])
-    (a,), (b,) = left.total(8), right.total(8)
-    assert a is not None
-    assert b is not None
-    assert not torch.equal(a, b)
+        left.add(0, [values[m]], completes=m == 7)
+        right.add(0, [values[7 - m]], completes=m == 7)
+    assert not torch.equal(left.nodes[0, 0].views[0], right.nodes[0, 0].views[0])
 
 
 def test_a_gradient_that_does_not_exist_is_not_a_zero() -> None:
-    total = DyadicSum()
+    total = bucket(1, 1, 1)
     total.add(0, [None, torch.tensor([-0.0]), None])
     total.add(1, [None, None, torch.tensor([-0.0])])
-    none, *kept = total.total(2)
-    assert none is None
-    assert [value is not None and torch.signbit(value).item() for value in kept] == [True, True], "in either half"
+    assert total.nodes[1, 0].present == [False, True, True]
+    assert [torch.signbit(value).item() for value in total.nodes[1, 0].views[1:]] == [True, True], "in either half"
 
 
 @settings(derandomize=True, deadline=None)

@@ -12,14 +12,18 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Hop, Plan
 from holdfast.proto.plan import Path as Route
+from holdfast.runtime.comm.shares import SocketShares
 from holdfast.runtime.cut import cut_unit
 from holdfast.runtime.norm import squared_norms
-from holdfast.runtime.pipeline import exchange
-from holdfast.runtime.pipeline.dyadic import DyadicSum, SequentialSum, Values
-from holdfast.runtime.pipeline.exchange import Exchanges
+from holdfast.runtime.pipeline import buckets, exchange
+from holdfast.runtime.pipeline import reducer as reducing
+from holdfast.runtime.pipeline.buckets import Values
+from holdfast.runtime.pipeline.reducer import GradientReducer
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 
@@ -66,7 +70,7 @@ def deal(owners: Sequence[int]) -> Plan:
 
 
 def exchanged(
-    plan: Plan, *, exact: bool = True, apart: dict[int, set[int]] | None = None
+    plan: Plan, *, exact: bool = True, accumulate: int = 1, apart: dict[int, set[int]] | None = None
 ) -> tuple[list[dict[int, Values]], list[int]]:
     """Totals of every rank, and the bytes that each sent."""
     post = Post(plan.world_size)
@@ -74,12 +78,18 @@ def exchanged(
     totals: list[Any] = [None] * plan.world_size
 
     def work(rank: int) -> None:
-        sums: dict[int, Any] = {unit: DyadicSum() if exact else SequentialSum() for unit in plan.worked(rank)}
-        for unit, total in sums.items():
-            for microbatch in reversed(plan.microbatches_at(rank, unit)):
-                total.add(microbatch, gradients(unit, microbatch))
-        exchanges = Exchanges(plan, rank, {unit: parameters() for unit in sums}, exact=exact, apart=apart)
-        totals[rank] = exchanges.totals(groups[rank], sums)  # type: ignore[arg-type]
+        own = {unit: parameters() for unit in plan.worked(rank)}
+        reducer = GradientReducer(plan, rank, own, exact=exact, accumulate=accumulate, apart=apart)
+        for _ in range(2):  # the second step finds the first one's numbers in its buffers
+            groups[rank].sent = 0
+            reducer.begin(SocketShares(groups[rank], eager_bytes=0))  # type: ignore[arg-type]
+            for microbatch in sorted(range(plan.microbatches), reverse=accumulate == 1):
+                for hop in (hop for hop in plan.paths[microbatch].hops if hop.rank == rank):
+                    with reducer.collecting(microbatch, hop.units):
+                        for unit in hop.units:
+                            for parameter, gradient in zip(own[unit], gradients(unit, microbatch), strict=True):
+                                parameter.grad = gradient
+            totals[rank] = reducer.finish()
 
     threads = [threading.Thread(target=work, args=(rank,)) for rank in range(plan.world_size)]
     for thread in threads:
@@ -106,12 +116,13 @@ def bits(total: dict[int, Values]) -> dict[tuple[int, int], Any]:
     [[0, 0, 0, 1, 1, 1], [0, 0, 0, 0, 0, 1, 1, 1], [0, 1, 2, 3, 4, 5, 6], [2, 0, 1, 1, 0, 2, 0], [1, 0, 1, 0]],
     ids=["halves", "5 and 3", "7 ranks", "dealt out", "the first one later"],
 )
-@pytest.mark.parametrize("one_hop_bytes", [0, 1 << 30])
+@pytest.mark.parametrize(("one_hop_bytes", "bucket_bytes"), [(0, 1 << 30), (0, 1000), (1 << 30, 1000)])
 def test_every_deal_of_microbatches_gives_each_rank_the_bits_of_one_process(
-    owners: list[int], one_hop_bytes: int, monkeypatch: pytest.MonkeyPatch
+    owners: list[int], one_hop_bytes: int, bucket_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exchange, "ONE_HOP_BYTES", one_hop_bytes)
     alone, _ = exchanged(deal([0] * len(owners)))
+    monkeypatch.setattr(reducing, "BUCKET_BYTES", bucket_bytes)
     found, _ = exchanged(deal(owners))
     assert [bits(total) == bits(alone[0]) for total in found] == [True] * len(found)
 
@@ -184,7 +195,94 @@ def test_a_norm_does_not_show_who_measured_which_blocks(threads: int) -> None:
 
 
 def test_a_layer_without_parameters_has_no_gradients_on_any_replica() -> None:
-    sums = {0: DyadicSum()}
-    sums[0].add(1, [])
-    exchanges = Exchanges(deal([0, 1]), 1, {unit: [] for unit in range(UNITS)}, exact=True)
-    assert exchanges.totals(PostGroup(Post(2), 1), sums) == {0: []}  # type: ignore[arg-type]
+    reducer = GradientReducer(deal([0, 1]), 1, {unit: [] for unit in range(UNITS)})
+    reducer.begin(SocketShares(PostGroup(Post(2), 1), eager_bytes=0))  # type: ignore[arg-type]
+    with reducer.collecting(1, range(UNITS)):
+        pass
+    assert reducer.finish() == {0: [], 1: [], 2: []}
+
+
+def test_accumulated_groups_are_added_in_order_and_then_by_the_tree_in_every_deal() -> None:
+    found = [
+        exchanged(deal(owners), accumulate=3)[0] for owners in ([0] * 9, [0] * 6 + [1] * 3, [2, 2, 2, 0, 0, 0, 1, 1, 1])
+    ]
+    assert all(bits(total) == bits(found[0][0]) for totals in found for total in totals)
+    g = [gradients(0, microbatch)[5] for microbatch in range(9)]
+    groups = [g[i] + g[i + 1] + g[i + 2] for i in (0, 3, 6)]
+    assert torch.equal(found[0][0][0][5], groups[0] + groups[1] + groups[2])
+
+
+class Recorded:
+    """A transport that only notes when it is used."""
+
+    def __init__(self) -> None:
+        self.used = threading.Event()
+
+    def reduce(self, shares, add) -> None:
+        self.used.set()
+
+    def wait(self) -> None: ...
+
+
+def train(reducer, layers, microbatches, transport=None, forward=None):
+    """One step; its gradients."""
+    reducer.begin(transport or Recorded())
+    for microbatch in microbatches:
+        with reducer.collecting(microbatch, range(UNITS)):
+            (forward or layers)(torch.ones(2, 8, requires_grad=True)).sum().backward()
+    return reducer.finish()
+
+
+def three_layers(plan, monkeypatch, **options):
+    """Each is a bucket."""
+    monkeypatch.setattr(reducing, "BUCKET_BYTES", 1)
+    layers = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(UNITS)))
+    return GradientReducer(plan, 0, {unit: [layers[unit].weight] for unit in range(UNITS)}, **options), layers
+
+
+def test_a_bucket_is_reduced_while_the_backward_is_still_in_earlier_layers(monkeypatch) -> None:
+    reducer, layers = three_layers(deal([0, 1]), monkeypatch)
+    train(reducer, layers, [0])
+    transport, seen = Recorded(), []
+    layers[0].weight.register_hook(lambda _: seen.append(transport.used.wait(30)))
+    train(reducer, layers, [0], transport)
+    assert seen == [True]
+
+
+@pytest.mark.parametrize(("accumulate", "copies"), [(1, 4), (4, 3), (16, 1)])
+def test_buffers_are_allocated_once_and_accumulate_bounds_their_number(accumulate, copies, monkeypatch) -> None:
+    sizes, allocate = [], buckets.allocate
+    monkeypatch.setattr(buckets, "allocate", lambda elements, like: sizes.append(elements) or allocate(elements, like))
+    reducer, layers = three_layers(deal([0] * 16), monkeypatch, accumulate=accumulate)
+    for _ in range(3):
+        train(reducer, layers, range(16))
+    assert sizes == [64] * copies * UNITS
+
+
+def test_a_gradient_that_an_optimizer_keeps_is_not_overwritten_by_the_next_step(monkeypatch) -> None:
+    reducer, layers = three_layers(deal([0]), monkeypatch)
+    kept = train(reducer, layers, [0])[1][0]
+    before = kept.clone()
+    layers[0].weight.data.mul_(2)
+    assert not torch.equal(train(reducer, layers, [0])[1][0], before)
+    assert torch.equal(kept, before)
+
+
+def test_a_weight_in_two_reentrant_checkpoints_gets_both_parts_of_its_gradient(monkeypatch) -> None:
+    reducer, layers = three_layers(deal([0]), monkeypatch)
+
+    def twice(x):
+        return checkpoint(layers, checkpoint(layers, x, use_reentrant=True), use_reentrant=True)
+
+    twice(torch.ones(2, 8, requires_grad=True)).sum().backward()
+    expected = [layer.weight.grad for layer in layers]
+    layers.zero_grad()
+    for _ in range(2):
+        assert all(
+            torch.equal(one, found)
+            for one, (found,) in zip(expected, train(reducer, layers, [0], None, twice).values(), strict=True)
+        )
+    reducer, layers = three_layers(deal([0]), monkeypatch)
+    train(reducer, layers, [0])
+    with pytest.raises(ConfigError, match="computed a gradient in several parts, unlike in its first backward"):
+        train(reducer, layers, [0], None, twice)

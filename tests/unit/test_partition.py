@@ -191,8 +191,8 @@ def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(tw
 
 
 def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) -> None:
-    start = migration._in_background
-    monkeypatch.setattr(migration, "_in_background", lambda work: start(lambda: (until(), work())[1]))
+    start = migration.in_background
+    monkeypatch.setattr(migration, "in_background", lambda work, name: start(lambda: (until(), work())[1], name))
 
 
 def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from holdfast.runtime.comm import tags
 
 def test_no_tag_is_of_two_kinds_of_messages_and_all_fit_in_a_header() -> None:
     kinds = sorted((one for one in vars(tags).values() if isinstance(one, tags.Tags)), key=lambda one: one.first)
-    assert len(kinds) == 9
+    assert len(kinds) == 10
     assert all(one[one.count - 1] < other[0] for one, other in pairwise(kinds))
     assert kinds[-1][kinds[-1].count - 1] < 1 << 31
 

@@ -14,7 +14,7 @@ from post import Post
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.pipeline.swap import swapped_plan
-from holdfast.runtime.pipeline.transfer import TENSORS_MAX, Wire
+from holdfast.runtime.pipeline.transfer import HEADER_TENSORS, Wire
 
 PLAN = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
 CPU = torch.device("cpu")
@@ -66,9 +66,20 @@ def test_a_shape_that_was_there_before_goes_into_room_that_waits_for_it() -> Non
         wire.begin()
     before = dict(post.nbytes)
     wires[0].send_forward((torch.rand(7, 3),), 1, 2, 0, 0)
-    assert [box[0].numel() for (_, _, tag), box in sorted(post.boxes.items()) if box and tag % 64 < 8] == [21]
+    assert [box[0].numel() for (_, _, tag), box in sorted(post.boxes.items()) if box and tag % 4 == 0] == [21]
     wires[1].wait_forward(wires[1].receive_forward(0, 2, 0, 0))
     assert post.nbytes[0, 1] == 2 * before[0, 1], "not a byte more than in the first run"
+
+
+def test_more_tensors_cross_than_the_header_describes() -> None:
+    first, second = pair(Post())
+    for step, longer in ((1, 0), (2, 3)):
+        sent = tuple(torch.rand(index + longer) for index in range(HEADER_TENSORS + 5))
+        for wire in (first, second):
+            wire.begin()
+        first.send_forward(sent, 1, step, 0, 0)
+        received, _ = second.wait_forward(second.receive_forward(0, step, 0, 0))
+        assert [tensor.tolist() for tensor in received] == [tensor.tolist() for tensor in sent]
 
 
 def test_what_cannot_cross_is_refused_in_words() -> None:
@@ -78,7 +89,7 @@ def test_what_cannot_cross_is_refused_in_words() -> None:
         first.send_forward((torch.ones(2, dtype=torch.int64),), 1, 1, 2, 0)
     with pytest.raises(ConfigError, match="another number of them"):
         first.send_forward((torch.rand(2), torch.rand(2)), 1, 1, 2, 0)
-    with pytest.raises(ConfigError, match="at most 8 tensors"):
-        first.send_forward((torch.rand(2),) * (TENSORS_MAX + 1), 1, 1, 1, 0)
+    with pytest.raises(ConfigError, match="at most 8 dimensions"):
+        first.send_forward((torch.rand([1] * 9),), 1, 1, 1, 0)
     with pytest.raises(ConfigError, match="float8_e5m2, which cannot be sent"):
         first.send_forward((torch.ones(2).to(torch.float8_e5m2),), 1, 1, 1, 1)

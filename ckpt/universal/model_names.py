@@ -1,0 +1,52 @@
+"""A checkpoint of `Trainer(model=...)` under the model's own tensor names.
+
+Training stores a tensor as "LAYER.name", and a tensor that several layers use once for each of them. Without the layer
+numbers the names are those of the model's `state_dict()`. The files are not touched: only the index is renamed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from .errors import CorruptError
+from .model import Checkpoint, TensorState
+
+MODEL_NAMES: Final = "model_names"
+"""Topic of the metadata. Its "aliases" map the further names of each tied tensor to its first name."""
+
+
+def under_model_names(checkpoint: Checkpoint) -> Checkpoint:
+    """The checkpoint with the model's own names; unchanged if `Trainer(model=...)` did not write it.
+
+    Raises:
+        CorruptError: The table of aliases is malformed.
+    """
+    if MODEL_NAMES not in checkpoint.metadata:
+        return checkpoint
+    topic = checkpoint.metadata[MODEL_NAMES]
+    aliases = topic.get("aliases") if isinstance(topic, dict) else None
+    if not isinstance(aliases, dict) or not all(isinstance(owner, str) for owner in aliases.values()):
+        raise CorruptError("the model's tensor names cannot be read", topic=MODEL_NAMES)
+
+    def own(name: str) -> str:
+        layer, _, rest = name.partition(".")
+        return str(aliases.get(rest, rest)) if layer.isdigit() else name
+
+    states: dict[tuple[str, str], TensorState] = {}
+    for (name, state), tensor in checkpoint.states.items():
+        states.setdefault((own(name), state), replace(tensor, name=own(name)))
+    seen: set[str] = set()
+    groups = []
+    for group in checkpoint.groups:
+        groups.append(replace(group, params=tuple(n for n in dict.fromkeys(map(own, group.params)) if n not in seen)))
+        seen.update(groups[-1].params)
+    names = {name for name, _ in states}
+    return replace(
+        checkpoint,
+        states=states,
+        groups=tuple(groups),
+        steps={own(name): step for name, step in checkpoint.steps.items()},
+        aliases={alias: owner for alias, owner in aliases.items() if owner in names},
+        metadata={key: value for key, value in checkpoint.metadata.items() if key != MODEL_NAMES},
+    )

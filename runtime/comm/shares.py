@@ -1,0 +1,84 @@
+"""Moves the shares of a gradient bucket between the replicas that sum it. The transport adds nothing itself.
+
+    all-to-all   each replica sends every other one that replica's share of each of its partial sums
+    add          the caller sums its own share, in an order that only it decides
+    all-gather   each replica sends its finished share to all others
+
+A transport over torch.distributed implements `ShareTransport` with `all_to_all` and `all_gather`: calls come from one
+thread, in the same order on every rank, and carry no tags that it would need. The bits are the same over any transport.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import torch
+
+from .endpoint import INLINE_BYTES
+from .group import Group, Work
+from .tags import EXCHANGE
+
+ByRank = Mapping[int, Sequence[torch.Tensor]]
+
+
+@dataclass(frozen=True, slots=True)
+class Shares:
+    """The memory of one reduction, by peer. All tensors are contiguous, and both ends list them in the same order."""
+
+    flags: torch.Tensor
+    """Bytes in host memory that each replica reports to all others."""
+    scatter_out: ByRank
+    scatter_in: ByRank
+    gather_out: Sequence[torch.Tensor]
+    gather_in: ByRank
+    """May be the memory of `scatter_out`: a finished share arrives only after its parts were sent."""
+
+
+class ShareTransport(Protocol):
+    """Carries reductions. One thread at a time."""
+
+    def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
+        """Do the all-to-all, call `add` with the peers' flags, and start the all-gather. Raises Fenced or PeerLost."""
+
+    def wait(self) -> None:
+        """Wait for every all-gather that was started. Raises Fenced or PeerLost."""
+
+
+class SocketShares:
+    """A ShareTransport over the sockets of one generation."""
+
+    def __init__(self, group: Group, *, eager_bytes: int = INLINE_BYTES) -> None:
+        """Up to `eager_bytes` are sent without waiting until the peer has posted its receive."""
+        self._group, self._eager_bytes = group, eager_bytes
+        self._gathering: list[Work] = []
+
+    def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
+        """See ShareTransport."""
+        group, peers = self._group, list(shares.scatter_in)
+        works = self._post(group.irecv, shares.scatter_in, EXCHANGE[0])
+        self._gathering += self._post(group.irecv, shares.gather_in, EXCHANGE[1])
+        flags = {peer: torch.empty_like(shares.flags) for peer in peers}
+        ready = {peer: group.irecv(flags[peer], peer, EXCHANGE[2]) for peer in peers}
+        works += [group.isend(shares.flags, peer, EXCHANGE[2]) for peer in peers]
+        for peer in peers:
+            # Flags also mean that the peer's receives are posted. Data that arrived earlier would be buffered in new
+            # memory and copied once more.
+            if sum(tensor.nbytes for tensor in shares.scatter_out[peer]) > self._eager_bytes:
+                group.wait(ready.pop(peer))
+            works += self._post(group.isend, {peer: shares.scatter_out[peer]}, EXCHANGE[0])
+        for work in (*ready.values(), *works):
+            group.wait(work)
+        add(list(flags.values()))
+        self._gathering += self._post(group.isend, dict.fromkeys(peers, shares.gather_out), EXCHANGE[1])
+
+    def wait(self) -> None:
+        """See ShareTransport."""
+        works, self._gathering = self._gathering, []
+        for work in works:
+            self._group.wait(work)
+
+    @staticmethod
+    def _post(start: Callable[[torch.Tensor, int, int], Work], tensors: ByRank, tag: int) -> list[Work]:
+        return [start(tensor, peer, tag) for peer, listed in tensors.items() for tensor in listed if tensor.numel()]

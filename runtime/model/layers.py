@@ -1,0 +1,103 @@
+"""A model's layers as modules, which is how the optimizer, snapshots, checkpoints and migration see them.
+
+Each layer is a view of the model's module tree that contains only the tensors which that layer uses, under the model's
+own names. Subtrees that belong to one layer are the model's own modules; the modules above them are empty shells.
+A parameter that several layers use is in each of them under its first name, which makes it a tie (ties.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from torch import nn
+
+from .trace import ModelParts, Trace, join
+
+
+class ModelLayer(nn.Module):
+    """The state of one layer. It is never called: the model's own forward runs the layer (stage.py)."""
+
+    def __init__(self, block: str) -> None:
+        super().__init__()
+        self.block_prefix = f"{block}." if block else ""
+        """Start of the names of its block's tensors. Without it, the tensors of equal blocks have equal names."""
+
+
+class _ExtraState(ModelLayer):
+    """A shell of a module that has get_extra_state()."""
+
+    def __init__(self, block: str, real: nn.Module) -> None:
+        super().__init__(block)
+        self._real = (real,)  # in a tuple, so that it is not a submodule
+
+    def get_extra_state(self) -> Any:
+        return self._real[0].get_extra_state()
+
+    def set_extra_state(self, state: Any) -> None:
+        self._real[0].set_extra_state(state)
+
+
+def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:
+    """One module for each layer of the traces, which are those of training and of evaluation."""
+    traces = list(traces)
+    users = _users(parts, traces)
+    own: dict[str, set[int]] = {}  # module path -> layers that use its own tensors
+    below: dict[str, set[int]] = {}  # the same with all its submodules; -1 if one of the parameters has another name
+    for path, module in reversed(parts.modules.items()):
+        names = [parts.parameter_names[id(p)] for p in module.parameters(recurse=False)]
+        names += [join(path, key) for key in module._buffers if join(path, key) in parts.buffers]
+        own[path] = {layer for name in names for layer in users[name]}
+        if _has_extra_state(module) and not own[path]:
+            own[path] = {_nearest_layer(path, traces[0])}
+        aliased = any(
+            p is not None and parts.parameter_names[id(p)] != join(path, key) for key, p in module._parameters.items()
+        )
+        aliased |= any(m is not None and parts.paths[id(m)] != join(path, key) for key, m in module._modules.items())
+        children = [below[join(path, key)] for key in module._modules if join(path, key) in below]
+        below[path] = own[path].union(*children, {-1} if aliased else ())
+    blocks = ["", *traces[0].calls, ""]
+    return [_view(parts, "", layer, block, users, own, below) for layer, block in enumerate(blocks)]
+
+
+def _users(parts: ModelParts, traces: list[Trace]) -> dict[str, set[int]]:
+    """What no trace used still belongs to the state, in one layer."""
+    return {
+        name: {layer for trace in traces for layer in trace.users.get(name, ())} or {_nearest_layer(name, traces[0])}
+        for name in (*parts.parameters, *parts.buffers)
+    }
+
+
+def _nearest_layer(name: str, trace: Trace) -> int:
+    inside = (layer for layer, block in enumerate(trace.calls, 1) if f"{name}.".startswith(f"{block}."))
+    return next(inside, 0)
+
+
+def _has_extra_state(module: nn.Module) -> bool:
+    return type(module).get_extra_state is not nn.Module.get_extra_state
+
+
+def _view(
+    parts: ModelParts,
+    path: str,
+    layer: int,
+    block: str,
+    users: Mapping[str, set[int]],
+    own: Mapping[str, set[int]],
+    below: Mapping[str, set[int]],
+) -> ModelLayer:
+    real = parts.modules[path]
+    shell = _ExtraState(block, real) if _has_extra_state(real) and layer == min(own[path]) else ModelLayer(block)
+    for key, parameter in real._parameters.items():
+        if layer in users.get(join(path, key), ()):
+            shell._parameters[key] = parameter
+    if any(layer in users.get(join(path, key), ()) for key in real._buffers):
+        # The same dictionary, because a forward may put another tensor in a buffer's place.
+        shell._buffers, shell._non_persistent_buffers_set = real._buffers, real._non_persistent_buffers_set
+    for key, child in real._modules.items():
+        layers = below.get(join(path, key), set())
+        if layers == {layer}:
+            shell._modules[key] = child
+        elif layer in layers:
+            shell._modules[key] = _view(parts, join(path, key), layer, block, users, own, below)
+    return shell

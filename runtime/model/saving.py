@@ -1,0 +1,71 @@
+"""Copies and files of a complete model."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+
+
+def copied_state(model: nn.Module) -> dict[str, Any]:
+    """The model's state_dict() on the CPU, in memory that training does not touch. Tied weights stay one tensor."""
+    copies: dict[tuple[Any, ...], torch.Tensor] = {}
+    state = model.state_dict()
+    for name, value in state.items():
+        if isinstance(value, torch.Tensor):
+            same = (value.device, value.data_ptr(), value.dtype, value.shape, value.stride())
+            if same not in copies:
+                copies[same] = value.to("cpu", copy=True)
+            state[name] = copies[same]
+    return state
+
+
+def save_pretrained(model: nn.Module, path: str | os.PathLike[str], options: Mapping[str, Any]) -> None:
+    """Write the model's files beside `path`'s contents and rename them into place. Raises ConfigError."""
+    target = Path(path).expanduser()
+    save = getattr(model, "save_pretrained", None)
+    if save is None and options:
+        raise ConfigError(f"{type(model).__name__} has no save_pretrained() that would take {', '.join(options)}")
+    try:
+        target.mkdir(parents=True, exist_ok=True)
+        for partial in target.glob(".partial-*"):  # left by a process that was killed while it saved
+            shutil.rmtree(partial)
+        with tempfile.TemporaryDirectory(prefix=".partial-", dir=target) as staging:
+            if save is not None:
+                save(staging, **options)
+            else:
+                _save_safetensors(model, Path(staging, "model.safetensors"))
+            _publish(Path(staging), target)
+    except OSError as error:
+        raise ConfigError(f"cannot save the model in {target}: {error}") from None
+
+
+def _save_safetensors(model: nn.Module, path: Path) -> None:
+    from safetensors.torch import save_model  # here, because no other path of a rank needs the library
+
+    if other := [name for name, value in model.state_dict().items() if not isinstance(value, torch.Tensor)]:
+        raise ConfigError(f"safetensors cannot store {other[0]}, which is no tensor: torch.save(trainer.state_dict())")
+    save_model(model, str(path))
+
+
+def _publish(staging: Path, target: Path) -> None:
+    """Weights first and an index last. Weight files of an earlier save are removed, or a loader might prefer them."""
+    files = sorted((one for one in staging.rglob("*") if one.is_file()), key=lambda one: one.suffix == ".json")
+    earlier = {*target.glob("model.safetensors*"), *target.glob("model-*-of-*.safetensors")}
+    for file in files:
+        with file.open("rb") as written:
+            os.fsync(written.fileno())
+        moved = target / file.relative_to(staging)
+        moved.parent.mkdir(exist_ok=True)
+        file.replace(moved)
+        earlier.discard(moved)
+    for stale in earlier if any(file.name.startswith("model") for file in files) else ():
+        stale.unlink()

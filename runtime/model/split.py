@@ -1,0 +1,196 @@
+"""A model that is split into layers, as the engine uses it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.overrides import _get_current_function_mode_stack
+
+from holdfast.proto.errors import ConfigError
+
+from ..config import TrainerConfig
+from ..pipeline.transfer import Tensors
+from ..state import is_out_of_memory, one_line
+from .blocks import find_blocks
+from .layers import make_layers
+from .objective import Objective, Scored, weighted
+from .recording import Recording
+from .stage import StageForward, StageSpan
+from .trace import ModelParts, Trace, join
+from .tracing import trace_model
+from .weights import Weights, is_absent
+
+Batch = tuple[Any, Any]
+
+
+@dataclass(slots=True)
+class Collected:
+    """Weights, buffers and the extra state of modules, by the model's own names."""
+
+    tensors: dict[str, torch.Tensor] = field(default_factory=dict)
+    extra: dict[str, Any] = field(default_factory=dict)
+
+
+class SplitModel:
+    """The script's model on one rank. Its parameters are stand-ins until host() is called."""
+
+    def __init__(self, config: TrainerConfig, device: torch.device, sample: Batch) -> None:
+        """Trace the model on `sample`, its first microbatch. Raises ConfigError if it cannot be split."""
+        assert config.model is not None
+        self.module = model = config.model
+        _check(model)
+        if not model.training:  # as from_pretrained returns it
+            model.train()
+        self.parts = ModelParts(model, find_blocks(model, config.split_at))
+        self.weights = Weights(self.parts, device, config.dtype, config.seed)
+        self._device, self._objective = device, Objective(model, config.loss, config.metrics)
+        self._training = [module for module in model.modules() if module.training]
+        self._owned: dict[int, dict[int, nn.Parameter]] = {}
+        self._traces = {train: self._trace(config, sample, train) for train in {True, config.validation is None}}
+        self.set_mode(train=True)
+        self.trace = trace = self._traces[True]
+        if any(other.calls != trace.calls for other in self._traces.values()):
+            raise ConfigError(f"cannot split {type(model).__name__}: it calls other blocks in evaluation mode")
+        self.layers = make_layers(self.parts, self._traces.values())
+        self.digest = hashlib.sha256(repr((trace.operations, trace.live)).encode()).hexdigest()[:12]
+        """Equal on ranks that split the model in the same way."""
+        self.description = _describe(self.parts)
+        """Metadata of the state, by which a checkpoint gives the weights back under the model's own names."""
+        in_layers = {id(module) for layer in self.layers for module in layer.modules()}
+        for module in self.parts.outer:
+            if id(module) not in in_layers and _refuse_saving not in module._state_dict_pre_hooks.values():
+                module.register_state_dict_pre_hook(_refuse_saving)
+                module.register_forward_pre_hook(_refuse_calling)
+
+    def _trace(self, config: TrainerConfig, sample: Batch, train: bool) -> Trace:
+        self.set_mode(train=train)
+        cast = torch.autocast(self._device.type, dtype=config.autocast, enabled=config.autocast is not None)
+        forward = self._objective.prepare(sample, self._device)
+        try:
+            with torch.set_grad_enabled(train), cast:
+                return trace_model(self.parts, forward, self._device)
+        except (RuntimeError, ValueError, IndexError, TypeError) as error:
+            if is_out_of_memory(error):
+                raise
+            name = type(self.module).__name__
+            raise ConfigError(f"{name} or its loss fails on the first microbatch: {one_line(error)}") from error
+
+    def set_mode(self, *, train: bool) -> None:
+        """Evaluation mode, or the modes in which the script left the modules."""
+        for module in self._training:
+            module.training = train
+
+    def check_swap(self) -> None:
+        """Raise ConfigError if blocks cannot run in another order than the model's."""
+        if places := [place for places in self.trace.attributes.values() for place in places]:
+            raise ConfigError(f"swapped stages cannot run blocks that set attributes, as they do {join(*places[0])}")
+
+    def host(self, layers: Collection[int], *, filled: bool) -> None:
+        """Give the parameters of exactly these layers memory; unless `filled`, a restore gives them their values."""
+        names = {name for layer in layers for name, _ in self.layers[layer].named_parameters()}
+        self.weights.host(names, filled=filled)
+
+    def bind(self, modules: Mapping[int, nn.Module]) -> None:
+        """Compute with the Parameters of `modules`, in which each layer has its own copy of a tied one."""
+        known = self.parts.parameters
+        self._owned = {
+            layer: {id(known[name]): parameter for name, parameter in module.named_parameters()}
+            for layer, module in modules.items()
+        }
+
+    def forward(
+        self, span: StageSpan, batch: Batch, inputs: Tensors, *, train: bool
+    ) -> tuple[Tensors, Scored | None, dict[int, float]]:
+        """Run a stage's part of one microbatch.
+
+        Returns:
+            The tensors for the next stage, the loss if this is the last stage, and the seconds spent in each layer.
+        """
+        stage = StageForward(self.parts, self._traces[train], self._device, span, self._owned, inputs)
+        outputs, scored = stage.run(self._objective.prepare(batch, self._device))
+        if scored is not None and self._objective.uses_own_loss:
+            scored = replace(scored, loss=weighted(scored.loss, stage.counts))
+        return outputs, scored, stage.seconds
+
+    @contextmanager
+    def completed(self, collected: Collected) -> Iterator[None]:
+        """Inside the `with` statement the model also has the tensors of the other ranks."""
+        self._install_buffers(collected)
+        with self.weights.completed(collected.tensors):
+            yield
+
+    def check_complete(self) -> None:
+        """Raise ConfigError unless this rank has every weight."""
+        for name in (name for name, parameter in self.parts.parameters.items() if is_absent(parameter)):
+            raise ConfigError(
+                f"this process replaced rank 0 after the last step, and {name} was trained on another host: take the "
+                "weights from the last checkpoint, with `holdfast ckpt export`"
+            )
+
+    def finish(self, collected: Collected) -> None:
+        """Training is over: the model gets the other ranks' tensors for good, and moves to the CPU to have room."""
+        self._install_buffers(collected)
+        self.weights.install({name: t for name, t in collected.tensors.items() if name not in self.weights.hosted})
+        if not any(map(is_absent, self.parts.parameters.values())):
+            self.module.cpu()
+            for hooks in (one for m in self.parts.outer for one in (m._state_dict_pre_hooks, m._forward_pre_hooks)):
+                for number in [number for number, hook in hooks.items() if hook in (_refuse_saving, _refuse_calling)]:
+                    del hooks[number]
+
+    def _install_buffers(self, collected: Collected) -> None:
+        hosted = {name for layer in self._owned for name, _ in self.layers[layer].named_buffers()}
+        for name in collected.tensors.keys() & self.parts.buffers.keys() - hosted:
+            module, key = self.parts.buffers[name]
+            module._buffers[key] = collected.tensors[name].to(self._device)
+        for path, state in collected.extra.items():
+            self.parts.modules[path].set_extra_state(state)
+
+
+def _describe(parts: ModelParts) -> dict[str, Any]:
+    model = parts.model
+    first = {id(module._buffers[key]): name for name, (module, key) in reversed(parts.buffers.items())}
+    first |= parts.parameter_names
+    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    aliases = {name: first[id(tensor)] for name, tensor in named if first.get(id(tensor), name) != name}
+    return {"model": {"aliases": aliases}, "config": _config_of(model)}
+
+
+def _config_of(model: nn.Module) -> str:
+    """The config.json of a transformers model; empty for any other, such as a PEFT wrapper."""
+    config: Any = vars(model).get("config")
+    if not hasattr(config, "to_json_string"):
+        return ""
+    dtype = next(p.dtype for p in model.parameters() if p.is_floating_point())
+    added = {"architectures": [type(model).__name__], "dtype": str(dtype).removeprefix("torch.")}
+    return json.dumps({**json.loads(config.to_json_string()), **added})
+
+
+def _check(model: nn.Module) -> None:
+    if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
+        raise ConfigError(f"pass the model without {type(model).__name__}: Trainer(replicas=N) replicates it")
+    if hasattr(model, "_orig_mod") or model._compiled_call_impl is not None:
+        raise ConfigError("a model that is compiled as a whole cannot be split: compile its blocks, block.compile()")
+    for path, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:
+            raise ConfigError(f"{path or 'the model'} is a TorchScript module with parameters, which cannot be split")
+
+
+def _refuse_saving(module: nn.Module, *_: object) -> None:
+    """Saving the model directly would write NaN for the weights of other ranks."""
+    for name in (name for name, parameter in module.named_parameters() if is_absent(parameter)):
+        raise ConfigError(
+            f"this rank holds only its own part of the model, without {name}: use trainer.state_dict() or "
+            "trainer.save_pretrained(), or use the model on rank 0 after the loop"
+        )
+
+
+def _refuse_calling(module: nn.Module, *_: object) -> None:
+    if not any(isinstance(mode, Recording) for mode in _get_current_function_mode_stack()):
+        _refuse_saving(module)

@@ -1,0 +1,221 @@
+"""One stage's part of a forward: checks it against the trace, seeds each layer, and collects what the next stage needs.
+
+Invariant: the bits do not depend on where the cuts are. Every layer is seeded the same way on every stage, and at the
+start of every layer the live tensors get the memory layout that they would have after crossing to another rank.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.utils.checkpoint import checkpoint
+
+from ..pipeline.transfer import Tensors, handed_on
+from .objective import averaged_over
+from .recording import LeaveForward, Recording, checkpoint_region, in_autograd_function
+from .trace import ModelParts, Trace
+
+_ADVICE: Final = "the forward must do the same for every microbatch (turn off LayerDrop, and give all batches one form)"
+
+
+@dataclass(frozen=True, slots=True)
+class StageSpan:
+    """The part of one microbatch's path through the layers that a stage runs."""
+
+    order: Sequence[int]
+    """The layer that runs at each position of the path: 0, 1, 2, ... unless stages are swapped."""
+    first: int
+    last: int
+    seed: Callable[..., None]
+    """Seeds the generators from a layer's number, and further numbers."""
+    recompute: bool = False
+    """Checkpoint the activations of every block."""
+
+
+class StageForward(Recording):
+    """Runs positions `span.first` to `span.last` of one microbatch."""
+
+    def __init__(
+        self,
+        parts: ModelParts,
+        trace: Trace,
+        device: torch.device,
+        span: StageSpan,
+        owned: Mapping[int, Mapping[int, nn.Parameter]],
+        inputs: Tensors,
+    ) -> None:
+        """`owned`: layer -> id of a model's parameter -> the layer's own one. `inputs`: from the previous stage."""
+        super().__init__(parts, trace, device)
+        self.span, self.first, self._owned = span, span.first, owned
+        self.seconds: dict[int, float] = {}
+        """Time spent in each layer that ran."""
+        self.counts: list[torch.Tensor] = []
+        """For each cross-entropy in the last layer, the number of targets that it averages over."""
+        self._began = time.perf_counter()
+        self._laid_out: dict[str, Any] = {}
+        self._forwards = {path: _forward_of(block) for path, block in parts.blocks.items()}
+        self._copies = {id(own): known for unit in owned.values() for known, own in unit.items() if id(own) != known}
+        self._tied = set(self._copies.values())
+        self._places = [
+            (module._parameters, key, parameter)
+            for module in (parts.modules.values() if self._tied else ())
+            for key, parameter in module._parameters.items()
+            if id(parameter) in self._tied
+        ]
+        if span.first:
+            self.notes = json.loads(inputs[0].cpu().numpy().tobytes())
+            self.received = dict(zip(trace.live[span.first], inputs[1:], strict=True))
+
+    @property
+    def unit(self) -> int:
+        """The layer whose weights are in use."""
+        return self.span.order[self.layer]
+
+    def run(self, forward: Callable[[], Any]) -> tuple[Tensors, Any]:
+        """The tensors for the next stage and None, or, on the last stage, no tensors and what `forward` returns."""
+        try:
+            with self._restoring():
+                self._enter(0)
+                with self.intercepting():
+                    result = forward()
+        except LeaveForward:
+            notes = torch.frombuffer(
+                bytearray(json.dumps(self.notes, separators=(",", ":")), "ascii"), dtype=torch.uint8
+            )
+            return (notes, *(self.values[key].to(self.device) for key in self.trace.live[self.layer + 1])), None
+        if self.layer != self.trace.layers - 1:
+            self.refuse(f"it returned before calling block {self.trace.calls[self.layer]}; {_ADVICE}")
+        self._stop_clock()
+        return (), result
+
+    @contextmanager
+    def _restoring(self) -> Iterator[None]:
+        """Undo what skipped layers store in modules: those may be hosted here too, now or after a repartition."""
+        modules = [*self.parts.outer] if self.first else []
+        held: list[Any] = [kept for module in modules for kept in (vars(module), module._buffers)]
+        before = [dict(kept) for kept in held]
+        skipped = [place for layer, places in self.trace.attributes.items() if layer < self.first for place in places]
+        attributes = [(kept := vars(self.parts.modules[path]), name, dict(kept)) for path, name in skipped]
+        try:
+            yield
+        finally:
+            for kept, old in zip(held, before, strict=True):
+                attributes += [(kept, name, old) for name, value in kept.items() if id(value) in self.rebuilt]
+            for kept, name, old in attributes:
+                kept.pop(name, None) if name not in old else kept.update({name: old[name]})
+            for registered, key, parameter in self._places:
+                registered[key] = parameter
+
+    # ---- layers -------------------------------------------------------------------------------------
+
+    def _enter(self, position: int) -> None:
+        if position > self.first:
+            self._hand_over(position)
+            self._stop_clock()
+        if position > self.span.last:
+            raise LeaveForward
+        self.layer, self._began = position, time.perf_counter()
+        if position >= self.first:
+            own = self._owned[self.unit]
+            for registered, key, parameter in self._places:
+                registered[key] = own.get(id(parameter), parameter)
+        self.span.seed(self.unit)
+
+    def _stop_clock(self) -> None:
+        self.seconds[self.unit] = time.perf_counter() - self._began
+
+    def _hand_over(self, position: int) -> None:
+        """Keep exactly the tensors that would cross a cut before `position`."""
+        live = self.trace.live[position]
+        if missing := [key for key in live if key not in self.values]:
+            name = self.trace.operations[int(missing[0].partition(":")[0])]
+            self.refuse(f"{name} no longer gives a tensor that later layers used for the first microbatch; {_ADVICE}")
+        self.values = {key: self.values[key] for key in live}
+        for key, value in self.values.items():
+            if self._laid_out.get(key, self) is not value.grad_fn:
+                self.track(key, self.objects[key], handed_on(value))
+                self._laid_out[key] = self.values[key].grad_fn
+
+    def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """See Recording."""
+        self._expect(f"block {path}")
+        self._enter(self.layer + 1)
+        unit, own = self.unit, self.trace.calls[self.unit - 1]
+        block, seed = self._forwards[own], self.span.seed
+        # The recomputation of a checkpoint that the model puts around a block would not be seeded, so the block gets
+        # a checkpoint of ours, and the model's is left with nothing to recompute.
+        nested = checkpoint_region() is not None
+
+        def seeded(*given: Any, **named: Any) -> Any:
+            seed(unit)
+            return block(*given, **named)
+
+        def recomputed(*given: Any, **named: Any) -> Any:
+            with saved_tensors_hooks(torch.Tensor.detach, _unchanged) if nested else nullcontext():
+                return checkpoint(lambda *a: seeded(*a, **named), *given, use_reentrant=False, preserve_rng_state=False)
+
+        recomputes = (nested or self.span.recompute) and torch.is_grad_enabled()
+        result = self.block_operation(
+            own, recomputed if recomputes else block, args, kwargs, hooks=self.trace.replays_hooks
+        )
+        if self.layer == len(self.trace.calls):
+            self._enter(self.layer + 1)
+        else:
+            self.span.seed(unit, 1)  # Python's draws after a block must not depend on whether the block ran here
+        return result
+
+    # ---- operations ---------------------------------------------------------------------------------
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = super().__torch_function__(func, types, args, kwargs)
+        if self.layer == self.trace.layers - 1 and (count := averaged_over(func, args, kwargs or {})) is not None:
+            self.counts.append(count)
+        return result
+
+    def numbered(self, name: str) -> bool:
+        """See Recording. No stage skips the last layer, so its operations are free to vary."""
+        if self.layer == self.trace.layers - 1:
+            return False
+        if not name.startswith("block "):
+            self._expect(name)
+        return True
+
+    def _expect(self, name: str) -> None:
+        traced = self.trace.operations[self.count : self.count + 1]
+        if traced != (name,):
+            instead = f"where it ran {traced[0]}" if traced else "which it did not run there"
+            self.refuse(f"in layer {self.layer} it runs {name}, {instead} for the first microbatch; {_ADVICE}")
+
+    def use(self, tensor: torch.Tensor) -> torch.Tensor:
+        """See Recording."""
+        found: torch.Tensor | None = tensor
+        known = self._copies.get(id(tensor), id(tensor))
+        if known in self.keys:
+            if (found := self.values.get(key := self.keys[known])) is None:
+                name = self.trace.operations[int(key.partition(":")[0])]
+                self.refuse(f"layer {self.layer} uses a result of {name}, unlike for the first microbatch; {_ADVICE}")
+        elif known in self.parts.parameter_names and (found := self._owned[self.unit].get(known)) is None:
+            name = self.parts.parameter_names[known]
+            self.refuse(f"layer {self.layer} uses {name}, unlike for the first microbatch; {_ADVICE}")
+        assert found is not None
+        detached = id(tensor) in self.rebuilt or isinstance(tensor, nn.Parameter)
+        if found is not tensor and detached and found.requires_grad and in_autograd_function():
+            self.refuse(f"an autograd.Function in layer {self.layer} takes a tensor that an earlier layer looked up")
+        return found
+
+
+def _forward_of(block: nn.Module) -> Callable[..., Any]:
+    forward: Callable[..., Any] = block.forward if block._compiled_call_impl is None else block._compiled_call_impl
+    return forward
+
+
+def _unchanged(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor

@@ -1,0 +1,102 @@
+"""One microbatch through a split model, stage after stage in one thread; and through the plain model, as the oracle.
+
+Each stage has its own copy of the model with only its own weights, and gets nothing from the others but tensors.
+"""
+
+from __future__ import annotations
+
+import copy
+from itertools import pairwise
+
+import torch
+
+from holdfast.runtime import rng
+from holdfast.runtime.building import LayerBuilder
+from holdfast.runtime.config import TrainerConfig
+from holdfast.runtime.model.blocks import find_blocks
+from holdfast.runtime.model.split import SplitModel
+from holdfast.runtime.model.stage import StageSpan
+from holdfast.runtime.pipeline.executor import _crossed
+
+CPU = torch.device("cpu")
+
+
+def seed(*parts):
+    rng.seed(CPU, rng.key(7, *parts))
+
+
+def split(model, sample, **options):
+    """A SplitModel of a copy of `model`, traced on `sample`, and its configuration."""
+    config = TrainerConfig(
+        model=copy.deepcopy(model),
+        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
+        data=[],
+        microbatch_size=1,
+        microbatches=1,
+        **options,
+    )
+    return SplitModel(config, CPU, (sample, None)), config
+
+
+def staged(model, sample, batch, cuts=None, **options):
+    """(loss, gradients by name) of `batch`. `cuts`: the layers at which stages begin; default: all."""
+    stages, crossing = [], ()
+    layers = split(model, sample, **options)[0].trace.layers
+    for first, end in pairwise([*(range(layers) if cuts is None else cuts), layers]):
+        part, config = split(model, sample, **options)
+        state = LayerBuilder(config, part.layers, part, CPU).build(range(first, end), filled=True, first=False)
+        inputs = tuple(tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in crossing)
+        span = StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations)
+        given = tuple(_crossed(tensor) if tensor.requires_grad else tensor for tensor in inputs)
+        with torch.autocast("cpu", config.autocast, enabled=config.autocast is not None):
+            crossing, scored, _ = part.forward(span, (batch, None), given, train=True)
+        stages.append((state, inputs, crossing))
+    total, count = scored.loss if isinstance(scored.loss, tuple) else (scored.loss, 1.0)
+    gradients, incoming = {}, None
+    for state, inputs, outputs in reversed(stages):
+        if incoming is None:
+            total.backward()
+        else:
+            used = [
+                (tensor, gradient) for tensor, gradient in zip(outputs, incoming, strict=True) if gradient is not None
+            ]
+            torch.autograd.backward([tensor for tensor, _ in used], [gradient for _, gradient in used])
+        incoming = [tensor.grad for tensor in inputs]
+        for (_, name), parameter in reversed(state.parameters.items()):
+            if parameter.grad is not None:
+                gradients[name] = parameter.grad + gradients[name] if name in gradients else parameter.grad
+    return total.detach(), count, gradients
+
+
+def plain(model, batch, count, layers, **defaults):
+    """(loss times `count`, gradients by name) of the model as it is, seeded where its layers begin."""
+    model, calls = copy.deepcopy(model).train(), []
+
+    def before(*_):
+        calls.append(None)
+        seed(len(calls))
+
+    def after(*_):
+        seed(*((layers - 1,) if len(calls) == layers - 2 else (len(calls), 1)))
+
+    for block in find_blocks(model).values():
+        block.register_forward_pre_hook(before)
+        block.register_forward_hook(after)
+    seed(0)
+    output = model(**copy.deepcopy(batch), **defaults)
+    total = getattr(output, "loss", output).float() * count
+    total.backward()
+    return total.detach(), {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
+
+
+def assert_same_as_plain(model, sample, batch, cuts=None, *, oracle=None, **options):
+    """The split model gives the loss and every gradient of the plain one, or of `oracle`, to the bit."""
+    total, count, gradients = staged(model, sample, batch, cuts, **options)
+    layers = split(model, sample, **options)[0].trace.layers
+    defaults = {"use_cache": False} if getattr(getattr(model, "config", None), "use_cache", False) else {}
+    expected_total, expected = plain(oracle or model, batch, count, layers, **defaults)
+    assert expected_total.isfinite()
+    assert torch.equal(total, expected_total)
+    assert gradients.keys() == expected.keys()
+    differing = [name for name in expected if not torch.equal(gradients[name], expected[name])]
+    assert not differing, {name: (gradients[name] - expected[name]).abs().max() for name in differing}

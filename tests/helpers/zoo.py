@@ -1,0 +1,115 @@
+"""Tiny versions of real architectures, with data, for the tests of Trainer(model=...)."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import torch
+from torch import nn
+
+VOCABULARY = 61
+
+
+def texts(count=32):
+    """Samples of 10 tokens. Every third one is padded, so microbatches count different numbers of targets."""
+    generator = torch.Generator().manual_seed(5)
+    samples = []
+    for index in range(count):
+        tokens = torch.randint(3, VOCABULARY, (10,), generator=generator)
+        mask = (torch.arange(10) < (10 if index % 3 else 4 + index % 5)).long()
+        samples.append({"input_ids": tokens, "attention_mask": mask, "labels": tokens.masked_fill(mask == 0, -100)})
+    return samples
+
+
+def images(count=32):
+    generator = torch.Generator().manual_seed(5)
+    return [
+        {"pixel_values": torch.randn(3, 16, 16, generator=generator), "labels": index % 2} for index in range(count)
+    ]
+
+
+class Cell(nn.Module):
+    def __init__(self, dropout):
+        super().__init__()
+        self.mix, self.norm, self.drop = nn.Linear(16, 16), nn.BatchNorm1d(16), nn.Dropout(dropout)
+
+    def forward(self, hidden, start):
+        mixed = self.norm(self.mix(hidden + start).transpose(1, 2)).transpose(1, 2)
+        self.penalty = mixed.abs().mean()
+        return self.drop(mixed.tanh())
+
+
+class Handwritten(nn.Module):
+    """Loose parameters, skip connections between blocks, a loss in an attribute, buffers, and a tie by function."""
+
+    def __init__(self, dropout=0.1):
+        super().__init__()
+        self.table, self.gates = nn.Embedding(VOCABULARY, 16), nn.Parameter(torch.rand(4))
+        self.cells = nn.ModuleList(Cell(dropout) for _ in range(4))
+        self.register_buffer("positions", torch.randn(10, 16))
+        self.dropout = dropout
+
+    def forward(self, input_ids, attention_mask, labels):
+        hidden = start = nn.functional.dropout(self.table(input_ids) + self.positions, self.dropout, self.training)
+        skips = []
+        for index, cell in enumerate(self.cells):
+            skips.append(hidden)
+            hidden = hidden + self.gates[index] * cell(hidden, start) * attention_mask.unsqueeze(-1)
+        logits = nn.functional.linear(hidden + skips[1], self.table.weight)
+        loss = nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())
+        return SimpleNamespace(loss=loss + 0.1 * sum(cell.penalty for cell in self.cells), logits=logits)
+
+
+def build(name, dropout=0.1):
+    """The model of that name, with the weights of one seed."""
+    torch.manual_seed(11)
+    if name == "handwritten":
+        return Handwritten(dropout)
+    import transformers as hf
+
+    size = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 4, "num_attention_heads": 2}
+    tokens = {"vocab_size": VOCABULARY, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2}
+    decoder = {**size, **tokens, "num_key_value_heads": 1, "head_dim": 8, "attention_dropout": dropout}
+    encoder = {**size, "hidden_dropout_prob": dropout, "attention_probs_dropout_prob": dropout}
+    if name == "lora":
+        import peft
+
+        adapter = peft.LoraConfig(r=2, lora_dropout=dropout, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM")
+        return peft.get_peft_model(build("llama", dropout), adapter)
+    windows = ["sliding_attention", "full_attention"] * 2
+    drops = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
+    return {
+        "llama": lambda: hf.LlamaForCausalLM(hf.LlamaConfig(**decoder, tie_word_embeddings=True)),
+        "qwen3": lambda: hf.Qwen3ForCausalLM(hf.Qwen3Config(**decoder)),
+        "gemma3": lambda: hf.Gemma3ForCausalLM(hf.Gemma3TextConfig(**decoder, sliding_window=3, layer_types=windows)),
+        "gpt2": lambda: hf.GPT2LMHeadModel(hf.GPT2Config(**tokens, **drops, n_embd=16, n_layer=4, n_head=2)),
+        "mixtral": lambda: hf.MixtralForCausalLM(
+            hf.MixtralConfig(
+                **decoder | {"num_hidden_layers": 9},
+                num_local_experts=3,
+                output_router_logits=True,
+                router_aux_loss_coef=0.2,
+            )
+        ),
+        "t5": lambda: hf.T5ForConditionalGeneration(
+            hf.T5Config(
+                **tokens,
+                d_model=16,
+                d_kv=8,
+                d_ff=24,
+                num_layers=2,
+                num_heads=2,
+                dropout_rate=dropout,
+                decoder_start_token_id=0,
+            )
+        ),
+        "bert": lambda: hf.BertForMaskedLM(hf.BertConfig(**encoder, vocab_size=VOCABULARY)),
+        "vit": lambda: hf.ViTForImageClassification(hf.ViTConfig(**encoder, image_size=16, patch_size=8)),
+    }[name]()
+
+
+def data(name):
+    return images() if name == "vit" else texts()
+
+
+NAMES = ("llama", "qwen3", "gemma3", "gpt2", "mixtral", "t5", "bert", "vit", "lora", "handwritten")

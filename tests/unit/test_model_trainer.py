@@ -1,0 +1,186 @@
+"""Trainer(model=...) when ranks are lost for good, rebuilt from neighbours, or swapped. Ranks are threads."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import default_collate
+
+from holdfast import ConfigError, Trainer
+from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.plan import AT_FIRST, Partition, Stage
+from holdfast.runtime.model.initial import choose_sources
+from holdfast.runtime.model.weights import is_absent
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
+
+import zoo
+from crew import Crew, assert_equal
+
+
+def arguments(name="llama", **more):
+    """Without dropout: threads share their random generators."""
+    return {
+        "model": zoo.build(name, dropout=0.0),
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "data": zoo.data(name),
+        "microbatch_size": 2,
+        "microbatches": 4,
+        **more,
+    }
+
+
+def repartition(crew, now, before, rungs, step):
+    for rank in crew.present:
+        crew.workers[rank].snapshots.fence()
+    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))
+    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+
+
+def assert_holds_own_weights_only(crew):
+    for engine in crew.engines:
+        own = {name for _, name in engine.state.parameters}
+        assert {name for name, p in engine.model.module.named_parameters() if not is_absent(p)} == own
+        assert engine.model.weights.known <= own
+
+
+@pytest.mark.parametrize("name", ["llama", "t5", "handwritten"])
+def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host, name):
+    alone = Crew(1, "exact", **arguments(name))
+    alone.train(5)
+    crew = Crew(3, "exact", smp=host.smp, **arguments(name, split=[2, 2, 2]))
+    crew.train(2)
+    two = Partition(2, (Stage(1, (2,), (4,)), Stage(5, (0,), (4,))))
+    repartition(crew, two, AT_FIRST, {0: "snapshot", 2: "snapshot"}, 2)
+    crew.train(4)
+    assert_holds_own_weights_only(crew)
+    repartition(crew, Partition(3, (Stage(6, (0,), (4,)),)), two, {0: "snapshot"}, 4)
+    crew.train(5)
+    assert_equal(crew, alone)
+
+
+def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0():
+    alone = Crew(1, "exact", **arguments())
+    alone.train(2)
+
+    class Unseeded(Crew):
+        def _worker(self, rank, incarnation):
+            self.arguments["model"] = zoo.build("llama", dropout=0.0)
+            for parameter in self.arguments["model"].parameters():
+                parameter.data.add_(rank)
+            return super()._worker(rank, incarnation)
+
+    crew = Unseeded(3, "exact", **arguments(split=[2, 2, 2]))
+    repartition(
+        crew, Partition(2, (Stage(2, (2,), (4,)), Stage(4, (1,), (4,)))), AT_FIRST, {0: "live", 1: "live", 2: "live"}, 0
+    )
+    crew.train(2)
+    assert_equal(crew, alone)
+
+
+def test_the_source_of_an_initial_value_is_the_lowest_rank_that_has_the_jobs_or_else_any():
+    known = {0: {"a", "b"}, 1: {"a", "b", "c"}, 2: {"a", "b", "c"}}
+    assert choose_sources("abc", {0: (), 1: (), 2: {"b"}}, known) == {"a": 0, "b": 2, "c": 1}
+    with pytest.raises(ConfigError, match="no rank has a value of d"):
+        choose_sources("d", {}, known)
+
+
+def test_a_lost_block_of_a_model_is_rebuilt_from_its_neighbours():
+    crew = Crew(4, "neighbours", **arguments(split=[2, 1, 1, 2]))
+    crew.train(9, ["rank=1,step=3,at=forward"])
+    name = "model.layers.{}.mlp.up_proj.weight"
+    below, above = (
+        crew.engines[rank].model.module.get_parameter(name.format(block)).clone() for rank, block in ((0, 0), (2, 2))
+    )
+    exponent = crew.engines[0].config.neighbours.exponent
+    norms = crew.engines[0].lossy.norms[1] ** exponent, crew.engines[2].lossy.norms[3] ** exponent
+    assert crew.recover().sources[1].rung == "neighbours"
+    rebuilt = crew.engines[1].model.module.get_parameter(name.format(1))
+    torch.testing.assert_close(rebuilt, (below * norms[0] + above * norms[1]) / sum(norms))
+    crew.train(12)
+    assert crew.losses[12] < crew.losses[1]
+
+
+def test_swapped_stages_run_a_models_blocks_in_the_swapped_order_and_rebuild_the_first_stage():
+    alone, chain = Crew(1, "exact", **arguments(stages=4, swap=True)), Crew(1, "exact", **arguments())
+    crew = Crew(4, "neighbours+", **arguments())
+    for one in (alone, chain, crew):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert crew.losses[1] != chain.losses[1]
+    crew.train(9, ["rank=0,step=3,at=forward"])
+    assert crew.recover().sources[0].rung == "neighbours"
+    crew.train(12)
+    assert crew.losses[12] < crew.losses[1]
+
+
+@pytest.mark.parametrize("layout", [{"stages": 2, "replicas": 2}, {"stages": 2, "interleave": 2}])
+def test_accumulated_groups_give_the_same_bits_in_every_layout(layout):
+    options = arguments(microbatches=12, accumulate=3)
+    alone, crew = Crew(1, "exact", **options), Crew(2 * layout.get("replicas", 1), "exact", **options, **layout)
+    tree = Crew(1, "exact", **options | {"accumulate": 1})
+    for one in (alone, crew, tree):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert any(not torch.equal(tensor, tree.state()[name]) for name, tensor in alone.state().items())
+
+
+def test_a_coordinator_deals_out_whole_groups_of_accumulated_microbatches(host):
+    options = arguments(microbatches=12, accumulate=3)
+    alone, crew = Crew(1, "exact", **options), Crew(4, "exact", smp=host.smp, stages=1, **options)
+    alone.train(2)
+    crew.train(1)
+    assert crew.engines[0].stages() == (Stage(6, (0, 1, 2, 3), (1, 1, 1, 1)),)
+    repartition(crew, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), AT_FIRST, dict.fromkeys(range(3), "live"), 1)
+    crew.train(2)
+    assert_equal(crew, alone)
+
+
+def test_losses_of_padded_microbatches_are_those_of_a_plain_loop_over_the_whole_batch():
+    options = arguments(shuffle=False)
+    options["data"][2]["labels"][:] = options["data"][3]["labels"][:] = -100  # one microbatch counts nothing
+    model = copy.deepcopy(options["model"])
+    optimizer, trainer = options["optimizer"](model.parameters()), Trainer(**options)
+    for step in trainer.steps(until=3):
+        loss = model(**default_collate(options["data"][8 * step.number - 8 : 8 * step.number])).loss
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert step.run().loss == pytest.approx(loss.item(), abs=1e-6)
+        kept = trainer.state_dict()
+    torch.testing.assert_close(kept, model.state_dict(), atol=1e-4, rtol=0)
+    assert kept["lm_head.weight"] is kept["model.embed_tokens.weight"]
+    torch.testing.assert_close(options["model"].state_dict(), kept, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "words"),
+    [
+        ({"layers": [torch.nn.Identity()]}, "give either model"),
+        ({"model": None}, "give either model"),
+        ({"model": "gpt2"}, "model is an nn.Module, got a str"),
+        ({"dtype": torch.int8}, "dtype is a floating-point type"),
+        ({"accumulate": 3}, "4 microbatches do not divide into groups of accumulate=3"),
+        ({"accumulate": 2, "swap": True, "stages": 4}, "which swapped stages alternate"),
+        ({"swap": True, "stages": 4}, r"blocks that set attributes, as they do cells.0.penalty"),
+        ({"data": [(torch.ones(10, dtype=torch.long), 0)] * 8}, r"pairs, so Trainer needs loss=fn"),
+        ({"metrics": lambda output, labels: output.logits}, "metrics must return a dictionary"),
+        ({"metrics": lambda output, labels: {"all": output.logits}}, "and 'all' is neither"),
+    ],
+)
+def test_wrong_arguments_are_refused_in_one_line(wrong, words):
+    with pytest.raises(ConfigError, match=words):
+        next(Trainer(**arguments("handwritten") | wrong).steps(until=1)).run()
+
+
+def test_memory_and_weights_are_refused_where_a_replacement_could_not_have_them():
+    trainer = Trainer(**arguments("handwritten"))
+    with pytest.raises(ConfigError, match=r"called before trainer.steps\(\)"):
+        trainer.state_dict()
+    next(trainer.steps(until=1))
+    with pytest.raises(ConfigError, match="first used inside the loop"):
+        trainer.memory["late"] = 1
