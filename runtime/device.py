@@ -8,6 +8,7 @@ any device, and reads values by `tolist()` or `cpu()`. The CUDA half is not yet 
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from typing import Any
 
 import torch
 
+from holdfast.ckpt.pages import enlarge
 from holdfast.proto.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -81,6 +83,20 @@ Device = CpuDevice | CudaDevice
 
 def _address(memory: memoryview) -> int:
     return torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+
+
+def host_memory(tensor: torch.Tensor) -> tuple[int, int] | None:
+    """The address and size of the host memory that a plain tensor spans; None for any other tensor."""
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or not tensor.is_cpu or not tensor.numel():
+        return None
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr(), (last + 1) * tensor.element_size()
+
+
+def prefer_huge_pages(tensor: torch.Tensor) -> None:
+    """Ask for huge pages for a new tensor in host memory: page faults dominate the time of filling it."""
+    if (span := host_memory(tensor)) is not None:
+        enlarge(memoryview((ctypes.c_char * span[1]).from_address(span[0])))
 
 
 def choose_device(name: str | None, local_rank: int) -> Device:

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from .device import prefer_huge_pages
 from .owner import MODEL_STATES, Entry, Tensors
 from .sharded import is_sharded, like, local_of
 
@@ -59,8 +60,8 @@ class OptimizerState:
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """What will be kept after the first step, with examples; none if it cannot be told.
 
-        One of torch's own is tried on a copy of one parameter of each shape, with zero gradients. Any other class may
-        keep what it is made with, so it meets no tensors but the user's. `at_most`: it is then taken to keep two
+        One of torch's own is tried on a miniature of one parameter of each shape, with zero gradients. Any other class
+        may keep what it is made with, so it meets no tensors but the user's. `at_most`: it is then taken to keep two
         tensors like each parameter, as Adam does.
         """
         ours = is_torchs(self.optimizer)
@@ -123,17 +124,18 @@ class OptimizerState:
 
     def load_moments(self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], *, keep: bool = False) -> None:
         """Undo entries() and scalars(). `keep`: the tensors are nobody else's, and are copied only where they must."""
-        by_name: dict[str, dict[str, torch.Tensor]] = {}
-        for (name, state), tensor in tensors.items():
+        keys: dict[str, list[str]] = {}
+        for name, state in tensors:
             if state not in MODEL_STATES:
-                by_name.setdefault(name, {})[state] = tensor
+                keys.setdefault(name, []).append(state)
         for group in self.optimizer.param_groups:
             step_apart = not (group.get("fused") or group.get("capturable"))
             for parameter in group["params"]:
                 name = self._names[id(parameter)][0]
                 old = self.optimizer.state.get(parameter, {})
                 kept: dict[str, Any] = dict(scalars.get(name, {}))
-                for key, tensor in by_name.get(name, {}).items():
+                for key in keys.get(name, ()):
+                    tensor = tensors[name, key]  # just before the copy: the lookup may pull it into the cache
                     # torch's optimizers keep `step` on the CPU, unless a kernel reads it.
                     device = torch.device("cpu") if key == "step" and step_apart else parameter.device
                     fits = tensor.stride() == parameter.stride() if tensor.shape == parameter.shape else True
@@ -167,14 +169,22 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
         return current
     # With the parameter's strides (channels_last): fused kernels pair the elements as they lie in memory.
     model = part if part.shape == tensor.shape else tensor
-    made = torch.empty_like(model, dtype=tensor.dtype, device=device).copy_(tensor)
+    made = torch.empty_like(model, dtype=tensor.dtype, device=device)
+    prefer_huge_pages(made)
+    made.copy_(tensor)
     return like(made, parameter) if tensor.dim() else made
 
 
 def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part: torch.Tensor) -> dict[str, Any]:
-    """What an optimizer of this kind keeps of a parameter like this one. The user's hooks on all steps hear nothing."""
-    copy = nn.Parameter(torch.zeros_like(part))
-    copy.grad = torch.zeros_like(part)
+    """Examples, without memory of their own, of what an optimizer of this kind keeps for a parameter like `part`.
+
+    The trial runs on a miniature whose dims have distinct sizes, so each size in the result names the dim it came from.
+    It does not call the user's global step hooks.
+    """
+    small = [size if size < 2 else 2 + dim for dim, size in enumerate(part.shape)]
+    sizes = dict(zip(small, part.shape, strict=True))
+    copy = nn.Parameter(torch.zeros(small, dtype=part.dtype, device=part.device))
+    copy.grad = torch.zeros_like(copy)
     try:
         taken = inspect.signature(kind).parameters
         optimizer: Any = kind([copy], **{name: value for name, value in defaults.items() if name in taken})
@@ -182,4 +192,8 @@ def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part:
             inspect.unwrap(kind.step)(optimizer)
     except (RuntimeError, ValueError, TypeError, AttributeError):
         return {}
-    return {str(name): value for name, value in optimizer.state[copy].items() if isinstance(value, torch.Tensor)}
+    return {
+        str(name): value.new_empty(()).expand([sizes.get(size, size) for size in value.shape])
+        for name, value in optimizer.state[copy].items()
+        if isinstance(value, torch.Tensor)
+    }

@@ -25,7 +25,7 @@ order: x86 does that, elsewhere the GIL's lock around each copy does. Invariants
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from mmap import mmap
 from typing import Any, Final
@@ -33,13 +33,13 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..pieces import Piece
-from .digest import DIGEST_BYTES, digest_of, digest_while
+from .digest import DIGEST_BYTES, NO_PREFIX, Prefix, digest_of, digest_while
 from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, arena_bytes, layout, place
 
 __all__ = ["HEADER_BYTES", "RESTORABLE", "ArenaEntry", "Half", "HalfState", "Table", "arena_bytes", "layout"]
 
 MAGIC: Final = b"HFARENA1"
-VERSION: Final = 1
+VERSION: Final = 2
 PLAN_DIGEST_BYTES: Final = 32
 _FILL_MAX: Final = (1 << 56) - 1
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
@@ -75,6 +75,9 @@ class HeaderWord(IntEnum):
     DATA_DIGEST = 12  # two words, written by the manager before VERDICT
     JOB = 14  # two words
     PLAN = 16  # four words, the first one the partition's number
+    EXTRA_DIGEST = 20  # two words: of the metadata's tensors, which a reader needs before it has read all data
+    FROZEN_BLOCKS = 22  # leading blocks whose digest the writer supplies, because it does not rewrite them
+    FROZEN_DIGEST = 23  # two words
 
 
 class Half:
@@ -170,12 +173,24 @@ class Half:
         self._bytes[offset : offset + len(table)] = table
         return placed
 
-    def finish(self) -> None:
-        """Every byte is in place: the half is COPIED from this store on, whatever becomes of the writer."""
+    def finish(self, frozen: Prefix = NO_PREFIX) -> None:
+        """Every byte is in place: the half is COPIED from this store on, whatever becomes of the writer.
+
+        `frozen`: leading blocks with their digest from the time they were copied. The half is sealed with that digest,
+        so damage to bytes that stay in place over many fills is never sealed as if it were state.
+        """
         if self._filling == 0 or self._words[HeaderWord.STATE] != self._filling:
             raise SnapshotError("finish() of a fill that is not this writer's", **self._named())
+        assert self._placed is not None
+        self._store(HeaderWord.EXTRA_DIGEST, self._extra_digest(self._placed[1]))
+        self._words[HeaderWord.FROZEN_BLOCKS] = frozen.blocks
+        self._store(HeaderWord.FROZEN_DIGEST, frozen.digest)
         self._words[HeaderWord.STATE] = self._filling & ~0xFF | HalfState.COPIED
         self._filling = 0
+
+    def clear(self) -> None:
+        """Make the half EMPTY, so that nobody restores from it. Its data stays in place."""
+        self._words[HeaderWord.STATE] = self._words[HeaderWord.STATE] & ~0xFF | HalfState.EMPTY
 
     def view(self, entry: ArenaEntry) -> memoryview:
         """The bytes of one entry. Valid as long as the view is kept, even if the arena is closed."""
@@ -205,18 +220,36 @@ class Half:
             raise SnapshotIncomplete("the half holds another plan", **self._named(), plan=theirs, wanted=ours)
         return table
 
-    def verify(self) -> None:
-        """Digest the data and compare it with what was sealed. SnapshotCorrupt names both digests."""
+    def verify(self, digest: Callable[[], bytes | None] | None = None) -> None:
+        """Compare the digest of all data with what was sealed. SnapshotCorrupt names both digests.
+
+        `digest`: computes it instead, for a caller that has digested some of the data already.
+        """
         self.check()
         with self._steady() as word:
             if _state(word, self._words[HeaderWord.VERDICT]) is not HalfState.SEALED:
                 raise SnapshotIncomplete("the half is not digested yet", **self._named())
             sealed = self._raw(HeaderWord.DATA_DIGEST, DIGEST_BYTES).hex()
             self._table_bytes()
-            found = digest_while(self._data(), lambda: self._words[HeaderWord.STATE] == word)
+            found = digest() if digest else digest_while(self.data(), lambda: self._words[HeaderWord.STATE] == word)
             if found is None or found.hex() != sealed:
                 named = {**self._named(), "sealed": sealed, "found": found.hex() if found else ""}
                 raise SnapshotCorrupt("the data is not what was sealed", **named)
+
+    def verify_extra(self, table: Table) -> None:
+        """Raise SnapshotCorrupt unless the tensors of the metadata are what the writer stored."""
+        with self._steady():
+            self.confirm(table)
+            if self._extra_digest(table.entries) != self._raw(HeaderWord.EXTRA_DIGEST, DIGEST_BYTES):
+                raise SnapshotCorrupt("the metadata's tensors are not what was written", **self._named())
+
+    def data(self) -> memoryview:
+        """The bytes that the data digest covers."""
+        return self._span(HeaderWord.DATA_OFFSET, HeaderWord.DATA_BYTES)
+
+    def frozen(self) -> Prefix:
+        """What the writer passed to finish()."""
+        return Prefix(self._words[HeaderWord.FROZEN_BLOCKS], self._raw(HeaderWord.FROZEN_DIGEST, DIGEST_BYTES))
 
     def confirm(self, table: Table) -> None:
         """Raise SnapshotIncomplete if a new fill began since `table` was read: call it after copying out."""
@@ -242,8 +275,8 @@ class Half:
         if _state(word, self._words[HeaderWord.VERDICT]) is not HalfState.COPIED:
             return None
         try:
-            self.read()
-            digest = digest_while(self._data(), lambda: self._words[HeaderWord.STATE] == word)
+            self.verify_extra(self.read())
+            digest = digest_while(self.data(), lambda: self._words[HeaderWord.STATE] == word, self.frozen())
         except SnapshotError as error:
             return (word >> 8, error) if self._words[HeaderWord.STATE] == word else None
         if digest is None or self._words[HeaderWord.STATE] != word:
@@ -328,8 +361,8 @@ class Half:
             )
         return self._bytes[offset : offset + length]
 
-    def _data(self) -> memoryview:
-        return self._span(HeaderWord.DATA_OFFSET, HeaderWord.DATA_BYTES)
+    def _extra_digest(self, entries: Iterable[ArenaEntry]) -> bytes:
+        return digest_of(b"", *(self.view(entry) for entry in entries if entry.state == "extra"))
 
     def _table_bytes(self) -> bytes:
         """A private copy of the table, so that what was digested is what is parsed."""
@@ -340,7 +373,7 @@ class Half:
 
     def _parse(self, raw: bytes) -> Table:
         """The table, if every entry lies in the data."""
-        first, length = self._words[HeaderWord.DATA_OFFSET], self._data().nbytes
+        first, length = self._words[HeaderWord.DATA_OFFSET], self.data().nbytes
         try:
             return Table.decoded(raw, first, first + length)
         except (ValueError, KeyError, TypeError, RecursionError, HoldfastError) as error:

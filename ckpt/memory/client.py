@@ -19,6 +19,7 @@ from typing import Any, Final
 from holdfast.proto.errors import SnapshotError
 
 from ..rpc import Client, FrameLimits
+from .deadlines import allowance_s
 from .memfd import MappedHalf
 
 __all__ = ["HalfInfo", "MappedHalf", "SmpClient"]
@@ -26,8 +27,6 @@ __all__ = ["HalfInfo", "MappedHalf", "SmpClient"]
 LIMITS: Final = FrameLimits(64 << 10)
 QUICK_S: Final = 3.0
 """Deadline of what the manager answers without working: it is stopped, or its host is, if this passes."""
-PREFAULT_BYTES_PER_S: Final = 100_000_000
-"""New memory may take a second per this many bytes: a quarter of what a small, busy virtual machine did."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +78,7 @@ class SmpClient(Client):
 
     def arena(self, slot: int, half: int, nbytes: int) -> MappedHalf:
         """Memory of at least `nbytes` for this half. Raises SnapshotError when the host has no room."""
-        deadline_s = self._timeout_s + nbytes / PREFAULT_BYTES_PER_S
-        reply = self._call("arena", deadline_s, want_fd=True, slot=slot, half=half, nbytes=nbytes)
+        reply = self._call("arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes)
         return MappedHalf(reply["fd"], self._job, slot=slot, index=half)
 
     def copied(self, slot: int, half: int, step: int) -> None:
@@ -95,7 +93,7 @@ class SmpClient(Client):
 
     def drop(self, slot: int, half: int) -> None:
         """Give a half's memory back."""
-        self._call("drop", self._quick_s, slot=slot, half=half)
+        self._call("drop", self._quick_s + allowance_s(self.held_bytes()), slot=slot, half=half)
 
     # ---- everybody --------------------------------------------------------------------------------------
 
@@ -110,12 +108,33 @@ class SmpClient(Client):
 
     def open(self, slot: int, half: int) -> MappedHalf:
         """A private view of a half that is whole. The reader still has to read() and verify() it."""
-        reply = self._call("open", want_fd=True, slot=slot, half=half)
+        reply = self._call("open", self._working_s(), want_fd=True, slot=slot, half=half)
         return MappedHalf(reply["fd"], self._job, slot=slot, index=half, writable=False)
 
     def corrupt(self, slot: int, half: int, step: int) -> bool:
         """Report a digest mismatch. False: the manager, looking itself, finds that step intact, or gone."""
-        return bool(self._call("corrupt", slot=slot, half=half, step=step)["marked"])
+        return bool(self._call("corrupt", self._working_s(), slot=slot, half=half, step=step)["marked"])
+
+    def verified(self, slot: int, half: int, fill: int) -> None:
+        """Report that all data of this fill was just read and has its sealed digest."""
+        self._call("verified", self._quick_s, slot=slot, half=half, fill=fill)
+
+    def verify(self, slot: int, half: int, fill: int, since_ns: int) -> None:
+        """Return once some process of this host has verified this fill after `since_ns` (time.monotonic_ns).
+
+        Raises:
+            SnapshotCorrupt: The data does not have its sealed digest. The half is then marked corrupt.
+            SnapshotIncomplete: The half was overwritten.
+        """
+        self._call("verify", self._working_s(), slot=slot, half=half, fill=fill, since_ns=since_ns)
+
+    def held_bytes(self) -> int:
+        """The size of all halves that the manager holds or has been told to expect."""
+        return int(self._call("size")["nbytes"])
+
+    def _working_s(self, nbytes: int = 0) -> float:
+        """The deadline of a request that may share the manager's CPUs with work on every half of the host."""
+        return self._timeout_s + allowance_s(nbytes + self.held_bytes())
 
     def stats(self) -> dict[str, Any]:
         stats = self._call("stats", self._quick_s)["stats"]

@@ -1,18 +1,19 @@
-"""Digests of arena memory, and the one thread that computes them.
+"""Digests of arena memory, and the snapshot manager's threads that compute them.
 
-    any thread ── submit(job) ──▶ worker thread: job() ──▶ a Future      xxh3 releases the GIL: others go on meanwhile
+The digest of an arena's data is the sum, modulo 2**128, of the xxh3-128 of its 1 MiB blocks, each seeded with its
+index. Blocks can therefore be digested in parallel and in any order, and the sum of unchanged blocks can be reused.
 
-One worker, because a second one would only fight over the same memory bandwidth. Does not know what an
-arena is. Invariant: a job that fails in a way its author did not foresee is a `fault`, which ends the process: a
-manager that can no longer digest must not look alive.
+Invariant: a job that fails in a way its author did not foresee is a `fault`, which ends the process: a manager that can
+no longer digest must not look alive.
 """
 
 from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from queue import PriorityQueue
 from typing import Any, Final, TypeVar
 
@@ -20,9 +21,10 @@ import xxhash
 
 from holdfast.proto.errors import HoldfastError
 
+from .parallel import map_spans, usable_cpus
+
 DIGEST_BYTES: Final = 16
-_CHUNK_BYTES: Final = 16 << 20
-"""A few milliseconds of work: how late an abandoned digest notices it."""
+DIGEST_BLOCK_BYTES: Final = 1 << 20
 _Result = TypeVar("_Result")
 
 
@@ -44,25 +46,86 @@ def from_hex(value: object) -> bytes:
         return b""
 
 
-def digest_while(data: memoryview, wanted: Callable[[], bool]) -> bytes | None:
-    """xxh3-128 of `data`; None as soon as `wanted()`, asked before each chunk, is false."""
-    state = xxhash.xxh3_128()
-    for start in range(0, data.nbytes, _CHUNK_BYTES):
-        if not wanted():
-            return None
-        state.update(data[start : start + _CHUNK_BYTES])
-    return state.digest()
+def block_count(nbytes: int) -> int:
+    """The number of digest blocks in `nbytes`; the last one may be short."""
+    return -(-nbytes // DIGEST_BLOCK_BYTES)
+
+
+def block_sum(data: memoryview, blocks: Iterable[int]) -> int:
+    """What these blocks contribute to the digest of `data`."""
+    size = DIGEST_BLOCK_BYTES
+    return sum(xxhash.xxh3_128_intdigest(data[block * size : (block + 1) * size], block) for block in blocks)
+
+
+def digest_from(total: int) -> bytes:
+    """The digest that a sum of blocks stands for."""
+    return (total % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES, "little")
+
+
+@dataclass(frozen=True, slots=True)
+class Prefix:
+    """The first `blocks` blocks of some data, and their sum."""
+
+    blocks: int = 0
+    digest: bytes = bytes(DIGEST_BYTES)
+
+    @property
+    def total(self) -> int:
+        """The digest as a term of a larger sum."""
+        return int.from_bytes(self.digest, "little")
+
+
+NO_PREFIX: Final = Prefix()
+
+
+def digest_while(data: memoryview, wanted: Callable[[], bool], known: Prefix = NO_PREFIX) -> bytes | None:
+    """The digest of `data`, computed in parallel; None if `wanted()`, called before each block, turns false.
+
+    The blocks of `known` are not read.
+    """
+
+    def add(span: range) -> int | None:
+        total = 0
+        for block in span:
+            if not wanted():
+                return None
+            total += block_sum(data, (block,))
+        return total
+
+    parts = map_spans(add, range(known.blocks, block_count(data.nbytes)))
+    return None if None in parts else digest_from(known.total + sum(filter(None, parts)))
+
+
+class RunningDigest:
+    """The digest of data that is visited in any order. Each block is read once."""
+
+    def __init__(self, data: memoryview) -> None:
+        self._data = data
+        self._left = set(range(block_count(data.nbytes)))
+        self._total = 0
+
+    def add(self, start: int, stop: int) -> None:
+        """Digest the blocks that overlap bytes [start, stop)."""
+        blocks = [block for block in range(start // DIGEST_BLOCK_BYTES, block_count(stop)) if block in self._left]
+        self._left.difference_update(blocks)
+        self._total += block_sum(self._data, blocks)
+
+    def digest(self) -> bytes:
+        """Digest the remaining blocks and return the digest of all data."""
+        self.add(0, self._data.nbytes)
+        return digest_from(self._total)
 
 
 class DigestWorker:
-    """One daemon thread with a queue of jobs."""
+    """A queue of jobs, and one daemon thread for each usable CPU."""
 
     def __init__(self, on_fault: Callable[[], None]) -> None:
         self.fault: BaseException | None = None
         self._on_fault = on_fault
         self._order = itertools.count()
         self._jobs: PriorityQueue[tuple[bool, int, Callable[[], Any], Future[Any]]] = PriorityQueue()
-        threading.Thread(target=self._run, name="smp-worker", daemon=True).start()
+        for _ in range(usable_cpus()):
+            threading.Thread(target=self._run, name="smp-worker", daemon=True).start()
 
     def submit(self, job: Callable[[], _Result], *, urgent: bool = False) -> Future[_Result]:
         """Run `job` when its turn comes. Urgent ones go first."""

@@ -122,6 +122,9 @@ class Manager:
             "seal": (("protector",), self._seal),
             "open": (ROLES, self._open),
             "corrupt": (ROLES, self._corrupt),
+            "verified": (("rank",), self._verified),
+            "verify": (ROLES, self._verify),
+            "size": (ROLES, lambda call: {"nbytes": self._store(call).nbytes()}),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
             "stats": (ROLES, self._stats),
@@ -167,6 +170,14 @@ class Manager:
         role = call.caller["role"]
         log.warning("corrupt? said a %s: slot=%d half=%d step=%d marked=%s", role, slot, half, step, marked)
         return {"marked": marked}
+
+    def _verified(self, call: Call) -> dict[str, Any]:
+        self._store(call).verified(*_place(call), call.integer("fill"))
+        return {}
+
+    def _verify(self, call: Call) -> dict[str, Any]:
+        self._store(call).verify(*_place(call), call.integer("fill"), call.integer("since_ns"))
+        return {}
 
     def _adopt(self, call: Call) -> dict[str, Any]:
         adopted = self._store(call).adopt(*_place(call), call.channel.take_fd(), digest=self._alone(call))

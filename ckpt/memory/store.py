@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -26,7 +27,7 @@ from typing import Any
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from .arena import HEADER_BYTES, RESTORABLE, HalfState
-from .digest import DigestWorker
+from .digest import DigestWorker, digest_while
 from .memfd import MappedHalf, create, is_sealed, read_only
 
 
@@ -37,6 +38,10 @@ class _Held:
     mapped: MappedHalf
     users: int = 0
     retired: bool = False
+    digesting: threading.Lock = field(default_factory=threading.Lock)
+    """Held during a pass over the data, so that concurrent requests share one pass."""
+    verified: tuple[int, int] = (-1, 0)
+    """The fill that was last found intact, and when (time.monotonic_ns)."""
 
 
 @dataclass(slots=True)
@@ -48,6 +53,8 @@ class Counters:
     sealed: int = 0
     corrupt: int = 0
     digested_bytes: int = 0
+    verified: int = 0
+    """Passes over a half that the manager made for readers."""
 
 
 @dataclass(slots=True)
@@ -61,6 +68,7 @@ class ArenaStore:
     version: int = 1
     """Rises with each change that the manager sees: what watch() waits for."""
     _held: dict[tuple[int, int], _Held] = field(default_factory=dict)
+    _creating: threading.Lock = field(default_factory=threading.Lock)
 
     # ---- ranks --------------------------------------------------------------------------------------------
 
@@ -71,8 +79,10 @@ class ArenaStore:
         """
         try:
             fd = self._existing(slot, half, nbytes)
-            # One after the other: each looks how much room there is.
-            return fd if fd >= 0 else self.worker.submit(lambda: self._create(slot, half, nbytes)).result()
+            if fd >= 0:
+                return fd
+            with self._creating:  # one at a time: each checks how much memory is left
+                return self._create(slot, half, nbytes)
         except OSError as error:
             self.counters.refused += 1
             raise SnapshotError("no memory for a snapshot", needed_bytes=nbytes, reason=str(error)) from error
@@ -195,7 +205,7 @@ class ArenaStore:
 
             def wrong() -> bool:
                 try:
-                    mine.read()
+                    mine.verify_extra(mine.read())
                     mine.verify()
                 except SnapshotError as error:
                     return isinstance(error, SnapshotCorrupt)
@@ -203,11 +213,45 @@ class ArenaStore:
 
             if not self.worker.submit(wrong, urgent=True).result():
                 return False
-            with self.changed:
-                self.counters.corrupt += not mine.judged(fill, HalfState.CORRUPT)
-                mine.condemn(fill)
-                self._change()
+            self._condemn(held, fill)
             return True
+
+    def verified(self, slot: int, half: int, fill: int) -> None:
+        """A reader has found all data of `fill` intact."""
+        with self._use(slot, half) as held:
+            held.verified = fill, time.monotonic_ns()
+
+    def verify(self, slot: int, half: int, fill: int, since_ns: int) -> None:
+        """Verify `fill`, unless a reader or this manager has found it intact after `since_ns`.
+
+        Raises SnapshotCorrupt or SnapshotIncomplete.
+        """
+        with self._use(slot, half) as held, held.digesting:
+            mine = held.mapped.half
+
+            def needed() -> bool:
+                return held.verified[0] != fill or held.verified[1] < since_ns
+
+            def digest() -> bytes | None:
+                found = digest_while(mine.data(), lambda: needed() and mine.holds(fill))
+                return found if needed() else mine.sealed_digest()  # a reader finished first
+
+            if not mine.holds(fill):
+                raise SnapshotIncomplete("the half was overwritten while it was read", slot=slot, half=half)
+            try:
+                mine.verify(digest)
+            except SnapshotCorrupt:
+                self._condemn(held, fill)
+                raise
+            if needed():
+                self.counters.verified += 1
+                held.verified = fill, time.monotonic_ns()
+
+    def _condemn(self, held: _Held, fill: int) -> None:
+        with self.changed:
+            self.counters.corrupt += not held.mapped.half.judged(fill, HalfState.CORRUPT)
+            held.mapped.half.condemn(fill)
+            self._change()
 
     # ---- the protector ------------------------------------------------------------------------------------
 
@@ -276,7 +320,7 @@ class ArenaStore:
 
     def _judge(self, slot: int, half: int) -> None:
         """Digest what is COPIED there, and store the verdict. In the worker."""
-        with self._use(slot, half) as held:
+        with self._use(slot, half) as held, held.digesting:
             mine = held.mapped.half
             judged = mine.judge()
             if judged is None:

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from ..memory.deadlines import allowance_s
 from ..rpc import Client, FrameLimits
 from .options import BLOCK_BYTES
 from .page import NO_DUTY, ProtectedPage
@@ -28,7 +29,6 @@ PARITY_SLOT: Final = (1 << 20) - 1
 """The pseudo-slot of the snapshot manager in which a host's parity lies."""
 LIMITS: Final = FrameLimits(4 << 20, BLOCK_BYTES)
 """A placement of 128 hosts, and a status of its stripes, fit in a header; a block of parity is a payload."""
-RESERVE_BYTES_PER_S: Final = 100_000_000
 _GRACE_S: Final = 2.0
 """How much later than the protector's own deadline a caller gives up on its answer."""
 
@@ -72,7 +72,7 @@ class ProtectorClient(Client):
         `me`: this host's number, if no topology() has told it yet.
         """
         nbytes = sum(slot.nbytes for slot in placement.slots) * 2
-        wait_s = self._timeout_s + nbytes / RESERVE_BYTES_PER_S
+        wait_s = self._timeout_s + allowance_s(nbytes)
         return int(self._call("reserve", wait_s, placement=placement.to_json(), me=me)["nbytes"])
 
     def rebuild(

@@ -6,7 +6,8 @@
     stripes whose encoder does not deliver: fetched and computed here, the own row only
     local stripes: the own row, from what a rank of this host delivered (replicas.py); else fetched, likewise
 
-One thread. What fails is tried again at the next change; training never waits. Invariants:
+Stripes are encoded one after the other, the blocks of a large stripe by several threads. What fails is tried again at
+the next change; training never waits. Invariants:
 
 * every block that goes into parity was checked against the seal record that is kept beside it;
 * data that was overwritten meanwhile ends the attempt: rows of two steps never meet in a fill.
@@ -14,6 +15,7 @@ One thread. What fails is tried again at the next change; training never waits. 
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -23,6 +25,7 @@ from typing import Final
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
+from ..memory.parallel import map_spans
 from ..rpc import Channel
 from .changes import ChangeCounter
 from .options import BLOCK_BYTES, ProtectorOptions
@@ -291,21 +294,31 @@ class _StripeEncoder:
 
     def run(self, only: int | None) -> None:
         """Compute all rows and push those of other hosts; or the row `only`, which is ours."""
+        rows = range(self._placement.m) if only is None else range(only, only + 1)
+        blocks = range(blocks_of(self._placement.chunk))
+        dropped = set().union(*map_spans(lambda span: self._encode(rows, span), blocks))
+        for row in rows:
+            if self._stripe.parity[row] == self._sources.me():
+                self._store.complete(*self._chunk(row))
+            elif row not in dropped:
+                with contextlib.closing(self._pusher(row)) as pusher:
+                    pusher.finish()
+
+    def _encode(self, rows: range, blocks: range) -> set[int]:
+        """Compute and hand out these blocks. Returns the rows whose host did not take all of them."""
         from . import erasure
 
         code = erasure.Code(self._placement.k, self._placement.m)
-        rows = range(code.m) if only is None else (only,)
         room = {row: memoryview(bytearray(BLOCK_BYTES)) for row in rows}
-        me, lengths = self._sources.me(), {s.index: s.blocks.stop - s.blocks.start for s in self._shards}
-        targets = {row: host for row, host in enumerate(self._stripe.parity) if row in rows}
-        pushers = {row: _Pusher(self._sources, host, self._where(row)) for row, host in targets.items() if host != me}
-        named = {"stripe": self._stripe.number, "step": self._step}
+        lengths = {shard.index: shard.blocks.stop - shard.blocks.start for shard in self._shards}
+        pushers = {row: self._pusher(row) for row in rows if self._stripe.parity[row] != self._sources.me()}
+        named, chunk = {"stripe": self._stripe.number, "step": self._step}, self._placement.chunk
         reader = StripeReader(
-            self._sources, self._shards, k=code.k, chunk=self._placement.chunk, lengths=lengths, named=named
+            self._sources, self._shards, k=code.k, chunk=chunk, lengths=lengths, named=named, until=blocks.stop
         )
         try:
             with reader:
-                for block in range(blocks_of(self._placement.chunk)):
+                for block in blocks:
                     size = reader.size(block)
                     have = reader.read(block)
                     parity = [room[row][:size] if row in rows else None for row in range(code.m)]
@@ -314,14 +327,13 @@ class _StripeEncoder:
                     for row in rows:
                         self._hand_out(row, block * BLOCK_BYTES, room[row][:size], pushers.get(row))
                     self._encoder.counters.encoded_bytes += size * len(self._shards)
-            for row in rows:
-                if row in pushers:
-                    pushers[row].finish()
-                else:
-                    self._store.complete(*self._chunk(row))
+            return {row for row, pusher in pushers.items() if not pusher.flush()}
         finally:
             for pusher in pushers.values():
                 pusher.close()
+
+    def _pusher(self, row: int) -> _Pusher:
+        return _Pusher(self._sources, self._stripe.parity[row], self._where(row))
 
     def _hand_out(self, row: int, offset: int, data: memoryview, pusher: _Pusher | None) -> None:
         if pusher is not None:
@@ -369,8 +381,13 @@ class _Pusher:
         digest = digest_of_block(data).hex()
         self._do({"op": "write", **self._where, "offset": offset, "digest": digest}, data)
 
+    def flush(self) -> bool:
+        """Wait for the outstanding answers. Returns whether the host took every block."""
+        self._settle(0)
+        return not self._dropped
+
     def finish(self) -> None:
-        """All blocks are pushed. Said only when each was taken: the peer does not count them."""
+        """Report the row as complete, unless a block was refused: the host does not count them."""
         self._settle(0)
         self._do({"op": "written", **self._where}, b"")
         self._settle(0)

@@ -21,7 +21,7 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomp
 
 from ..memory.arena import RESTORABLE, Half, HalfState, HeaderWord
 from ..memory.client import HalfInfo, SmpClient
-from ..memory.digest import digest_of
+from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
 from ..rpc import WIDE
 from .changes import ChangeCounter
@@ -47,6 +47,8 @@ class LocalHalf:
     record: SealRecord | None = None
     tail: bytes = b""
     table: Table | None = None
+    frozen: Prefix = NO_PREFIX
+    """The frozen blocks of the fill that `record` describes."""
     tried: int = -2
     """The placement under which a record could not be made."""
 
@@ -181,6 +183,8 @@ class Local:
             record, tail, table = self._measure(held, placement)
         except SnapshotCorrupt as error:
             held.tried = number
+            if not held.current():  # overwritten while it was read
+                return
             log.warning("slot %d half %d step %d is not what was sealed: %s", *held.key, held.step, error)
             with contextlib.suppress(SnapshotIncomplete):  # it is gone by now
                 self.client.corrupt(*held.key, held.step)
@@ -208,7 +212,12 @@ class Local:
             number = placement.number if placement is not None else -1
             chunks = [chunk for s in placement.stripes for chunk in s.data] if placement is not None else []
             ranges = cut([(c.start, c.stop) for c in chunks if c.slot == held.slot], image_end - HEADER_BYTES)
-        found, digest = measure(half.memory, ranges, first=HEADER_BYTES, data_bytes=data_bytes)
+        held.frozen = frozen = half.frozen()
+        same = (other.record for other in self.all() if other.slot == held.slot and other.frozen == frozen)
+        earlier = next((record.chunks for record in same if record is not None and frozen.blocks), ())
+        found, digest = measure(
+            half.memory, ranges, first=HEADER_BYTES, data_bytes=data_bytes, frozen=frozen, earlier=earlier
+        )
         tail = bytes(half.memory[image_end : offset + length])
         if not self.client.seal(*held.key, held.memory, held.fill, bytes.fromhex(digest)):
             if held.current():

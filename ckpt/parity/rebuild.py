@@ -22,12 +22,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-import xxhash
-
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..memory.arena import Half, arena_bytes
 from ..memory.client import HalfInfo, SmpClient
+from ..memory.digest import DIGEST_BLOCK_BYTES, RunningDigest
 from ..memory.table import HEADER_BYTES, Table
 from ..pages import populate
 from .client import Rebuilt
@@ -61,10 +60,10 @@ class _Target:
     memory: int
     """Its number."""
     sealed: Sealed
+    whole: RunningDigest
     done: int = 0
     """Image bytes that are right, from the first on."""
     _mapped: int = 0
-    _whole: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
 
     def room(self, start: int, stop: int) -> memoryview:
         """Bytes of the image, to be stored to."""
@@ -75,16 +74,8 @@ class _Target:
 
     def right(self, stop: int) -> None:
         """All bytes up to `stop` have the digests of their blocks."""
-        end = min(stop, self.sealed.record.data_bytes)
-        if self.done < end:
-            self._whole.update(self.half.memory[HEADER_BYTES + self.done : HEADER_BYTES + end])
+        self.whole.add(self.done, stop - stop % DIGEST_BLOCK_BYTES)
         self.done = stop
-
-    def digest(self) -> bytes:
-        """Of all data, once the image is whole: what lies behind the image included."""
-        record = self.sealed.record
-        self._whole.update(self.half.memory[record.image_end : HEADER_BYTES + record.data_bytes])
-        return self._whole.digest()
 
 
 @dataclass(slots=True)
@@ -303,12 +294,12 @@ class SlotRebuild:
         # What lies in no stripe: entries behind the image, up to the table.
         extra = sealed.tail[: record.table_offset - record.image_end]
         mine.memory[record.image_end : record.table_offset] = extra
-        self._target = _Target(mine, half, number, sealed)
+        self._target = _Target(mine, half, number, sealed, RunningDigest(mine.data()))
         return self._target
 
     def _seal(self, target: _Target) -> None:
         """Compare it with the record, finish it, and have it sealed."""
-        half, digest, wanted = target.half, target.digest(), target.sealed.record.data_digest
+        half, digest, wanted = target.half, target.whole.digest(), target.sealed.record.data_digest
         if digest.hex() == wanted:
             half.finish()
             if self.client.seal(self.slot, target.index, target.memory, half.peek()[2], digest):

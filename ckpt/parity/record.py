@@ -1,4 +1,4 @@
-"""The seal record: what a sealed half is, in a few hundred bytes and eight more for each block. Pure.
+"""The seal record: what a sealed half is, in a few hundred bytes and eight more for each block.
 
     image  = bytes [4096, image_end) of the arena: in stripes       tail = [image_end, end of the table): mirrored
     chunks = ranges of the image, each with the xxh3-64 of its 1 MiB blocks (the last one short)
@@ -11,15 +11,16 @@ that, whoever wrote it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import xxhash
 
-from holdfast.proto.errors import ProtocolViolation, SnapshotError
+from holdfast.proto.errors import ProtocolViolation, SnapshotCorrupt, SnapshotError
 
-from ..memory.digest import from_hex
+from ..memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_count, block_sum, digest_from, from_hex
+from ..memory.parallel import map_spans
 from ..memory.table import HEADER_BYTES, Table
 from .options import BLOCK_BYTES
 
@@ -183,23 +184,46 @@ def cut(ranges: Iterable[tuple[int, int]], image_bytes: int) -> list[tuple[int, 
 
 
 def measure(
-    data: memoryview, ranges: Iterable[tuple[int, int]], *, first: int, data_bytes: int
+    data: memoryview,
+    ranges: Iterable[tuple[int, int]],
+    *,
+    first: int,
+    data_bytes: int,
+    frozen: Prefix = NO_PREFIX,
+    earlier: Sequence[BlockDigests] = (),
 ) -> tuple[tuple[BlockDigests, ...], str]:
-    """Digests of the blocks of each range, and of all data, in one pass: each block is in the cache for both.
+    """Digests of the blocks of each range, and of all data, in one parallel pass: a block is in the cache for both.
 
-    `data` is the whole arena; ranges count from `first`, where the data begins.
+    Args:
+        data: The whole arena.
+        ranges: Counted from `first`, where the data begins.
+        frozen: The leading blocks whose digest the writer supplied.
+        earlier: The result for another fill with the same `frozen`. Those blocks are then not read again.
+
+    Raises:
+        SnapshotCorrupt: The frozen blocks were read and do not have the writer's digest.
     """
-    whole = xxhash.xxh3_128()
-    position, end = first, first + data_bytes
-    chunks = []
-    for start, stop in ranges:
-        digests = bytearray()
-        for block_start in range(start, stop, BLOCK_BYTES):
-            block_stop = first + min(block_start + BLOCK_BYTES, stop)
-            digests += digest_of_block(data[first + block_start : block_stop])
-            whole.update(data[position : min(block_stop, end)])
-            position = max(position, min(block_stop, end))
-        chunks.append(BlockDigests(start, stop, bytes(digests)))
-    for start in range(position, end, BLOCK_BYTES):
-        whole.update(data[start : min(start + BLOCK_BYTES, end)])
-    return tuple(chunks), whole.hexdigest()
+    image, whole = data[first:], data[first : first + data_bytes]
+    skipped = frozen.blocks if earlier else 0
+    known = {(start, stop): one.digest(block) for one in earlier for block, start, stop in one.spans()}
+    known = {span: digest for span, digest in known.items() if span[1] <= skipped * DIGEST_BLOCK_BYTES}
+    chunks = [BlockDigests(start, stop, b"") for start, stop in ranges]
+    starting: dict[int, list[tuple[int, int]]] = {}
+    for _, start, stop in (span for chunk in chunks for span in chunk.spans() if span[1:] not in known):
+        starting.setdefault(max(skipped, start // DIGEST_BLOCK_BYTES), []).append((start, stop))
+    count = block_count(data_bytes)
+
+    def visit(blocks: range) -> list[int]:
+        sums = []
+        for block in blocks:
+            sums.append(block_sum(whole, (block,)) if block < count else 0)
+            for start, stop in starting.get(block, ()):
+                known[start, stop] = digest_of_block(image[start:stop])
+        return sums
+
+    parts = map_spans(visit, range(skipped, max(count, max(starting, default=-1) + 1)))
+    sums = [one for part in parts for one in part]
+    if not skipped and digest_from(sum(sums[: frozen.blocks])) != frozen.digest:
+        raise SnapshotCorrupt("frozen weights changed in the snapshot after they were copied")
+    found = (BlockDigests(one.start, one.stop, b"".join(known[span[1:]] for span in one.spans())) for one in chunks)
+    return tuple(found), digest_from(sum(sums) + (frozen.total if skipped else 0)).hex()

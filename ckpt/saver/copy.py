@@ -23,7 +23,7 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomp
 from ..memory import metadata as blob
 from ..memory.arena import Half, HalfState, HeaderWord
 from ..memory.client import HalfInfo, SmpClient
-from ..memory.digest import digest_of
+from ..memory.digest import digest_of, digest_while
 from ..memory.memfd import RESERVE_BYTES, room
 from ..memory.metadata import unmarked
 from ..memory.table import HEADER_BYTES, ArenaEntry
@@ -110,7 +110,7 @@ def _take(client: SmpClient, held: HalfInfo) -> Taken:
                 for at in range(0, nbytes, _CHUNK_BYTES):
                     stop = min(at + _CHUNK_BYTES, nbytes)
                     ours[at:stop] = half.memory[start + at : start + stop]
-                found = digest_of(ours[:nbytes])
+                found = digest_while(ours[:nbytes], lambda: True)
             sealed = _seal(half, held)
             half.confirm(table)
             if sealed is not None and found != sealed:

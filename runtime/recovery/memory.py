@@ -4,22 +4,29 @@
     same plan         the halves of the owner and its peers, as they lie in the arenas
     another plan      of all halves what the owner wants, by unit, tensor and range; what is no tensor by remap.py
 
-Not here: which step and rung that is (decide.py), how halves are filled (snapshot.py). Invariants: what is loaded was
-sealed, and did not change meanwhile; an owner whose state was not put in place whole has none.
+A rank digests each tensor of its own snapshot just before the owner copies it, so the copy reads from the cache. For
+the snapshots of other ranks it asks the manager, which knows whether another process of the host has just verified
+them. Metadata is verified before the owner sees it, because loading it runs user code.
+
+Not here: which step and rung that is (decide.py), how halves are filled (snapshot.py). Invariant: restore() returns
+only if all loaded data was verified and did not change meanwhile; otherwise the owner is left without a state.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
 
-from holdfast.ckpt.memory.client import HalfInfo
+from holdfast.ckpt.memory.client import HalfInfo, SmpClient
+from holdfast.ckpt.memory.digest import RunningDigest
 from holdfast.ckpt.memory.memfd import MappedHalf
-from holdfast.ckpt.memory.table import ArenaEntry
+from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
@@ -28,9 +35,9 @@ from holdfast.proto.messages import Fetched, Form
 from holdfast.proto.plan import Partition
 
 from ..arenas import tensor_of
-from ..owner import MODEL_STATES, StateOwner, Tensors, mark_of
+from ..owner import MODEL_STATES, StateOwner, mark_of
 from ..snapshot import Snapshots
-from .assemble import Keeper, Pieces, old_of
+from .assemble import Keeper, Pieces, Region, old_of
 from .rejoin import Session
 from .remap import compose, wanted
 
@@ -68,14 +75,16 @@ class Memory:
             rung = made if rung == "parity" else rung
         with ExitStack() as opened:
             try:
+                since_ns = time.monotonic_ns()
                 halves, tensors, metadata = self._read(kept, formed.kept.number, opened)
-                owner.load(step, tensors, over(metadata))
-                for half in halves:
-                    half.confirm()
+                try:
+                    owner.load(step, tensors, over(metadata))
+                finally:  # if load() fails because of damaged data, the damage is the error to report
+                    self._verify_loaded(halves, since_ns)
             except SnapshotError:
                 owner.forget()  # what is in place now may be of two steps
                 raise
-        return [Fetched(rung, sum(tensor.nbytes for tensor in tensors.values()), len(tensors))]
+        return [Fetched(rung, tensors.nbytes, len(tensors))]
 
     def fill(self, step: int, wished: Mapping[str, torch.Tensor]) -> list[str]:
         """Put weights and buffers after `step` in place, by name, whoever kept them; those that are not here."""
@@ -89,6 +98,9 @@ class Memory:
                 pieces = Pieces(halves)
                 for name, state in pieces.names():
                     if name in wished and state in MODEL_STATES:
+                        for keeper, _, _ in pieces.parts(name, state, None):
+                            assert isinstance(keeper, Snapshot)
+                            keeper.verify()
                         wished[name].detach().copy_(pieces.read(name, state, None))
                         lost.pop(name, None)
         except (PeerLost, SnapshotError) as error:
@@ -124,7 +136,7 @@ class Memory:
         self._session.lease.renew(Phase.RECOVERING)
         return rung
 
-    def _read(self, step: int, partition: int, opened: ExitStack) -> tuple[Sequence[Snapshot], Tensors, Any]:
+    def _read(self, step: int, partition: int, opened: ExitStack) -> tuple[Sequence[Snapshot], _LazyTensors, Any]:
         """The owner's state after `step`: tensors that lie in one piece are views of the arenas. And where it was."""
         owner, where = self._owner, dict(self._where(step, partition))
         peers, mark = owner.peers(), mark_of(owner)
@@ -144,7 +156,8 @@ class Memory:
             halves.sort(key=lambda half: (old.of_another_replica(half.slot, own["origin"]), half.slot))
             pieces = Pieces(halves)
             wished, metadata = wanted(owner.entries(), own, old), compose(owner, old, pieces.copy)
-        return halves, {key: pieces.read(*key, owner.region(*key, pieces.shape(*key))) for key in wished}, metadata
+        regions = {key: owner.region(*key, pieces.shape(*key)) for key in wished}
+        return halves, _LazyTensors(pieces, regions, partial(self._session.lease.renew, Phase.RECOVERING)), metadata
 
     def _where(self, step: int, partition: int) -> list[tuple[int, int]]:
         """(slot, half) of all that this host holds of that step, as it was kept under that partition."""
@@ -152,36 +165,79 @@ class Memory:
         return [(half.slot, half.half) for half in listed if _kept(half, step) and half.partition == partition]
 
     def _open(self, slot: int, index: int, step: int, opened: ExitStack) -> Snapshot:
-        self._session.lease.renew(Phase.RECOVERING)  # a big state takes a while, slot by slot
-        mapped = opened.enter_context(self._snapshots.connect().open(slot, index))
-        return Snapshot(mapped, step, self._verify)
-
-    def _verify(self, half: Snapshot) -> None:
+        client = self._snapshots.connect()
+        self._session.lease.renew(Phase.WAITING)  # the manager may have to seal it first; its deadline bounds that
+        mapped = opened.enter_context(client.open(slot, index))
         self._session.lease.renew(Phase.RECOVERING)
+        return Snapshot(mapped, step, client, digests=slot == self._slot)
+
+    def _verify_loaded(self, halves: Sequence[Snapshot], since_ns: int) -> None:
+        """Verify every snapshot that was read from. This rank's own comes first: other ranks rely on its result."""
+        self._session.lease.renew(Phase.WAITING)
         try:
-            half.mapped.half.verify()
-        except SnapshotCorrupt:
-            self._snapshots.connect().corrupt(half.slot, half.mapped.index, half.table.step)
+            for half in sorted(halves, key=lambda half: half.slot != self._slot):
+                if half.was_read:
+                    half.verify(since_ns)
+        except PeerLost:
+            self._owner.forget()  # without the manager, what was loaded stays unverified
             raise
+        finally:
+            self._session.lease.renew(Phase.RECOVERING)
+        for half in halves:
+            half.confirm()
 
 
 def _kept(half: HalfInfo, step: int) -> bool:
     return half.step == step and half.whole and half.slot != PARITY_SLOT
 
 
-class Snapshot(Keeper):
-    """A half that is being read. It is verified before anything of it is given out."""
+class _LazyTensors(Mapping[tuple[str, str], torch.Tensor]):
+    """Reads each tensor when it is looked up. Raises SnapshotIncomplete at construction if one is missing."""
 
-    def __init__(self, mapped: MappedHalf, step: int, verify: Callable[[Snapshot], None]) -> None:
+    def __init__(self, pieces: Pieces, regions: Mapping[tuple[str, str], Region], progress: Callable[[], None]) -> None:
+        self._pieces, self._regions, self._progress = pieces, regions, progress
+        self.nbytes = sum(part.nbytes for key, region in regions.items() for _, _, part in pieces.parts(*key, region))
+
+    def __getitem__(self, key: tuple[str, str]) -> torch.Tensor:
+        self._progress()
+        return self._pieces.read(*key, self._regions[key])
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._regions
+
+    def __iter__(self) -> Iterator[tuple[str, str]]:
+        return iter(self._regions)
+
+    def __len__(self) -> int:
+        return len(self._regions)
+
+
+class Snapshot(Keeper):
+    """A half that is being read. Its weights and optimizer state must not be trained from before verify() returns."""
+
+    def __init__(self, mapped: MappedHalf, step: int, client: SmpClient, *, digests: bool) -> None:
+        """`digests`: this process digests the data as it is read; otherwise verify() asks the manager."""
         self.mapped, self.table = mapped, mapped.half.read(step)
         super().__init__(mapped.slot, self.table.entries, self.table.metadata)
-        self._verify: Callable[[Snapshot], None] | None = verify
+        self.was_read = False
+        self._client = client
+        self._running = RunningDigest(mapped.half.data()) if digests else None
+        self._verified = self._extra_verified = False
 
-    def verify(self) -> None:
-        """Raise SnapshotCorrupt unless it has the digest that it was sealed with."""
-        if self._verify is not None:
-            self._verify(self)
-            self._verify = None
+    def verify(self, since_ns: int | None = None) -> None:
+        """Raise SnapshotCorrupt unless the data has its sealed digest.
+
+        `since_ns`: a verification by another process after this time counts; by default only a new one does.
+        """
+        if self._verified:
+            return
+        where = self.slot, self.mapped.index, self.table.fill
+        if self._running is None:
+            self._client.verify(*where, time.monotonic_ns() if since_ns is None else since_ns)
+        else:
+            self._check(partial(self.mapped.half.verify, self._running.digest))
+            self._client.verified(*where)
+        self._verified = True
 
     def confirm(self) -> None:
         """Raise SnapshotIncomplete if it was overwritten meanwhile."""
@@ -190,6 +246,18 @@ class Snapshot(Keeper):
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
         """See Keeper."""
         assert isinstance(piece, ArenaEntry)
-        self.verify()
+        if piece.state == "extra" and not self._extra_verified:
+            self._check(partial(self.mapped.half.verify_extra, self.table))
+            self._extra_verified = True
+        self.was_read = True
+        if self._running is not None:
+            self._running.add(piece.offset - HEADER_BYTES, piece.offset - HEADER_BYTES + piece.nbytes)
         flat = tensor_of(self.mapped.half.view(piece), piece.dtype, (piece.stop - piece.start,))
         return flat[part.start - piece.start : part.stop - piece.start]
+
+    def _check(self, check: Callable[[], None]) -> None:
+        try:
+            check()
+        except SnapshotCorrupt:
+            self._client.corrupt(self.slot, self.mapped.index, self.table.step)
+            raise

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes, layout
-from holdfast.ckpt.memory.digest import digest_of, digest_while
+from holdfast.ckpt.memory.digest import Prefix, digest_while
 from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedHalf, Room, create, is_sealed, read_only, room
 from holdfast.ckpt.memory.table import Table
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
@@ -240,10 +240,10 @@ def test_a_half_that_is_begun_again_while_it_is_digested_gets_no_verdict() -> No
     write(rank, 4)
 
     class Slow(Half):
-        def _data(self) -> memoryview:
+        def data(self) -> memoryview:
             if rank.state is HalfState.COPIED:
                 rank.begin(6, PLAN, 2, ENTRIES, META)
-            return super()._data()
+            return super().data()
 
     assert Slow(buffer, "job").judge() is None
 
@@ -255,8 +255,8 @@ def test_a_half_that_is_begun_again_after_its_last_byte_was_digested_gets_no_ver
     rank = Half(buffer, "job")
     write(rank, 4)
 
-    def slow(data: memoryview, wanted: Callable[[], bool]) -> bytes | None:
-        digest = digest_while(data, wanted)
+    def slow(data: memoryview, wanted: Callable[[], bool], known: Prefix) -> bytes | None:
+        digest = digest_while(data, wanted, known)
         rank.begin(6, PLAN, 2, ENTRIES, META)
         return digest
 
@@ -279,7 +279,7 @@ def test_a_digest_is_stored_once_so_that_a_later_flip_stays_visible() -> None:
     buffer[4100] ^= 1
     half = Half(buffer, "job")
     assert half.judge() is None
-    half.seal(1, digest_of(buffer[4096 : layout(ENTRIES)[1]]))
+    half.seal(1, digest_while(half.data(), lambda: True))
     with pytest.raises(SnapshotCorrupt, match="not what was sealed"):
         half.verify()
 

@@ -123,7 +123,9 @@ def test_one_pass_gives_the_digests_of_all_blocks_and_of_all_data() -> None:
     ranges = [(0, BLOCK_BYTES + 5), (BLOCK_BYTES + 5, 2 * BLOCK_BYTES), (2 * BLOCK_BYTES, 3 * BLOCK_BYTES + 100)]
     for data_bytes in (3 * BLOCK_BYTES + 777, 3 * BLOCK_BYTES + 60, 10, 0):
         chunks, whole = measure(data, ranges, first=4096, data_bytes=data_bytes)
-        assert whole == xxhash.xxh3_128_hexdigest(data[4096 : 4096 + data_bytes])
+        blocks = [data[4096:][:data_bytes][at : at + BLOCK_BYTES] for at in range(0, data_bytes, BLOCK_BYTES)]
+        total = sum(xxhash.xxh3_128_intdigest(block, seed) for seed, block in enumerate(blocks))
+        assert whole == (total % (1 << 128)).to_bytes(16, "little").hex()
     for chunk, (start, stop) in zip(chunks, ranges, strict=True):
         assert blocks_of(stop - start) * 8 == len(chunk.digests)
         for block, first, last in chunk.spans():
