@@ -6,7 +6,10 @@
     due        step from which on a checkpoint is wanted: the first one kept since is the saver's until it is copied
 
     two halves    ── protected == sealed ──▶ the other half is free
-    of every rank ── protected < sealed  ──▶ both are needed: this snapshot is left out, and counted
+    of every rank ── protected < sealed  ──▶ both are needed: this snapshot goes to a spare buffer
+
+Spares serve only to recover from the loss of a process. Parity is never computed from them and the barrier does not
+count them, so the rules for the halves hold whether or not a rank has memory for spares.
 
 All ranks decide from the same numbers, so they leave out the same snapshots. If each went by its own halves, two ranks
 could skip every second snapshot in turn, and no step would be held by both. The rules are functions; SaverReservation
@@ -18,9 +21,10 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
+from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -29,7 +33,7 @@ from holdfast.proto.recovery.durability import Durability, needed, reserved
 log = logging.getLogger(__name__)
 
 HOLD_NS: Final = 60_000_000_000
-"""Longest that snapshots are left out for a saver that copies: 60 GB, on a slow and busy host."""
+"""Longest that snapshots are left out for a saver that copies, before the allowance for the state's size."""
 SILENT_NS: Final = 3_000_000_000
 """A saver that lives beats twice a second; nothing is kept for one that does not."""
 
@@ -43,6 +47,17 @@ def choose(steps: Sequence[int], step: int, durability: Durability, *, must: boo
     if half is None or must or steps[half] == NO_STEP:
         return half
     return None if steps[half] == reserved(steps, durability) else half
+
+
+def choose_spare(spares: Mapping[int, int], durability: Durability) -> int | None:
+    """The spare for a snapshot that got no half; None if there is none, or if parity is not the reason.
+
+    `spares`: the step in each one. The first is reused unless it holds the newest step, so the second is allocated only
+    when consecutive snapshots get no half.
+    """
+    if not durability.placement or durability.protected >= durability.sealed:
+        return None
+    return min(spares, key=lambda spare: (max(spares[spare], durability.sealed), spare), default=None)
 
 
 def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], sealed: int) -> int | None:
@@ -59,9 +74,9 @@ def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], 
     return min(others)[1] if others else None
 
 
-def patient(*, beat_age_ns: int, held_ns: int) -> bool:
-    """Whether a half is still kept for the saver, which beat so long ago, since it was wanted."""
-    return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS
+def patient(*, beat_age_ns: int, held_ns: int, nbytes: int = 0) -> bool:
+    """Whether a half is still kept for the saver, which beat so long ago and has `nbytes` to copy."""
+    return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS + allowance_s(nbytes) * 1e9
 
 
 def choose_half(steps: Sequence[int], keep: int) -> int:
@@ -98,7 +113,7 @@ class SaverReservation:
             except ConfigError as error:
                 log.warning("no checkpoints: %s", error)
 
-    def due(self, steps: Sequence[int]) -> int:
+    def due(self, steps: Sequence[int], nbytes: int = 0) -> int:
         """From which step on a checkpoint is wanted; NO_STEP for none, or if `steps` were held for it long enough."""
         if self._page is None:
             return NO_STEP
@@ -108,7 +123,7 @@ class SaverReservation:
         if max(steps) < due or self._since[0] != due:
             self._since = (due, now_ns)
         beat_age_ns, held_ns = now_ns - self._page.beat_ns, now_ns - self._since[1]
-        return due if patient(beat_age_ns=beat_age_ns, held_ns=held_ns) else NO_STEP
+        return due if patient(beat_age_ns=beat_age_ns, held_ns=held_ns, nbytes=nbytes) else NO_STEP
 
     def tell(self, rank: int, steps: Sequence[int], durability: Durability) -> None:
         """Rank 0 says which step all ranks leave untouched, NO_STEP for none: savers of several hosts go by it."""

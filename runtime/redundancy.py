@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectedPage, ProtectorClient, Rebuilt
 from holdfast.ckpt.parity.deliver import Delivery, Image, ParityWork
 from holdfast.ckpt.parity.record import SealRecord
@@ -29,6 +30,10 @@ log = logging.getLogger(__name__)
 
 REBUILD_S: Final = 600.0
 """Only bounds what no fence ends: the protector's own deadlines notice hosts that are gone."""
+REBUILD_READS: Final = 8
+"""A rebuild reads K times a host's state, and a host holds it twice: this allows for K = 16."""
+REBUILD_MAX_S: Final = 86_000.0
+"""The protector refuses a deadline of a day or more."""
 
 
 class ParityClient:
@@ -103,16 +108,17 @@ class ParityClient:
         if (delivery := self._delivery) is not None:
             delivery.stop()
 
-    def rebuild(self, slot: int, step: int, partition: int) -> Rebuilt:
+    def rebuild(self, slot: int, step: int, partition: int, host_bytes: int) -> Rebuilt:
         """Have this host's snapshot manager hold `slot` after `step`, as it was kept under that partition.
 
-        SnapshotIncomplete: not enough shards.
+        `host_bytes`: the size of a host's snapshots. SnapshotIncomplete: not enough shards.
         """
         if not self._identity.protector:
             raise SnapshotError("no protector on this host", slot=slot, step=step)
         try:
             self._rebuilding = self._connected()
-            return self._rebuilding.rebuild(slot, step, partition=partition, deadline_s=REBUILD_S)
+            deadline_s = min(REBUILD_S + allowance_s(REBUILD_READS * host_bytes), REBUILD_MAX_S)
+            return self._rebuilding.rebuild(slot, step, partition=partition, deadline_s=deadline_s)
         except PeerLost as error:
             self._lost(error)
             raise SnapshotError("the protector was lost while it rebuilt", slot=slot, step=step) from error

@@ -9,7 +9,8 @@ Parameters and moments change only inside optimizer.step(), so a copy between tw
 without copy-on-write. State that is replicated over n ranks is copied 1/n by each; then parity of the others' shares
 is computed from this rank's replica (replica.py), for as long as it does not change. Trouble with the manager never
 reaches training: the snapshot is skipped and counted, and the arenas are offered again to the next manager. Not here:
-which half is overwritten (halves.py), reading them (recovery/memory.py). Invariants:
+which half is overwritten and when a spare buffer is used (halves.py), the copy itself (buffers.py), reading
+(recovery/memory.py). Invariants:
 
 * the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten; only
   a host that is stopped gives up the latter, or what it holds for the saver, for its last step;
@@ -22,39 +23,43 @@ import atexit
 import contextlib
 import logging
 import os
+import sys
 import threading
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.arena import ArenaEntry, Half, arena_bytes
+from holdfast.ckpt.memory.arena import HALVES, SPARES, arena_bytes
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
-from holdfast.ckpt.memory.memfd import MappedHalf
+from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.parity.deliver import ParityWork
-from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import Durability, Holdings
 
-from .arenas import DTYPES, arena_entry, as_cpu, tensor_of, whole_sizes
+from .arenas import DTYPES, arena_entry, as_cpu, whole_sizes
+from .buffers import Buffer, CopyJob
 from .comm.group import Group
 from .device import Device
-from .halves import SaverReservation, choose, choose_half, former
+from .halves import SaverReservation, choose, choose_half, choose_spare, former
 from .owner import Entry, StateOwner, mark_of
 from .recovery.rejoin import Session
 from .redundancy import ParityClient, held_parity
-from .replica import clear_gaps, images_of, marked, shares
+from .replica import images_of, marked, shares
+from .writes import WriteTracker
 
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
-_NO_PLAN: Final = bytes(32)
 TRIES: Final = 3
 """Without a snapshot manager there is nothing to wait for; after so many tries that is said and accepted."""
 PAUSES: Final = 60
@@ -65,24 +70,6 @@ def _await_copy(idle: threading.Event, process: int) -> None:
     """Whatever ends the script, the copy under way becomes whole; a child that it forked has no thread to wait for."""
     if os.getpid() == process:
         idle.wait()
-
-
-@dataclass(frozen=True, slots=True)
-class CopyJob:
-    """What is copied, and into which half."""
-
-    step: int
-    entries: list[Entry]
-    metadata: Any
-    mark: Any
-    plan: bytes
-    """mark_of() its owner."""
-    replicas: dict[int, list[Entry]]
-    """What each of its holders keeps of replicated state; empty if parity of it is not computed here."""
-    half: int = -1
-    protected: int = NO_STEP
-    changed: Callable[[], Collection[str]] = tuple
-    """Names of the entries that were written to since the job was made, where an owner cannot rule that out."""
 
 
 class Snapshots:
@@ -102,8 +89,12 @@ class Snapshots:
         self.durability = Durability()
         """What the last barrier told."""
         self._client: SmpClient | None = None
-        self._halves: dict[int, MappedHalf] = {}
-        self._views: dict[int, tuple[object, list[torch.Tensor]]] = {}
+        self._buffers: dict[int, Buffer] = {}  # halves and spares
+        self._tracker = WriteTracker()
+        self._spares = dict.fromkeys(SPARES, NO_STEP)  # what each spare holds; without those that got no memory
+        self._deferred = False  # whether the halves are still to be allocated
+        self.host_bytes = 0
+        """Memory of all snapshots and parity of this host: deadlines grow with it."""
         self._steps: dict[int, int] = {0: NO_STEP, 1: NO_STEP}  # what each half holds whole
         self._under: dict[int, int] = {0: 0, 1: 0}  # number of the partition under which that was made
         self._former: int | None = None
@@ -113,6 +104,7 @@ class Snapshots:
         self._waiting: CopyJob | None = None
         """The copy of the live state, while no half is free for it."""
         self._given_up: dict[int, int] = {}
+        self._copies = 0  # jobs that the copy thread has not finished
         self._idle = threading.Event()
         self._idle.set()
         atexit.register(_await_copy, self._idle, os.getpid())
@@ -140,7 +132,7 @@ class Snapshots:
         placement, parity = self.redundancy.protected()
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._told_steps()
-        return Holdings(one, other, placement, parity, self.saver.due(self.steps()), known)
+        return Holdings(one, other, placement, parity, self.saver.due(self.steps(), self.host_bytes), known)
 
     # ---- every step ---------------------------------------------------------------------------------
 
@@ -148,7 +140,8 @@ class Snapshots:
         """Start the copy of the state after `step` over a half that recovery does not need. Never waits.
 
         Only every `every`-th step is kept, and what `must` be: the resume step, the last step. With parity that
-        lags behind both halves may be needed: then this snapshot is left out, unless the job is stopped.
+        lags behind both halves may be needed: then this snapshot goes to a spare buffer. If the job is stopped it also
+        goes to a half.
         """
         self.saver.tell(self._slot, self.steps(), self.durability)
         if not self.enabled or (step % self.every and not must):
@@ -156,11 +149,22 @@ class Snapshots:
         half = choose(self.steps(), step, self.durability, must=must)
         half = 1 - half if half is not None and half == self._former else half
         if half is None:
-            self.skipped += 1
-            self._session.lease.snapshot(max(self.steps()), self.skipped)
-            self._put_off(self._job(step))
+            self._put_off(job := self._job(step))
+            if not self._start_spare(job):
+                self._count_skipped()
             return
         self._start(half, self._job(step))
+
+    def _start_spare(self, job: CopyJob) -> bool:
+        """Start a copy into a spare buffer if parity is what keeps both halves busy. Returns whether it did."""
+        spare = choose_spare(self._spares, self.durability)
+        if spare is not None:
+            self._start(spare, replace(job, replicas={}))
+        return spare is not None
+
+    def _count_skipped(self) -> None:
+        self.skipped += 1
+        self._session.lease.snapshot(max([*self.steps(), *self._spares.values()]), self.skipped)
 
     def _put_off(self, job: CopyJob) -> None:
         self._waiting, self._session.lease.on_hold = job, self._stopped
@@ -198,14 +202,30 @@ class Snapshots:
 
     def _start(self, half: int, job: CopyJob) -> None:
         """Have the copy thread fill `half`, which nobody needs."""
-        self._steps[half], self._under[half] = NO_STEP, self._owner.partition
-        self._idle.clear()
-        self._jobs.put(replace(job, half=half, protected=self.durability.protected))
+        with self._gate:
+            self._record(half, NO_STEP)
+            self._under[half] = self._owner.partition
+            self._copies += 1
+            self._idle.clear()
+            self._jobs.put(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
+
+    def _record(self, index: int, step: int) -> None:
+        """Note which step a half or a spare holds."""
+        if index in HALVES:
+            self._steps[index] = step
+        elif index in self._spares:
+            self._spares[index] = step
+
+    def _discard(self, index: int) -> None:
+        """Make sure that nobody restores from this buffer."""
+        self._record(index, NO_STEP)
+        if index in self._buffers:
+            self._buffers[index].mapped.half.clear()
 
     def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
         """What this rank keeps of the state, and each holder's share of it. ConfigError for what it cannot keep."""
         live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in self._owner.entries()]
-        split = shares(live, self._owner.peers())
+        split = shares(sorted(live, key=lambda entry: not entry.frozen), self._owner.peers())
         entries = list(split[self._slot])
         meta, extra = blob.encode(self._owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
         entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
@@ -224,10 +244,6 @@ class Snapshots:
         self.whole()
         self.redundancy.let_go()
 
-    def _skip(self, reason: str) -> None:
-        self.skipped += 1
-        log.warning("snapshot skipped: %s", reason)
-
     # ---- the copy thread ----------------------------------------------------------------------------
 
     def _copy_loop(self) -> None:
@@ -235,14 +251,17 @@ class Snapshots:
             work = None
             try:
                 work = self._copy(job)
-                self._steps[job.half] = job.step
-                self._session.lease.snapshot(job.step, self.skipped)
             except Exception as error:  # whatever it is, training goes on: unprotected, and said so
-                self._skip(str(error))
+                self.skipped += 1
+                log.warning("snapshot skipped: %s", error)
                 self._reconnect()
             finally:
-                self._session.lease.owe(False)
-                self._idle.set()
+                if job.half in HALVES:  # a job that is stopped waits until its last step is in a half
+                    self._session.lease.owe(False)
+                with self._gate:
+                    self._copies -= 1
+                    if not self._copies:
+                        self._idle.set()
             if work is not None:
                 self._deliver(job, work)
             del job
@@ -255,54 +274,47 @@ class Snapshots:
             log.info("parity of step %d is not computed here: %s", job.step, error)
 
     def _copy(self, job: CopyJob) -> ParityWork | None:
-        """Fill a half: FILLING, bytes, COPIED. Returns the parity to compute next."""
-        heard = self.redundancy.keep(job.protected)
+        """Fill a half or a spare. Returns the parity to compute next."""
+        heard = job.half in HALVES and self.redundancy.keep(job.protected)
         work = self.redundancy.announce(self._slot, job.step) if heard and job.replicas else None
-        arena_entries = [arena_entry(entry) for entry in job.entries]
-        half = self._arena(job.half, arena_entries, job.metadata).half
-        incarnation = self._session.identity.incarnation
-        placed = half.begin(job.step, job.plan, incarnation, arena_entries, job.metadata)
-        if job.replicas:
-            clear_gaps(half, placed)
-        sources = [e.tensor for e in job.entries if e.tensor.numel()]
-        targets = self._targets(job.half, placed, [source.shape for source in sources])
-        middle = len(sources) // 2
-        self._device.copy_to_host(targets[:middle], sources[:middle], job.mark)
-        self._session.injector.at("snapshot", job.step)
-        self._device.copy_to_host(targets[middle:], sources[middle:], job.mark)
-        if names := job.changed():
-            raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
-        half.finish()
+        for spare, step in list(self._spares.items()):
+            if NO_STEP < step <= job.sealed:
+                self._buffer(spare, 1)
+                self._discard(spare)
+        try:
+            buffer = self._buffer(job.half, arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata))
+        except SnapshotError as error:
+            if job.half in HALVES:
+                raise
+            self._give_up_spare(job.half, error)
+            return None
+        midway = partial(self._session.injector.at, "snapshot", job.step)
+        buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
         self.connect().copied(self._slot, job.half, job.step)
+        self._record(job.half, job.step)
+        self._session.lease.snapshot(job.step, self.skipped)
         return work
 
-    def _targets(self, index: int, placed: Sequence[ArenaEntry], shapes: list[torch.Size]) -> list[torch.Tensor]:
-        """Tensors over the entries of a half that are not empty. Making them takes the GIL from training: kept."""
-        if index not in self._views or self._views[index][0] != (placed, shapes):
-            half, filled = self._halves[index].half, [entry for entry in placed if entry.nbytes]
-            made = [tensor_of(half.view(one), one.dtype, shape) for one, shape in zip(filled, shapes, strict=True)]
-            self._views[index] = (placed, shapes), made
-        return self._views[index][1]
+    def _give_up_spare(self, spare: int, error: SnapshotError) -> None:
+        """Do without this spare, and the ones after it that are empty, until the next generation."""
+        self._discard(spare)
+        self._spares = {index: step for index, step in self._spares.items() if index < spare or step != NO_STEP}
+        self._count_skipped()
+        if not self._spares:
+            log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
 
-    def _arena(self, index: int, entries: list[ArenaEntry], metadata: Any) -> MappedHalf:
-        """The mapping of one half, big enough; the manager makes (and fills with pages) what is missing."""
-        needed = arena_bytes(entries, metadata)
-        mapped = self._halves.get(index)
-        return mapped if mapped is not None and mapped.nbytes >= needed else self._map(index, needed)
-
-    def _map(self, index: int, nbytes: int) -> MappedHalf:
-        """Memory of that size for a half, from the manager; what the half had is let go."""
-        mapped = self.connect().arena(self._slot, index, nbytes)
-        self._unmap(index)
-        self._device.lock(mapped.half.memory)
-        self._halves[index] = mapped
-        return mapped
+    def _buffer(self, index: int, nbytes: int) -> Buffer:
+        """A half or a spare of at least this size. The manager allocates what is missing."""
+        buffer = self._buffers.get(index)
+        if buffer is None or buffer.mapped.nbytes < nbytes:
+            mapped = self.connect().arena(self._slot, index, nbytes)
+            self._unmap(index)
+            buffer = self._buffers[index] = Buffer(mapped, self._device)
+        return buffer
 
     def _unmap(self, index: int) -> None:
-        self._views.pop(index, None)
-        if (mapped := self._halves.pop(index, None)) is not None:
-            self._device.unlock(mapped.half.memory)
-            mapped.close()
+        if (buffer := self._buffers.pop(index, None)) is not None:
+            buffer.close()
 
     # ---- the manager --------------------------------------------------------------------------------
 
@@ -323,33 +335,50 @@ class Snapshots:
             self._client = None
         try:
             client = self.connect()
-            for index, mapped in list(self._halves.items()):
+            for index, buffer in list(self._buffers.items()):
                 # Also a half that holds nothing: what the manager does not have must not be written to.
-                if not client.adopt(self._slot, index, mapped):
-                    self._steps[index] = NO_STEP
+                if not client.adopt(self._slot, index, buffer.mapped):
+                    self._record(index, NO_STEP)
                     self._unmap(index)
         except (PeerLost, SnapshotError, ConfigError) as error:
             log.warning("no snapshot manager: %s", error)
             self._client = None
 
     def reserve(self) -> None:
-        """Take the memory of both halves now. Raises ConfigError with the numbers if it is not there."""
+        """Claim the memory of both halves. Raises ConfigError with the numbers if it is not there.
+
+        The first processes of a job only declare their size here. They allocate when the first generation has formed,
+        because the need of the whole host is known then.
+        """
         if not self.enabled:
             return
+        identity = self._session.identity
+        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.together)
+        if not self._deferred:
+            self._allocate()
+            return
+        with contextlib.suppress(PeerLost):  # reported when the memory is allocated
+            self.connect().expect(self._slot, self._whole()[1])
+
+    def _allocate(self) -> None:
         nbytes = self._whole()[1]
         try:
             client = self.connect()
+            if self._deferred:
+                self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
+                if line := client.admit(parity=bool(self.redundancy.placement), report=True):
+                    print(f"holdfast: {line}", file=sys.stderr, flush=True)
             # Of another plan, and smaller: it holds what this job goes on from, and grows when it is overwritten.
             smaller = {half.half for half in client.list() if self._own(half) and half.nbytes < nbytes}
-            for half in sorted(self._steps.keys() - self._halves.keys() - smaller):
-                self._map(half, nbytes)
+            for half in sorted(self._steps.keys() - self._buffers.keys() - smaller):
+                self._buffer(half, nbytes)
+            self.host_bytes = client.held_bytes()
         except SnapshotError as error:
-            raise ConfigError(
-                f"no room for two snapshots of {nbytes / 1e6:.1f} MB of rank {self._slot}: {error}; run fewer ranks a "
-                "host, or without snapshots (--snapshots off)"
-            ) from None
+            raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
         except PeerLost as error:
             log.warning("no snapshot manager yet: %s", error)
+        if self._deferred:
+            self._session.lease.renew(Phase.RECOVERING)
 
     def _own(self, half: HalfInfo) -> bool:
         return half.slot == self._slot and half.whole
@@ -375,9 +404,13 @@ class Snapshots:
         self.heard([Holdings(*row.tolist()) for row in group.allgather(torch.tensor(self.holdings()))])
 
     def _await_parity(self, group: Group, step: int) -> None:
+        if not self.durability.placement:
+            return
         pause = threading.Event()
-        for _ in range(PAUSES):
-            if not self.durability.placement or self.durability.protected >= step or not self.enabled:
+        # Every rank must give up after the same number of rounds.
+        largest = max(int(row.item()) for row in group.allgather(torch.tensor([self.host_bytes])))
+        for _ in range(PAUSES + int(allowance_s(largest) / PAUSE_S)):
+            if self.durability.protected >= step or not self.enabled:
                 return
             self._session.lease.renew(Phase.WAITING)
             pause.wait(PAUSE_S)
@@ -392,12 +425,15 @@ class Snapshots:
         self._jobs.put(None)
         try:
             with self.connect() as client:
-                for half in [half for half, step in self._steps.items() if step != max(self._steps.values())]:
+                last = max(self._steps.values())
+                unneeded = [half for half, step in self._steps.items() if step != last]
+                for half in unneeded + [spare for spare in SPARES if self._spares.get(spare, NO_STEP) <= last]:
                     client.drop(self._slot, half)
         except (PeerLost, SnapshotError) as error:
             log.warning("no snapshot manager: %s", error)
-        for half in list(self._halves):
+        for half in list(self._buffers):
             self._unmap(half)
+        self._tracker = WriteTracker()  # releases the tracked tensors
 
     # ---- a generation -------------------------------------------------------------------------------
 
@@ -412,13 +448,13 @@ class Snapshots:
             self._reconnect()
             return {self._owner.partition: {self._slot: frozenset(self.steps()) - {NO_STEP}}}
         held: dict[int, dict[int, frozenset[int]]] = {}
-        self._steps = dict.fromkeys(self._steps, NO_STEP)
+        self._steps, self._spares = dict.fromkeys(HALVES, NO_STEP), dict.fromkeys(SPARES, NO_STEP)
         for half in sorted(listed, key=lambda half: half.partition):
             if half.whole and half.slot != PARITY_SLOT:
                 slots = held.setdefault(half.partition, {})
                 slots[half.slot] = slots.get(half.slot, frozenset()) | {half.step}
                 if half.slot == self._slot:
-                    self._steps[half.half], self._under[half.half] = half.step, half.partition
+                    self.rebuilt(half.half, half.step, half.partition)
         return held
 
     def held_parity(self) -> tuple[HeldParity, ...]:
@@ -447,7 +483,8 @@ class Snapshots:
 
     def rebuilt(self, half: int, step: int, partition: int) -> None:
         """This host has made that state of this rank's from what others hold."""
-        self._steps[half], self._under[half] = step, partition
+        self._record(half, step)
+        self._under[half] = partition
 
     def relaid(self) -> None:
         """The owner has other tensors than it had."""
@@ -465,18 +502,26 @@ class Snapshots:
         `before`: number of the partition under which that state was kept. If it is another one, its snapshots stay
         until all ranks hold a later step under the present one: no slot ever has one step twice.
         """
+        self._prepare(step)
         self.durability = Durability.of(told, self.redundancy.placement)
         halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
         self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
         for index, held in self._steps.items():
             if held > step:
                 self._steps[index] = NO_STEP  # of a history that is being redone
-                if self._session.identity.recovery != "exact" and index in self._halves:
-                    self._discard(self._halves[index].half, held)
+                if self._session.identity.recovery != "exact":  # the step need not become the same again
+                    self._discard(index)
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)
 
-    def _discard(self, half: Half, step: int) -> None:
-        """What is redone from an older step need not become the same: nobody may restore `step` from this half."""
-        with contextlib.suppress(SnapshotCorrupt):  # which is not restored from either
-            half.begin(step, _NO_PLAN, self._session.identity.incarnation, [], {})
+    def _prepare(self, step: int) -> None:
+        """Get the buffers ready for a generation that trains on from `step`. Raises ConfigError."""
+        if self._deferred:
+            self._allocate()
+            self._deferred = False
+        # Unlike a half, a spare is not overwritten soon: a step that is done again must not stay in it.
+        for spare, held in list(self._spares.items()):
+            if held > step:
+                self._unmap(spare)
+                self.connect().drop(self._slot, spare)
+                self._record(spare, NO_STEP)

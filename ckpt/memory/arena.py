@@ -36,10 +36,24 @@ from ..pieces import Piece
 from .digest import DIGEST_BYTES, NO_PREFIX, Prefix, digest_of, digest_while
 from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, arena_bytes, layout, place
 
-__all__ = ["HEADER_BYTES", "RESTORABLE", "ArenaEntry", "Half", "HalfState", "Table", "arena_bytes", "layout"]
+__all__ = [
+    "HALVES",
+    "HEADER_BYTES",
+    "RESTORABLE",
+    "SPARES",
+    "ArenaEntry",
+    "Half",
+    "HalfState",
+    "Table",
+    "arena_bytes",
+    "layout",
+]
 
 MAGIC: Final = b"HFARENA1"
 VERSION: Final = 2
+HALVES: Final = (0, 1)
+SPARES: Final = (2, 3)
+"""Further buffers of a slot, allocated when parity lags (runtime/halves.py). Parity is not computed from them."""
 PLAN_DIGEST_BYTES: Final = 32
 _FILL_MAX: Final = (1 << 56) - 1
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF

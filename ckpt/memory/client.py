@@ -76,6 +76,19 @@ class SmpClient(Client):
 
     # ---- ranks ------------------------------------------------------------------------------------------
 
+    def expect(self, slot: int, nbytes: int) -> None:
+        """Declare that each half of `slot` will need `nbytes`. Allocates nothing."""
+        self._call("expect", self._quick_s, slot=slot, nbytes=nbytes)
+
+    def admit(self, *, parity: bool = False, report: bool = False) -> str:
+        """Raise SnapshotError unless all memory that was declared on this host fits.
+
+        `parity`: wait a moment for the protector's declaration. `report`: return a line for the user, if no other
+        caller has got it.
+        """
+        wait_ms = int(QUICK_S * 1000) if parity else 0
+        return str(self._call("admit", self._timeout_s + QUICK_S, wait_ms=wait_ms, report=report)["line"])
+
     def arena(self, slot: int, half: int, nbytes: int) -> MappedHalf:
         """Memory of at least `nbytes` for this half. Raises SnapshotError when the host has no room."""
         reply = self._call("arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes)

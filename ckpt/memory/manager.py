@@ -44,6 +44,7 @@ from holdfast.proto.errors import ProtocolViolation
 from .. import process
 from ..rpc import Call, Channel, Doorman, Operations, Server, integer
 from ..sockets import readable
+from .arena import SPARES
 from .client import LIMITS
 from .digest import DIGEST_BYTES, DigestWorker, from_hex
 from .store import ArenaStore, ArenaStores
@@ -124,7 +125,9 @@ class Manager:
             "corrupt": (ROLES, self._corrupt),
             "verified": (("rank",), self._verified),
             "verify": (ROLES, self._verify),
-            "size": (ROLES, lambda call: {"nbytes": self._store(call).nbytes()}),
+            "size": (ROLES, lambda call: {"nbytes": self._store(call).expected_bytes()}),
+            "expect": (("rank", "protector"), self._expect),
+            "admit": (("rank", "protector"), self._admit),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
             "stats": (ROLES, self._stats),
@@ -143,6 +146,14 @@ class Manager:
     def _arena(self, call: Call) -> None:
         nbytes = call.integer("nbytes", _BYTES_MAX, low=1)
         call.answer({}, fd=self._store(call).arena(*_place(call), nbytes))
+
+    def _expect(self, call: Call) -> dict[str, Any]:
+        self._store(call).expect(call.integer("slot", _SLOTS_MAX), call.integer("nbytes", _BYTES_MAX))
+        return {}
+
+    def _admit(self, call: Call) -> dict[str, Any]:
+        wait_s = call.integer("wait_ms", _WATCH_MS_MAX) / 1000
+        return {"line": self._store(call).admit(wait_s, report=call.header.get("report") is True)}
 
     def _copied(self, call: Call) -> dict[str, Any]:
         self._store(call).copied(*_place(call), call.integer("step"), digest=self._alone(call))
@@ -205,7 +216,7 @@ class Manager:
 
 def _place(call: Call) -> tuple[int, int]:
     """(slot, half) of a request."""
-    return call.integer("slot", _SLOTS_MAX), call.integer("half", 1)
+    return call.integer("slot", _SLOTS_MAX), call.integer("half", SPARES[-1])
 
 
 # ---- ranks that an agent leaves behind when it is killed ----------------------------------------------------

@@ -58,15 +58,18 @@ def room(root: str = "/") -> Room:
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
 
 
-def create(nbytes: int, *, root: str = "/") -> int:
-    """A memfd of `nbytes` zero bytes, its pages there and its size sealed. SnapshotError: no room."""
+def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) -> int:
+    """A memfd of `nbytes` zero bytes, its pages there and its size sealed.
+
+    Raises SnapshotError if less than `reserve_bytes` would stay available.
+    """
     have = room(root)
-    if nbytes > have.available_bytes - RESERVE_BYTES:
+    if nbytes > have.available_bytes - reserve_bytes:
         raise SnapshotError(
             "not enough memory for a snapshot",
             needed_bytes=nbytes,
             available_bytes=have.available_bytes,
-            reserve_bytes=RESERVE_BYTES,
+            reserve_bytes=reserve_bytes,
             limit=have.limit,
         )
     fd = os.memfd_create("holdfast-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)

@@ -1,6 +1,6 @@
 """The arenas that a snapshot manager holds, and what it may do with them. No sockets.
 
-    (slot, half) ──▶ MappedHalf        slot: whose state (a rank's number); half: 0 or 1, used in turn
+    (slot, half) ──▶ MappedHalf        slot: whose state (a rank's number); half: 0 or 1, used in turn, or a spare
 
     create ──▶ EMPTY ── rank: begin ▸ FILLING ▸ finish ▸ COPIED ─┬─ protector: digest ▸ seal() ─▶ SEALED
                                                                  └─ worker: digest ─▶ SEALED or CORRUPT
@@ -26,9 +26,10 @@ from typing import Any
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from .arena import HEADER_BYTES, RESTORABLE, HalfState
+from .arena import HALVES, HEADER_BYTES, RESTORABLE, SPARES, HalfState
+from .budget import PARITY_SLOT, Budget
 from .digest import DigestWorker, digest_while
-from .memfd import MappedHalf, create, is_sealed, read_only
+from .memfd import RESERVE_BYTES, MappedHalf, create, is_sealed, read_only, room
 
 
 @dataclass(slots=True)
@@ -68,9 +69,47 @@ class ArenaStore:
     version: int = 1
     """Rises with each change that the manager sees: what watch() waits for."""
     _held: dict[tuple[int, int], _Held] = field(default_factory=dict)
+    _expected: dict[int, int] = field(default_factory=dict)
+    """Slot -> the size that its owner has declared for each half."""
+    _budget: Budget | None = None
+    """Set once it was found to fit."""
+    _reported: bool = False
     _creating: threading.Lock = field(default_factory=threading.Lock)
 
     # ---- ranks --------------------------------------------------------------------------------------------
+
+    def expect(self, slot: int, nbytes: int) -> None:
+        """Declare that each half of `slot` will need `nbytes`."""
+        with self.changed:
+            self._expected[slot] = nbytes
+            self.changed.notify_all()
+
+    def admit(self, parity_wait_s: float, *, report: bool) -> str:
+        """Raise SnapshotError unless all declared memory fits. Once it has, it is not checked again.
+
+        Waits up to `parity_wait_s` for the protector to declare its part. Returns a line for the user to the first
+        caller that passes `report`, and an empty string to all others.
+        """
+        with self.changed:
+            self.changed.wait_for(lambda: PARITY_SLOT in self._expected or self._budget is not None, parity_wait_s)
+            if self._budget is None or self._budget.needed_bytes != len(HALVES) * sum(self._expected.values()):
+                sizes = {slot: len(HALVES) * nbytes for slot, nbytes in self._expected.items()}
+                parity = sizes.pop(PARITY_SLOT, 0)
+                budget = Budget(len(sizes), sum(sizes.values()), parity, self._halves_bytes(), room())
+                if self._budget is None:
+                    budget.check()
+                self._budget = budget
+            first, self._reported = report and not self._reported, report or self._reported
+            return self._budget.describe() if first else ""
+
+    def expected_bytes(self) -> int:
+        """What is held, or what was declared if that is more."""
+        with self.changed:
+            return max(self.nbytes(), len(HALVES) * sum(self._expected.values()))
+
+    def _halves_bytes(self) -> int:
+        with self.changed:
+            return sum(held.mapped.nbytes for (_, half), held in self._held.items() if half in HALVES)
 
     def arena(self, slot: int, half: int, nbytes: int) -> int:
         """A descriptor of memory of at least `nbytes` for this half: what is there, or new, empty memory in its place.
@@ -99,7 +138,9 @@ class ArenaStore:
         if (fd := self._existing(slot, half, nbytes)) >= 0:  # somebody else asked for it, too
             return fd
         size = -(-max(nbytes, 2 * HEADER_BYTES) // HEADER_BYTES) * HEADER_BYTES
-        mapped = MappedHalf(create(size), self.job, slot=slot, index=half)
+        # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
+        reserve_bytes = RESERVE_BYTES + (self._halves_bytes() if half in SPARES else 0)
+        mapped = MappedHalf(create(size, reserve_bytes=reserve_bytes), self.job, slot=slot, index=half)
         mapped.half.format()
         with self.changed:
             self._put(slot, half, mapped)

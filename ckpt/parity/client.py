@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from ..memory.budget import PARITY_SLOT
 from ..memory.deadlines import allowance_s
 from ..rpc import Client, FrameLimits
 from .options import BLOCK_BYTES
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = ["NO_DUTY", "PARITY_SLOT", "ProtectedPage", "ProtectorClient", "Rebuilt"]
 
-PARITY_SLOT: Final = (1 << 20) - 1
-"""The pseudo-slot of the snapshot manager in which a host's parity lies."""
 LIMITS: Final = FrameLimits(4 << 20, BLOCK_BYTES)
 """A placement of 128 hosts, and a status of its stripes, fit in a header; a block of parity is a payload."""
 _GRACE_S: Final = 2.0

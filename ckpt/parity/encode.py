@@ -28,6 +28,7 @@ from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 from ..memory.parallel import map_spans
 from ..rpc import Channel
 from .changes import ChangeCounter
+from .local import is_spare
 from .options import BLOCK_BYTES, ProtectorOptions
 from .peers import LOST, Peers, Sealed
 from .placement.redundancy import Placement, Stripe
@@ -127,7 +128,7 @@ class Encoder:
     # ---- which step -------------------------------------------------------------------------------------
 
     def steps(self, duty: Duty) -> set[int]:
-        """Steps at which every slot of its group is sealed on its own host.
+        """Steps at which every slot of its group is sealed on its own host, in a half.
 
         Others may have older copies. If they counted, their parity would overwrite that of the newest step just when
         its host is lost.
@@ -135,11 +136,11 @@ class Encoder:
         found: dict[int, set[int]] = {slot: set() for slot in duty.group}
         homes, me = {slot.slot: slot.host for slot in duty.placement.slots}, self._sources.me()
         for held in self._local.sealed():
-            if held.slot in found and homes[held.slot] == me:
+            if held.slot in found and homes[held.slot] == me and not is_spare(held.token):
                 found[held.slot].add(held.step)
         for host, inventory in self._peers.inventories().items():
-            for slot, step in inventory.slots:
-                if slot in found and homes[slot] == host:
+            for (slot, step), (token, _) in inventory.slots.items():
+                if slot in found and homes[slot] == host and not is_spare(token):
                     found[slot].add(step)
         return set.intersection(*found.values()) if found else set()
 
@@ -295,7 +296,11 @@ class _StripeEncoder:
     def run(self, only: int | None) -> None:
         """Compute all rows and push those of other hosts; or the row `only`, which is ours."""
         rows = range(self._placement.m) if only is None else range(only, only + 1)
-        blocks = range(blocks_of(self._placement.chunk))
+        first = 0
+        if len(rows) == 1 and self._stripe.parity[rows[0]] == self._sources.me():  # no other host needs these blocks
+            data = [(shard.slot, shard.blocks) for shard in self._shards]
+            first = self._store.retained(self._placement.number, self._step, (self._stripe.number, rows[0]), data)
+        blocks = range(first, blocks_of(self._placement.chunk))
         dropped = set().union(*map_spans(lambda span: self._encode(rows, span), blocks))
         for row in rows:
             if self._stripe.parity[row] == self._sources.me():

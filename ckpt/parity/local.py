@@ -16,10 +16,11 @@ import logging
 import mmap
 import threading
 from dataclasses import dataclass, field
+from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import RESTORABLE, Half, HalfState, HeaderWord
+from ..memory.arena import HALVES, RESTORABLE, SPARES, Half, HalfState, HeaderWord
 from ..memory.client import HalfInfo, SmpClient
 from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
@@ -31,6 +32,12 @@ from .placement.redundancy import Placement
 from .record import SealRecord, cut, image_end_of, measure
 
 log = logging.getLogger("holdfast.protect")
+_BUFFERS: Final = len(HALVES) + len(SPARES)
+
+
+def is_spare(token: int) -> bool:
+    """Whether the fill that this token names is in a spare buffer, which its rank may overwrite at any step."""
+    return token % _BUFFERS in SPARES
 
 
 @dataclass(slots=True, eq=False)
@@ -59,7 +66,7 @@ class LocalHalf:
     @property
     def token(self) -> int:
         """Names this fill to peers: both halves may hold the same step, after the same number of fills."""
-        return self.fill << 1 | self.index
+        return self.fill * _BUFFERS + self.index
 
     def current(self) -> bool:
         """Whether STATE still names this fill: true after the bytes were taken means that they are its bytes."""
@@ -92,8 +99,9 @@ class Local:
             return list(self._held.values())
 
     def sealed(self) -> list[LocalHalf]:
-        """Every half with a record whose fill is still there."""
-        return [held for held in self.all() if held.record is not None and held.current()]
+        """Every half with a record whose fill is still there; spares last."""
+        found = [held for held in self.all() if held.record is not None and held.current()]
+        return sorted(found, key=lambda held: held.index in SPARES)
 
     def inventory(self, version: int = 0) -> Inventory:
         """These, as other hosts are told of them."""
@@ -102,7 +110,7 @@ class Local:
             assert held.record is not None
             if held.slot == PARITY_SLOT:
                 parity[held.record.placement, held.step] = held.token
-            else:
+            elif held.index in HALVES or (held.slot, held.step) not in slots:
                 slots[held.slot, held.step] = held.token, held.record.placement
         return Inventory(version, slots, parity)
 
@@ -173,7 +181,7 @@ class Local:
                 continue
             if held.record is None or (held.slot != PARITY_SLOT and held.record.placement != number):
                 found.append(held)
-        return sorted(found, key=lambda held: (held.slot != PARITY_SLOT, -held.step, held.slot))
+        return sorted(found, key=lambda held: (held.slot != PARITY_SLOT, held.index in SPARES, -held.step, held.slot))
 
     def make_record(self, held: LocalHalf) -> None:
         """Digest a half in one pass: that is its seal, if nobody has sealed it yet, and its record."""
@@ -212,7 +220,7 @@ class Local:
             number = placement.number if placement is not None else -1
             chunks = [chunk for s in placement.stripes for chunk in s.data] if placement is not None else []
             ranges = cut([(c.start, c.stop) for c in chunks if c.slot == held.slot], image_end - HEADER_BYTES)
-        held.frozen = frozen = half.frozen()
+        frozen = half.frozen()
         same = (other.record for other in self.all() if other.slot == held.slot and other.frozen == frozen)
         earlier = next((record.chunks for record in same if record is not None and frozen.blocks), ())
         found, digest = measure(
@@ -240,4 +248,5 @@ class Local:
             placement=number,
             chunks=found,
         )
+        held.frozen = frozen
         return record, tail, table

@@ -204,7 +204,7 @@ class Protector:
             self._peers.watch((), frozenset(), -1)
         self._encoder.set_duty(duty)
         self._local_changes.bump()
-        if duty is not None and duty.stripes:
+        if duty is not None:
             threading.Thread(target=self._reserve_later, args=(duty.placement, me), daemon=True).start()
 
     def _reserve_later(self, placement: Placement, me: int) -> None:

@@ -23,7 +23,7 @@ from typing import Any
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import RESTORABLE, ArenaEntry, HalfState, arena_bytes
+from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, HalfState, arena_bytes
 from ..memory.client import MappedHalf, SmpClient
 from .client import NO_DUTY, PARITY_SLOT
 from .local import Local, LocalHalf
@@ -31,7 +31,7 @@ from .options import BLOCK_BYTES
 from .page import ProtectedPageWriter
 from .peers import Sealed
 from .placement.redundancy import Placement
-from .record import SealRecord
+from .record import BlockDigests, SealRecord, blocks_of, digest_of_block
 
 _TAIL_BYTES = 64 << 10
 _PLACEMENTS_KEPT = 4
@@ -91,6 +91,8 @@ class _Fill:
     fetched: set[tuple[int, int]] = field(default_factory=set)
     """Chunks that come over the network."""
     progress: int = 0
+    before: LocalHalf | None = None
+    """The parity that this memory held before, if it has the same chunks in the same places."""
 
 
 class ParityStore:
@@ -183,9 +185,12 @@ class ParityStore:
     def reserve(self, placement: Placement, me: int) -> int:
         """Have memory for both halves under `placement`; bytes of both. SnapshotError: there is no room."""
         duty = placement.parity_on(me)
+        room = _room(placement, me) if duty else 0
+        with self._lock:
+            self._client.expect(PARITY_SLOT, room)
+            self._client.admit()
         if not duty:
             return 0
-        room = _room(placement, me)
         for half in (0, 1):
             with self._lock:
                 used = self._fill is not None and self._fill.half == half
@@ -216,11 +221,36 @@ class ParityStore:
             mapped = self._map(half, arena_bytes(entries, metadata))
             delivered = early.delivered if early is not None and mapped is early.mapped else {}
             self._last.pop(half, None)
+            before = self._local.at(PARITY_SLOT, half)
+            same = before is not None and before.memory == mapped.memory_number and before.current()
             placed = mapped.half.begin(step, placement.digest(), number, entries, metadata)
             named = {entry.name: entry for entry in placed}
             for slot, one in sealed.items():
                 mapped.half.view(named[f"tail.{slot}"])[:] = one.tail
             self._fill = _Fill(number, step, half, mapped, named, set(self.duty()), delivered)
+            if same and before is not None and before.table and before.table.plan_digest == placement.digest():
+                self._fill.before = before
+
+    def retained(self, number: int, step: int, row: tuple[int, int], data: Sequence[tuple[int, BlockDigests]]) -> int:
+        """How many leading blocks of a chunk the open fill holds already, because their data has not changed.
+
+        `data`: slot and digests of each data chunk of the stripe. Frozen weights come first in an image, so their
+        parity is not computed again. A block counts only if it still has the digest that it was sealed with.
+        """
+        with self._lock:
+            fill = self._need(number, step)
+            before, entry = fill.before, fill.entries[f"stripe.{row[0]}.{row[1]}"]
+            if before is None or before.record is None or before.table is None or entry not in before.table.entries:
+                return 0
+            fill.fetched.add(row)  # a late delivery must not write here
+        records = {record.slot: record for record in records_of(before)}
+        pairs = [(records[slot].chunk(blocks.start), blocks) for slot, blocks in data]
+        parity = before.record.chunk(entry.offset - HEADER_BYTES)
+        for block, start, stop in parity.spans():
+            unchanged = all(old.digest(block) == new.digest(block) for old, new in pairs)
+            if not unchanged or digest_of_block(before.view(start, stop)) != parity.digest(block):
+                return block
+        return blocks_of(entry.nbytes)
 
     def deliver(
         self,

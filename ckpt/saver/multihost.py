@@ -33,6 +33,7 @@ from holdfast.proto.ids import NO_STEP
 
 from ..dtypes import ITEM_BYTES
 from ..memory.client import HalfInfo, SmpClient
+from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
@@ -62,6 +63,8 @@ AGAIN_S: Final = 3.0
 """And so long for another attempt, when one has ended that was not for what this host has."""
 NEWEST_S: Final = 2.0
 """The last checkpoint waits so long for hosts that still copy the newest step, before it takes an older one."""
+COPY_SHARE: Final = 0.05
+"""Part of the allowance for a host's snapshots that is added to both: one half, copied into memory that exists."""
 
 
 class MultiHostSaver(Saver):
@@ -226,13 +229,15 @@ class MultiHostSaver(Saver):
 
         After a recovery rank 0 may hold an older one, which a rank that was rebuilt elsewhere has not.
         """
-        deadline, older_at = time.monotonic() + GATHER_S, time.monotonic() + min(NEWEST_S, GATHER_S / 2)
+        start = time.monotonic() + allowance_s(self._need_client().held_bytes()) * COPY_SHARE
+        deadline, older_at = start + GATHER_S, start + min(NEWEST_S, GATHER_S / 2)
         while True:
             names = attempt.names()
             held = {**attempt.held(names), self._host: self._held()}
             steps = [one for one in common(held.values(), self._slots) if last or one >= self._next]
             if steps and (not last or steps[-1] >= step or time.monotonic() > older_at):
-                step = steps[-1] if last else steps[0]
+                # Ranks keep `step` for the saver; an earlier one may be in a spare buffer, which they overwrite.
+                step = steps[-1] if last else step if step in steps else steps[0]
                 return step, holders(held, self._slots, step)
             attempt.check(names)
             other = self._begun()

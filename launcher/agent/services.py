@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
@@ -254,7 +255,7 @@ class Protection(Service):
         try:
             client.reserve(placement)
         except SnapshotError as error:
-            self._on_refused(f"no room for the parity of other hosts: {error}; see --redundancy")
+            self._on_refused(f"{error}; {NO_ROOM_ADVICE}")
         self._reserved = True
 
 

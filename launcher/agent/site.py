@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.page import SaverPage
 from holdfast.ckpt.sockets import interface_of, listen
 from holdfast.proto import env
@@ -455,8 +456,11 @@ class HostServices:
 
     def _save(self, finished: bool) -> None:
         """The newest state, once the ranks are gone: by the saver that there is, else by one for this alone."""
-        patience_s = END_S if self._deadline is None else max(1.0, self._deadline - time.monotonic())
         run, smp = self.run, self._smp
+        if self._deadline is None:
+            patience_s = END_S + allowance_s(sum(half.nbytes for half in smp.halves()))
+        else:
+            patience_s = max(1.0, self._deadline - time.monotonic())
         if self._handed_over:
             run.saved = True  # on the other hosts
             if self._saver is not None:

@@ -128,7 +128,7 @@ class Memory:
             if peer in here:
                 continue
             self._session.lease.renew(Phase.WAITING)  # for other hosts; a fence ends it
-            rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number)
+            rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.host_bytes)
             log.info("slot %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
             rung = "parity" if rebuilt.source == "parity" else rung
             if peer == self._slot:

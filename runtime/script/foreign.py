@@ -114,7 +114,7 @@ class Foreign:
         self.copied: Callable[[float], bool] = lambda patience_s: True
         """Whether the copy under way is whole, within that time."""
         self.on_keep: Callable[[Keep], None] = lambda keep: None
-        self._launcher = os.pidfd_open(launcher)
+        self._launcher, self._name = os.pidfd_open(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
         store: Any = _get_default_store() if grouped else _own_store()
@@ -250,7 +250,7 @@ class Foreign:
             self._ending = True
             self.copied(COPY_S)
             if self._saver is not None:
-                self._saver.leave()
+                self._saver.leave(_held_bytes(self._name))
 
     def _await_end(self, signals: int, ours: Callable[[], bool]) -> None:
         poller = select.poll()
@@ -308,6 +308,15 @@ def _need_manager(name: str, launcher: int) -> None:
         os.close(writing)
         if not news.readline():
             raise ConfigError(f"the snapshot manager did not start: exit code {process.wait()}")
+
+
+def _held_bytes(name: str) -> int:
+    """The size of this host's snapshots; 0 if the manager does not answer."""
+    try:
+        with SmpClient(name, job=name, token=name, role="admin") as client:
+            return client.held_bytes()
+    except PeerLost:
+        return 0
 
 
 def _say(line: str) -> None:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.process import deaf_children
 from holdfast.ckpt.saver.choose import EVERY, KEEP, committed_steps
 from holdfast.ckpt.saver.page import PAGE_BYTES
@@ -95,12 +96,12 @@ class SharedSaver:
         with process.stdin:
             return SharedSaver(f"{process.pid} {page}")
 
-    def leave(self) -> None:
-        """This rank copies nothing more. The last one of the host returns when the saver has ended."""
+    def leave(self, host_bytes: int = 0) -> None:
+        """This rank copies nothing more. The last one of the host returns when the saver has written `host_bytes`."""
         with self._lock:
             self._let_go()
         if readable(self._released):
-            readable(self._process, END_S)
+            readable(self._process, END_S + allowance_s(host_bytes))
 
     def _let_go(self) -> None:
         while self._holding:

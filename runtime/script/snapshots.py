@@ -17,13 +17,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
 
+from ..buffers import CopyJob
 from ..device import Device
 from ..recovery.rejoin import Session
-from ..snapshot import CopyJob, Snapshots
+from ..snapshot import Snapshots
 from .state import ScriptState
 
 log = logging.getLogger(__name__)
@@ -60,6 +63,7 @@ class ScriptSnapshots(Snapshots):
         super().__init__(owner, session, device, every=every, exact=True)
         self._state = owner
         self._watched: CopyJob | None = None
+        self._spared: CopyJob | None = None  # the waiting job, if a spare buffer has taken it
         self._told = tell
         self._keep = Keep()
         self._late = False  # a decision did not come soon: none is waited for until one has come
@@ -96,16 +100,18 @@ class ScriptSnapshots(Snapshots):
         if self._waiting is not None and half is not None:
             job, self._waiting, self._late = self._waiting, None, False
             self._start(half, job)
+        elif (waiting := self._waiting) and waiting is not self._spared and self._keep.decided >= waiting.step - 1:
+            self._spared = waiting if self._start_spare(waiting) else None
 
     def copied(self, patience_s: float) -> bool:
-        """Whether the last step that was committed is copied, within that time (any thread)."""
+        """Whether the last step that was committed is copied, within that time plus an allowance (any thread)."""
         with self._gate:
             self._gate.wait_for(lambda: self._waiting is None, SOON_S)
-        return self.whole(patience_s)
+        return self.whole(patience_s + allowance_s(self.host_bytes))
 
     def complete(self) -> None:
         """All steps are done: wait until all ranks hold the last state, for the script may do anything to it now."""
-        step, until = self._owner.step, time.monotonic() + FINISH_S
+        step, until = self._owner.step, time.monotonic() + FINISH_S + allowance_s(self.host_bytes)
         if self.enabled and step % self.every:
             self.begin(step, must=True)
         while self.enabled and self._keep.decided < step:
@@ -131,28 +137,30 @@ class ScriptSnapshots(Snapshots):
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
                 self._gate.wait(POLL_S)  # parity and the saver tell by pages in memory, and wake nobody
                 self._late = self._waiting is not None and time.monotonic() > until
-        if self._leave_out():
-            self.skipped += 1
-            self._session.lease.snapshot(max(self.steps()), self.skipped)
+        if self._leave_out() and self._spared is None:
+            self._count_skipped()
+        self._spared = None
         super().fence()
         job, self._watched = self._watched, None
         if job is not None and (names := job.changed()):
             self._state.copy_early(names)
             with self._gate:  # a change may have begun before the copy ended; no rank counts on this step yet
-                for half in [half for half, step in self._steps.items() if step == job.step]:
-                    self._steps[half] = NO_STEP
-                    self._discard(self._halves[half].half, job.step)
+                for index in [index for index, step in (self._steps | self._spares).items() if step == job.step]:
+                    self._discard(index)
 
     def goes_on_from(self, step: int, before: int) -> None:
         """All ranks go on from the state after `step`: what is newer will be done again, what is older nobody needs.
 
         If it was kept under another partition, `before`, it stays until all ranks hold a step under the present one.
         """
+        if not step and self._state.overwritten:
+            raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
         if before != self._owner.partition:
-            for half in list(self._halves):
+            for half in list(self._buffers):
                 self._unmap(half)  # any rank of this host may have had one of them filled, and with another size
             self.held()
             self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, before)), None)
+        self._prepare(step)
         with self._gate:
             self._steps = {half: held if held <= step else NO_STEP for half, held in self._steps.items()}
             self._keep = Keep(decided=step, steps=frozenset({step}))

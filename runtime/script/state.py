@@ -87,6 +87,7 @@ class ScriptState:
         """
         self.step = 0
         self.born = 0  # generation that made the state
+        self.overwritten = False  # whether load() has touched the initial weights
         self._rank = rank
         self._world_size = world_size
         self._near = near
@@ -263,21 +264,25 @@ class ScriptState:
     def _listed(self) -> bool:
         """Whether the list of entries is of what is there now."""
         unchanged = [kept.unchanged() for kept in self._kept]
-        return all(unchanged) and self._memory == self._addresses()
+        return all(unchanged) and self._memory == self._addresses() and self._trainable == self._requires_grad()
+
+    def _requires_grad(self) -> list[bool]:
+        return [parameter.requires_grad for parameter in self._parameters.values()]
 
     def _addresses(self) -> list[int]:
         """Where the parameters lie: some optimizers, and FSDP2 at its first forward, put other memory in place."""
         return [parameter.data_ptr() for parameter in chain(self._whole, [p._local_tensor for p in self._cut])]
 
     def _list(self) -> None:
-        self._memory = self._addresses()
+        self._memory, self._trainable = self._addresses(), self._requires_grad()
         keeps = {name: kept for kept in self._kept for name in kept.trained}
         for label, optimizer in self._trainers.items():
             if other := [key for key in optimizer.state if not isinstance(key, torch.Tensor)]:
                 raise ConfigError(f"{label} keeps {other[0]!r}, which is of no parameter: it cannot be kept")
         self._entries: list[Entry] = []
         for name, parameter in self._parameters.items():
-            self._entries.append(self._entry(name, "weight", parameter.detach(), early=name in self._moving))
+            weight = self._entry(name, "weight", parameter.detach(), early=name in self._moving)
+            self._entries.append(replace(weight, frozen=not parameter.requires_grad and not weight.early))
             if name in keeps:
                 self._entries += keeps[name].entries(name)
         self._entries = [replace(entry, early=True) if entry.name in self._early else entry for entry in self._entries]
@@ -364,6 +369,7 @@ class ScriptState:
     def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
         """Become the state after `step`: parameters and settings in place, then schedulers and all others."""
         self.forget()
+        self.overwritten = True
         self._grow(metadata.get("grown", []), metadata["groups"])
         with torch.no_grad():
             for name, parameter in self._parameters.items():

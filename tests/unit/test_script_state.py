@@ -453,7 +453,8 @@ def test_the_loop_waits_for_a_free_half_only_where_that_helps(
         snapshots.kept(decision)
         snapshots.begin(number)
         snapshots.fence()
-    assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], 1, waits)
+    assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], int(decided < 2), waits)
+    assert snapshots.held()[0][0] == ({1, 2} if decided < 2 else {1, 2, 3}), "a spare takes it, once it gets no half"
     for number in (4, 5):
         snapshots.begin(number)
         session.lease.on_hold()

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from holdfast.ckpt.memory.arena import HALVES, SPARES
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.parity.store import choose_half
 from holdfast.launcher.messages import Topology
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from .world import World
 
 KEEP_NS = 2 * S
+BUFFERS = len(HALVES) + len(SPARES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +79,9 @@ class Machine:
     # ---- snapshot manager
 
     def put(self, slot: int, half: int, step: int, under: int = 0) -> None:
-        halves = self.slots.setdefault(slot, [NO_STEP, NO_STEP])
+        halves = self.slots.setdefault(slot, [NO_STEP] * BUFFERS)
         before, halves[half] = halves[half], step
-        self.under.setdefault(slot, [0, 0])[half] = under
+        self.under.setdefault(slot, [0] * BUFFERS)[half] = under
         holders = self.world.holders
         if before != NO_STEP and before not in halves:
             holders[slot, before].discard(self)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from holdfast.ckpt.memory.arena import SPARES
 from holdfast.proto.errors import Fenced
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import (
@@ -21,7 +23,7 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings
-from holdfast.runtime.halves import choose, former
+from holdfast.runtime.halves import choose, choose_spare, former
 from holdfast.runtime.rank_protocol import RankProtocol
 
 from .network import MS, Client, S
@@ -125,8 +127,8 @@ class Process(Client):
     def report(self, generation: int) -> Join:
         """What it tells when it joins (worker.py)."""
         layers, partition, held = self.world.layers, self.partition, self.machine.held()
-        self.halves = list(self.machine.slots.get(self.rank, self.halves))
-        self.under = list(self.machine.under.get(self.rank, self.under))
+        self.halves = list(self.machine.slots.get(self.rank, self.halves)[:2])
+        self.under = list(self.machine.under.get(self.rank, self.under)[:2])
         under = max(held, default=0)
         found = Join(
             self.rank,
@@ -275,6 +277,7 @@ class Process(Client):
         self.kept, before, now = kept, self.form.kept.number, self.partition.number
         self.former = former(list(zip(self.halves, self.under, strict=True)), now, (self.live, before), kept.sealed)
         self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
+        self.clear_spares(lambda step: step > self.live)
         if before == now and self.live not in self.steps():
             self.snapshot(kept, must=True)
         self.say(Restored(self.form.generation, self.live, restored_ns=self.world.now_ns))
@@ -328,8 +331,9 @@ class Process(Client):
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
         half = choose(self.steps(), self.live, kept, must=must)
         if half is None:
-            self.world.skipped += 1
+            self.overflow(kept)
             return
+        self.clear_spares(lambda step: step <= kept.sealed)
         half = 1 - half if half == self.former else half
         self.halves[half], self.under[half] = NO_STEP, self.partition.number
         self.machine.put(self.rank, half, NO_STEP)
@@ -342,6 +346,35 @@ class Process(Client):
                 self.machine.put(self.rank, half, step, under)
                 self.halves[half], self.copying = step, False
                 self.world.copied(step)
+
+        self.world.soon(whole, self.world.copy_ms)
+
+    def spares(self) -> dict[int, int]:
+        """The step in each spare that its machine has memory for: machines differ in that."""
+        held = self.machine.slots.get(self.rank)
+        count = min(len(SPARES), (self.world.seed + self.machine.number * (self.world.seed % 2)) // 2 % 4)
+        return {spare: held[spare] if held else NO_STEP for spare in SPARES[:count]}
+
+    def clear_spares(self, stale: Callable[[int], bool]) -> None:
+        for spare, step in self.spares().items():
+            if step != NO_STEP and stale(step):
+                self.machine.put(self.rank, spare, NO_STEP)
+
+    def overflow(self, kept: Durability) -> None:
+        """Both halves are needed (Snapshots._start_spare)."""
+        spare, step, under = choose_spare(self.spares(), kept), self.live, self.partition.number
+        if spare is None:
+            self.world.skipped += 1
+            return
+        self.clear_spares(lambda held: held <= kept.sealed)
+        self.machine.put(self.rank, spare, NO_STEP)
+        self.copying = True
+        self.world.spared += 1
+
+        def whole() -> None:
+            if self.alive:
+                self.machine.put(self.rank, spare, step, under)
+                self.copying = False
 
         self.world.soon(whole, self.world.copy_ms)
 

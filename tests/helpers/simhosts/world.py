@@ -51,7 +51,7 @@ class World(Oracle):
         self.fired: list[str] = []
         self.seen: dict[str, int] = {}
         self.faults = list(scenario.faults)
-        self.self_fenced = self.rebuilt = self.skipped = self.released = 0
+        self.self_fenced = self.rebuilt = self.skipped = self.spared = self.released = 0
         self.layouts: dict[bytes, Placement] = {}
         self.step_ms, self.copy_ms = self.chance.choice((20, 60, 120)), self.chance.choice((3.0, 12.0, 40.0))
         self.encode_ms = self.chance.choice((8.0, 40.0, 150.0))
@@ -145,8 +145,8 @@ class World(Oracle):
         return self.layers.image_bytes(self.partitions[under], slot.slot)
 
     def common_step(self, homes: Mapping[int, Machine]) -> int:
-        """The newest that each of these slots has on its machine."""
-        steps = set.intersection(*(set(machine.slots.get(slot, ())) for slot, machine in homes.items()))
+        """The newest that each of these slots has in a half on its machine."""
+        steps = set.intersection(*(set(machine.slots.get(slot, ())[:2]) for slot, machine in homes.items()))
         return max(steps, default=-1)
 
     def copied(self, step: int) -> None:
