@@ -1,0 +1,85 @@
+"""The job that protection_cost.py measures: AdamW updates of square layers under protect(), with constant gradients.
+
+There is no forward or backward pass. A sleep stands for a device that computes while the host is idle. Every second
+step is snapshotted, and each rank appends its processor time at every step to a log.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from typing import Any
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import holdfast
+from holdfast.runtime.recovery.memory import Memory
+from holdfast.runtime.script.changes import FIRST_STEPS
+
+CASE = json.loads(sys.argv[1])
+RANK = int(os.environ["RANK"])
+
+
+def log(**values: Any) -> None:
+    with open(CASE["log"], "a") as file:
+        file.write(json.dumps({"rank": RANK, "pid": os.getpid(), **values}) + "\n")
+
+
+def cpu_s(pid: int) -> float:
+    """Processor time of all threads of a process, at the scheduler's resolution."""
+    try:
+        return time.clock_gettime(~pid << 3 | 2)
+    except OSError:
+        return 0.0
+
+
+def timed_restore(self: Memory, formed: Any, restore: Any = Memory.restore) -> Any:
+    began = time.perf_counter()
+    sources = restore(self, formed)
+    log(restore_s=time.perf_counter() - began, nbytes=sum(source.nbytes for source in sources))
+    return sources
+
+
+def main() -> None:
+    Memory.restore = timed_restore  # type: ignore[method-assign]
+    dist.init_process_group("gloo")
+    width = CASE["width"]
+    weights = [nn.Parameter(torch.full((width, width), 0.5)) for _ in range(CASE["layers"])]
+    frozen = [nn.Parameter(torch.full((width, width), 0.5), requires_grad=False) for _ in range(CASE["frozen"])]
+    model: nn.Module = nn.ParameterList(weights + frozen)
+    if CASE["replicated"]:
+        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
+    optimizer = torch.optim.AdamW(weights, fused=True)
+    gradient = torch.ones(width, width)
+    run = holdfast.protect(model, optimizer, every=2)
+    if run.step:
+        dist.barrier()
+        return
+    own_s, last = 0.0, FIRST_STEPS + CASE["steps"]
+    for step in run.steps(until=last + 2):
+        if step < FIRST_STEPS:  # protect() also checksums the weights in these steps
+            continue
+        time.sleep(CASE["sleep_s"])
+        run.fence()
+        dist.barrier()
+        began = time.thread_time()
+        pids = [one.pid for one in psutil.Process(CASE["driver"]).children(recursive=True)] if RANK == 0 else []
+        log(step=step, own_s=own_s, cpu_s={pid: cpu_s(pid) for pid in pids}, safe_step=run.safe_step)
+        dist.barrier()
+        if step == last and CASE["kill"]:
+            os.kill(os.getpid(), signal.SIGKILL) if RANK == 1 else time.sleep(600)
+        for weight in weights:
+            weight.grad = gradient
+        optimizer.step()
+        optimizer.zero_grad()
+        own_s += time.thread_time() - began
+    dist.destroy_process_group()
+
+
+main()
