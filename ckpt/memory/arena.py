@@ -252,8 +252,9 @@ class Half:
 
     def verify_extra(self, table: Table) -> None:
         """Raise SnapshotCorrupt unless the tensors of the metadata are what the writer stored."""
-        with self._steady():
-            self.confirm(table)
+        with self._steady() as word:
+            if word >> 8 != table.fill:
+                raise SnapshotIncomplete("the half was overwritten while it was read", step=table.step)
             if self._extra_digest(table.entries) != self._raw(HeaderWord.EXTRA_DIGEST, DIGEST_BYTES):
                 raise SnapshotCorrupt("the metadata's tensors are not what was written", **self._named())
 
