@@ -20,6 +20,7 @@ from .values import OneLineParser
 BENCHMARKS: Final = {
     "compare": "the table of README: against torchrun with DCP, torchft, lm-resiliency, pipelining, DeepSpeed",
     "real_size": "step time, peak memory and recovery at 1.5 GB of state, against DDP, FSDP2, pipelining and DCP",
+    "protection_cost": "processor time of snapshots and parity, and time of a restore, against bare copies",
     "soak": "ten minutes of mixed chaos over four hosts; the end is bit-identical to the unbroken run",
     "goodput": "the goodput that holdfast advise predicts, against a chaos run",
     "recovery": "SIGKILL to the next committed step, against torchrun --max-restarts with DCP",
@@ -53,7 +54,7 @@ def find(name: str, start: Path) -> Path:
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast bench`; returns the script's exit code."""
-    listed = "\n".join(f"  {name:<11} {text}" for name, text in BENCHMARKS.items())
+    listed = "\n".join(f"  {name:<15} {text}" for name, text in BENCHMARKS.items())
     about = "Run a benchmark of the repository."
     parser = OneLineParser("holdfast bench", about, f"benchmarks:\n{listed}\n\n{EXAMPLES}")
     parser.add_argument("name", choices=sorted(BENCHMARKS), metavar="NAME", help="which one")
