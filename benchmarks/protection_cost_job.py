@@ -66,6 +66,10 @@ def main() -> None:
         if step < FIRST_STEPS:  # protect() also checksums the weights in these steps
             continue
         time.sleep(CASE["sleep_s"])
+        # On a busy machine parity may lag. Snapshots without parity would make the job look cheaper than it is.
+        parity = run._snapshots.redundancy
+        while parity.placement and step >= FIRST_STEPS + 2 and parity.protected()[1] < step - step % 2:
+            time.sleep(0.05)
         run.fence()
         dist.barrier()
         began = time.thread_time()
