@@ -64,7 +64,7 @@ class _FrozenCopy:
     """Their bytes after the last complete digest block, which every snapshot rewrites."""
 
 
-class Buffer:
+class SnapshotBuffer:
     """Owns `mapped`. One thread at a time."""
 
     def __init__(self, mapped: MappedHalf, device: Device) -> None:

@@ -47,7 +47,7 @@ from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from .arenas import DTYPES, arena_entry, as_cpu, whole_sizes
-from .buffers import Buffer, CopyJob
+from .buffers import CopyJob, SnapshotBuffer
 from .comm.group import Group
 from .device import Device
 from .halves import SaverReservation, choose, choose_half, choose_spare, former
@@ -89,7 +89,7 @@ class Snapshots:
         self.durability = Durability()
         """What the last barrier told."""
         self._client: SmpClient | None = None
-        self._buffers: dict[int, Buffer] = {}  # halves and spares
+        self._buffers: dict[int, SnapshotBuffer] = {}  # halves and spares
         self._tracker = WriteTracker()
         self._spares = dict.fromkeys(SPARES, NO_STEP)  # what each spare holds; without those that got no memory
         self._deferred = False  # whether the halves are still to be allocated
@@ -303,13 +303,13 @@ class Snapshots:
         if not self._spares:
             log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
 
-    def _buffer(self, index: int, nbytes: int) -> Buffer:
+    def _buffer(self, index: int, nbytes: int) -> SnapshotBuffer:
         """A half or a spare of at least this size. The manager allocates what is missing."""
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
             mapped = self.connect().arena(self._slot, index, nbytes)
             self._unmap(index)
-            buffer = self._buffers[index] = Buffer(mapped, self._device)
+            buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
         return buffer
 
     def _unmap(self, index: int) -> None:
