@@ -11,6 +11,7 @@ ProtectedPage returned.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -53,6 +54,8 @@ class ProtectorClient(Client):
     ) -> None:
         who = {"job": job, "token": token, "role": role}
         super().__init__(control_name, "protector", limits=LIMITS, timeout_s=timeout_s, hello_s=timeout_s, **who)
+        # With the default buffer, both processes are woken several times for each block that a rank delivers.
+        self._channel.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * BLOCK_BYTES)
 
     # ---- agents -----------------------------------------------------------------------------------------
 

@@ -143,6 +143,8 @@ class Delivery:
                 images[slot].read(start + offset, room[:real])
             digests[column] = digest_of_block(room[:real]).hex()
             room[real:] = bytes(size - real)
+        if work.k == 1 and data[0] is not None:  # a mirror: parity is the data
+            return digests, data[0]
         parity = self._rooms[work.k][:size]
         code = erasure.Code(work.k, work.m)
         erasure.encode(code, data, [parity if index == row.index else None for index in range(work.m)])

@@ -317,6 +317,8 @@ class _StripeEncoder:
         room = {row: memoryview(bytearray(BLOCK_BYTES)) for row in rows}
         lengths = {shard.index: shard.blocks.stop - shard.blocks.start for shard in self._shards}
         pushers = {row: self._pusher(row) for row in rows if self._stripe.parity[row] != self._sources.me()}
+        # A mirror's parity is its data. A block of this host is copied all the same: its rank may overwrite it.
+        fetched_mirror = code.k == 1 and self._shards[0].host != self._sources.me()
         named, chunk = {"stripe": self._stripe.number, "step": self._step}, self._placement.chunk
         reader = StripeReader(
             self._sources, self._shards, k=code.k, chunk=chunk, lengths=lengths, named=named, until=blocks.stop
@@ -327,10 +329,12 @@ class _StripeEncoder:
                     size = reader.size(block)
                     have = reader.read(block)
                     parity = [room[row][:size] if row in rows else None for row in range(code.m)]
-                    erasure.encode(code, [have[column] for column in range(code.k)], parity)
+                    mirrored = have[0] if fetched_mirror else None
+                    if mirrored is None:
+                        erasure.encode(code, [have[column] for column in range(code.k)], parity)
                     self._confirm()
                     for row in rows:
-                        self._hand_out(row, block * BLOCK_BYTES, room[row][:size], pushers.get(row))
+                        self._hand_out(row, block * BLOCK_BYTES, mirrored or room[row][:size], pushers.get(row))
                     self._encoder.counters.encoded_bytes += size * len(self._shards)
             return {row for row, pusher in pushers.items() if not pusher.flush()}
         finally:
