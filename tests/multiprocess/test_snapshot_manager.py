@@ -607,7 +607,7 @@ BAD = [
     frame(b'{"op":"\\ud800"}'),
     frame(b'{"op":["list"]}'),
     frame(b'{"op":"watch","since":0,"wait_ms":60001}'),
-    frame(b'{"op":"arena","slot":0,"half":2,"nbytes":1}'),
+    frame(b'{"op":"arena","slot":0,"half":4,"nbytes":1}'),
     frame(b'{"op":"arena","slot":0,"half":true,"nbytes":1}'),
     frame(b'{"op":"arena","slot":0,"half":0,"nbytes":1e99}'),
     frame(b'{"op":"copied","slot":-1,"half":0,"step":1}'),
