@@ -61,9 +61,10 @@ try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test
 
 # What finds the rare: run it before a large change is called done. A part that fails does not keep the others from
 # running, and is named at the end; `make long-soak` runs that one again.
-LONG := planted seeds jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster
+LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster
 LONG_planted = $(BIN)/python tests/planted.py
 LONG_seeds = HOLDFAST_LONG=20 $(BIN)/pytest -q -n 2 -o faulthandler_timeout=3600 --durations 10 tests/sim tests/property tests/unit
+LONG_models = HOLDFAST_LONG=20 OMP_NUM_THREADS=1 $(BIN)/pytest -q -n 2 tests/models
 LONG_jobs = HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py tests/multiprocess/test_elastic*.py
 LONG_kills = $(BIN)/python benchmarks/campaign.py
 LONG_checkpoints = $(BIN)/python benchmarks/checkpoint_faults.py

@@ -41,9 +41,11 @@ def split(model, sample, **options):
 def staged(model, sample, batch, cuts=None, **options):
     """(loss, gradients by name) of `batch`. `cuts`: the layers at which stages begin; default: all."""
     stages, crossing = [], ()
-    layers = split(model, sample, **options)[0].trace.layers
+    part, config = split(model, sample, **options)
+    layers = part.trace.layers
     for first, end in pairwise([*(range(layers) if cuts is None else cuts), layers]):
-        part, config = split(model, sample, **options)
+        if first:
+            part, config = split(model, sample, **options)
         state = LayerBuilder(config, part.layers, part, CPU).build(range(first, end), filled=True, first=False)
         inputs = tuple(tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in crossing)
         span = StageSpan(range(layers), first, end - 1, seed, config.checkpoint_activations)

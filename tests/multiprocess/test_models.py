@@ -18,7 +18,7 @@ import zoo  # noqa: E402
 from holdfast.ckpt import tensors  # noqa: E402
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
-PRELOAD = ("--preload", "peft,transformers.modeling_utils")
+PRELOAD = ("--preload", "peft,transformers.models.llama.modeling_llama")
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,9 @@ def test_saved_and_exported_weights_load_in_transformers_and_a_checkpoint_resume
     assert_equal(loaded(tmp_path / "exported"), weights(first, "llama"))
     assert_equal(tensors.load(run), weights(first, "llama"))
 
-    second = jobs.job(tmp_path / "second", 2, SCRIPT, "llama", options=(*PRELOAD, "--resume", str(run)))
+    second = jobs.job(
+        tmp_path / "second", 2, SCRIPT, "llama", options=(*PRELOAD, "--resume", str(run / "step-00000003"))
+    )
     assert second.code == 0, second.err
     assert_equal(weights(second, "llama"), weights(alone, "llama"))
     assert history(second, "llama") == history(alone, "llama")
@@ -92,5 +94,5 @@ def test_rank_0_saves_the_model_after_all_ranks_broke_out_of_the_loop(alone, tmp
 def test_metrics_are_averaged_over_the_global_batch(alone):
     labels = torch.stack([sample["labels"] for sample in zoo.texts()[:8]])
     validated = [row[4] for row in history(alone, "llama")]
-    assert [sorted(metrics) for metrics in validated] == [[], ["largest", "targets"]] * 2
-    assert validated[1]["targets"] == (labels != -100).sum().item() / 8
+    assert [sorted(metrics) for metrics in validated] == [[], [], ["largest", "targets"], []]
+    assert validated[2]["targets"] == (labels != -100).sum().item() / 8

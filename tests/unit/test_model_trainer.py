@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import difflib
 import sys
 from pathlib import Path
 
@@ -184,3 +185,10 @@ def test_memory_and_weights_are_refused_where_a_replacement_could_not_have_them(
     next(trainer.steps(until=1))
     with pytest.raises(ConfigError, match="first used inside the loop"):
         trainer.memory["late"] = 1
+
+
+def test_at_most_twelve_lines_of_the_example_differ_from_the_plain_script():
+    examples = Path(__file__).resolve().parents[2] / "examples"
+    plain, ours = ((examples / name).read_text().splitlines() for name in ("finetune_plain.py", "finetune.py"))
+    changes = difflib.SequenceMatcher(None, plain, ours).get_opcodes()
+    assert 0 < sum(max(b - a, d - c) for kind, a, b, c, d in changes if kind != "equal") <= 12

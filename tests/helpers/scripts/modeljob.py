@@ -17,10 +17,10 @@ import zoo
 
 parser = argparse.ArgumentParser()
 parser.add_argument("names", nargs="+")
-parser.add_argument("--out", type=Path)
+parser.add_argument("--out", type=Path, default=Path("out"))
 parser.add_argument("--steps", type=int, default=4)
 parser.add_argument("--options", type=json.loads, default={}, help="of Trainer")
-parser.add_argument("--kill", action="store_true", help="a rank dies after the second step of each model")
+parser.add_argument("--kill", action="store_true", help="a rank dies after the third step of each model")
 parser.add_argument("--save-at", type=int, help="rank 0 alone saves after this step")
 parser.add_argument("--leave-at", type=int, help="all ranks break out of the loop after this step")
 arguments = parser.parse_args()
@@ -57,7 +57,7 @@ for index, name in enumerate(arguments.names):
         metrics=metrics,
         data=data,
         validation=data[:8],
-        validate_every=2,
+        validate_every=3,
         microbatch_size=2,
         microbatches=4,
         clip_norm=0.5,
@@ -66,7 +66,7 @@ for index, name in enumerate(arguments.names):
     history = trainer.memory.setdefault("history", [])
     for step in trainer.steps(until=arguments.steps):
         result = step.run()
-        if arguments.kill and step.number == 2 and index % trainer.world_size == RANK:
+        if arguments.kill and step.number == 3 and index % trainer.world_size == RANK:
             die_once(arguments.out / f"killed-{name}")
         history.append([result.step, result.loss, result.grad_norm, result.metrics, result.validation_metrics])
         if step.number == arguments.save_at and RANK == 0:

@@ -1,0 +1,74 @@
+"""Every causal language model of transformers that one rule can shrink is split exactly, or is refused by name."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import default_collate
+from transformers import CONFIG_MAPPING, AutoModelForCausalLM
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+from holdfast.proto.errors import ConfigError
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
+
+import zoo
+from staging import plain, split, staged
+
+SIZES = {
+    32: "hidden_size d_model n_embd embed_dim emb_dim embedding_size word_embed_proj_dim attention_hidden_size lru_width",
+    48: "intermediate_size ffn_dim n_inner d_inner dff decoder_ffn_dim encoder_ffn_dim moe_intermediate_size d_ff "
+    "ffn_hidden_size shared_expert_intermediate_size shared_intermediate_size intermediate_size_mlp expert_ffn_hidden_size",
+    4: "num_hidden_layers n_layer n_layers num_layers decoder_layers encoder_layers num_experts num_local_experts "
+    "n_routed_experts moe_num_experts",
+    2: "num_attention_heads n_head n_heads num_heads num_key_value_heads decoder_attention_heads encoder_attention_heads "
+    "attention_heads num_experts_per_tok moe_k linear_num_key_heads linear_num_value_heads",
+    16: "head_dim d_head kv_lora_rank q_lora_rank v_head_dim linear_key_head_dim linear_value_head_dim",
+    8: "rotary_dim qk_rope_head_dim qk_nope_head_dim",
+    1: "n_group topk_group first_k_dense_replace bos_token_id",
+    0: "pad_token_id layerdrop decoder_layerdrop",
+    zoo.VOCABULARY: "vocab_size vocab_size_per_layer_input",
+}
+SMALL = {name: size for size, names in SIZES.items() for name in names.split()}
+PARAMETERS_MAX = 20_000_000
+REFUSED: dict[str, str] = {}
+"""Model type -> words of its refusal."""
+
+
+def shrunk(kind):
+    """A small model of that type whose own forward and backward work; skips the test if there is none."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            default = CONFIG_MAPPING[kind]().get_text_config(decoder=True)
+            sizes = {name: size for name, size in SMALL.items() if name in default.to_dict()}
+            config = type(default)(**sizes | ({"is_decoder": True} if hasattr(default, "is_decoder") else {}))
+            with torch.device("meta"):
+                size = sum(p.numel() for p in AutoModelForCausalLM.from_config(config).parameters())
+            assert size <= PARAMETERS_MAX, f"{size} parameters"
+            torch.manual_seed(0)
+            model = AutoModelForCausalLM.from_config(config, dtype=torch.float32).train()
+            loss = model(**default_collate(zoo.texts()[3:6]), use_cache=False).loss
+            loss.backward()
+            assert all(p.grad is None or p.grad.isfinite().all() for p in model.parameters())
+            model.zero_grad()
+    except Exception as error:
+        pytest.skip(f"no small {kind} runs by itself: {type(error).__name__}")
+    return model
+
+
+@pytest.mark.parametrize("kind", sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES))
+def test_a_causal_language_model_is_split_exactly(kind):
+    model, sample, batch = shrunk(kind), default_collate(zoo.texts()[1:3]), default_collate(zoo.texts()[3:6])
+    if kind in REFUSED:
+        with pytest.raises(ConfigError, match=REFUSED[kind]):
+            staged(model, sample, batch)
+        return
+    total, count, gradients = staged(model, sample, batch)
+    torch.testing.assert_close(staged(model, sample, batch, [0]), (total, count, gradients), rtol=0, atol=0)
+    defaults = {"use_cache": False} if getattr(model.config, "use_cache", False) else {}
+    expected = plain(model, batch, count, split(model, sample)[0].trace.layers, **defaults)
+    torch.testing.assert_close((total, gradients), expected, rtol=1e-5, atol=1e-5)

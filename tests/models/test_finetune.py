@@ -1,0 +1,43 @@
+"""examples/finetune.py on the real SmolLM2: two stages and two replicas, with two kills. Downloads 270 MB."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "tests" / "helpers"))
+
+import jobs  # noqa: E402
+
+PLAIN, OURS = (ROOT / "examples" / name for name in ("finetune_plain.py", "finetune.py"))
+ARGUMENTS = (str(ROOT / "LICENSE"), "--steps", "8", "--context", "32")
+
+
+def losses(ended):
+    assert ended.code == 0, ended.err
+    return {int(step): float(loss) for step, loss in re.findall(r"^step (\d+) loss (\S+)$", ended.out, re.MULTILINE)}
+
+
+@pytest.mark.slow("three runs of a model of 135 M parameters")
+def test_a_pretrained_model_is_fine_tuned_through_two_kills_as_by_one_rank_and_by_the_plain_loop(tmp_path):
+    plain, alone = (jobs.reference(tmp_path / s.stem, s, *ARGUMENTS, deadline_s=900) for s in (PLAIN, OURS))
+    faults = ["rank=1,step=3,at=backward", "rank=2,step=6,at=forward"]
+    killed = jobs.job(
+        tmp_path / "job", 4, OURS, *ARGUMENTS, "--stages", "2", "--out", "out", faults=faults, deadline_s=900
+    )
+    assert losses(killed) == losses(alone) == pytest.approx(losses(plain), abs=1e-5, rel=0)
+    assert list(losses(killed)) == list(range(1, 9))
+    assert killed.started() == {0: 1, 1: 2, 2: 2, 3: 1}
+    found, expected = (AutoModelForCausalLM.from_pretrained(one.folder / "out").state_dict() for one in (killed, alone))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert {tensor.dtype for tensor in found.values()} == {torch.float32}
+    assert AutoTokenizer.from_pretrained(killed.folder / "out").chat_template
+    print(
+        "largest difference from the plain loop:", max(abs(losses(plain)[n] - losses(killed)[n]) for n in range(1, 9))
+    )
