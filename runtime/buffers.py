@@ -28,8 +28,8 @@ from .owner import Entry
 from .replica import clear_gaps
 from .writes import WriteTracker
 
-REFRESH_FILLS: Final = 256
-"""Frozen weights are copied again after this many snapshots into a buffer, so damage to the copy does not persist."""
+SCRUB_FILLS: Final = 16
+"""Each snapshot checks one of this many slices of a buffer's frozen weights, so damage to the copy does not persist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +60,8 @@ class _FrozenCopy:
     fill: int
     """The fill that copied them."""
     prefix: Prefix
+    slices: tuple[int, ...]
+    """The terms of that digest: slice i has every SCRUB_FILLS-th block, from block i on."""
     rest: bytes
     """Their bytes after the last complete digest block, which every snapshot rewrites."""
 
@@ -90,8 +92,8 @@ class SnapshotBuffer:
         count, version = tracker.look(_frozen_tensors(job.entries))
         placed = half.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)
         fill, frozen = half.peek()[2], self._frozen
-        recent = intact and frozen is not None and fill < frozen.fill + REFRESH_FILLS
-        if frozen and not (recent and (frozen.entries, frozen.version) == (placed[:count], version)):
+        same = intact and frozen is not None and (frozen.entries, frozen.version) == (placed[:count], version)
+        if frozen and not (same and self._scrub(frozen, (fill - frozen.fill) % SCRUB_FILLS)):
             frozen = None
         if job.replicas or (count and not frozen):
             clear_gaps(half, placed)
@@ -118,8 +120,14 @@ class SnapshotBuffer:
     def _digested(self, entries: tuple[ArenaEntry, ...], version: int, fill: int) -> _FrozenCopy:
         data = self.mapped.half.data()[: entries[-1].offset + entries[-1].nbytes - HEADER_BYTES]
         blocks = data.nbytes // DIGEST_BLOCK_BYTES
-        prefix = Prefix(blocks, digest_from(block_sum(data, range(blocks))))
-        return _FrozenCopy(entries, version, fill, prefix, bytes(data[blocks * DIGEST_BLOCK_BYTES :]))
+        slices = tuple(block_sum(data, range(index, blocks, SCRUB_FILLS)) for index in range(SCRUB_FILLS))
+        prefix = Prefix(blocks, digest_from(sum(slices)))
+        return _FrozenCopy(entries, version, fill, prefix, slices, bytes(data[blocks * DIGEST_BLOCK_BYTES :]))
+
+    def _scrub(self, frozen: _FrozenCopy, index: int) -> bool:
+        """Whether one slice of the frozen weights is still what was copied."""
+        blocks = range(index, frozen.prefix.blocks, SCRUB_FILLS)
+        return block_sum(self.mapped.half.data(), blocks) == frozen.slices[index]
 
     def _targets(self, placed: Sequence[ArenaEntry], shapes: list[torch.Size]) -> list[torch.Tensor]:
         """Tensors over the entries. They are cached, because making them takes the GIL from training."""

@@ -118,7 +118,8 @@ class Feed:
         # Not copied: whoever captures it says better what cannot be captured.
         present = {name: value.state_dict() for name, value in self._objects.items()}
         objects = self._before if self._begun == step + 1 else present
-        return {"data": self.source.position.state(step), "user": objects}
+        # A rank whose layers are moving has no step, and describes the rest of its state all the same.
+        return {"data": self.source.position.state(step) if step != NO_STEP else None, "user": objects}
 
     def load(self, step: int, metadata: Mapping[str, Any]) -> None:
         """Go on after `step`; the user's objects are as they were captured."""

@@ -28,6 +28,8 @@ from .zero import Shards, make_shards
 LayerSpec = nn.Module | Callable[[], nn.Module]
 Key = tuple[int, str]
 """A parameter: its unit, and its path in the module."""
+SAME = "holdfast_same"
+"""Attribute of Parameters that were one (ties.py): the same object."""
 
 
 def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
@@ -311,6 +313,16 @@ def _make_optimizer(
         ours = [id(parameter) in given for parameter in group["params"]]
         for key in ("params", "param_names") if "param_names" in group else ("params",):
             group[key] = list(itertools.compress(group[key], ours))
+    # With ZeRO-1 each place of a tied weight is updated by itself, and the script knows of only one of them.
+    grouped = {id(parameter) for group in made.param_groups for parameter in group["params"]}
+    for copy in (one for one in parameters if id(one) not in grouped and SAME in vars(one)):
+        for group in made.param_groups:
+            places = [at for at, one in enumerate(group["params"]) if vars(one).get(SAME) is vars(copy)[SAME]]
+            if places:
+                group["params"].append(copy)
+                if "param_names" in group:
+                    group["param_names"].append(group["param_names"][places[0]])
+                break
     if not any(group["params"] for group in made.param_groups):
         raise ConfigError("the optimizer has none of the parameters that its function was given")
     return made

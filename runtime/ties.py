@@ -31,10 +31,8 @@ from holdfast.proto.plan import Plan
 from .comm.group import Group, Work
 from .comm.tags import TIES
 from .pipeline.buckets import allocate
-from .state import Key, LayerSpec, build_unit, make_layer, one_line
+from .state import SAME, Key, LayerSpec, build_unit, make_layer, one_line
 
-_SAME = "holdfast_same"
-"""Attribute of Parameters that were one: the same object."""
 Gradients = dict[Key, torch.Tensor | None]
 Values = Sequence[torch.Tensor | None]
 
@@ -68,7 +66,7 @@ def find_ties(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> 
         found += [((int(other), str(there)), (unit, name)) for name, (other, there) in declared.items()]
         if isinstance(layer, nn.Module):
             for name, parameter in layer.named_parameters():
-                one = id(getattr(parameter, _SAME, parameter))  # an earlier trainer may have separated them
+                one = id(getattr(parameter, SAME, parameter))  # an earlier trainer may have separated them
                 found.append((owners.setdefault(one, (unit, name)), (unit, name)))
     return join_ties(found)
 
@@ -129,7 +127,7 @@ def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
         here = [(modules[unit], path) for unit, path in tie.places if unit in modules]
         for module, path in here[1:]:
             first, own = here[0][0].get_parameter(here[0][1]), module.get_parameter(path)
-            if getattr(own, _SAME, own) is getattr(first, _SAME, first):
+            if getattr(own, SAME, own) is getattr(first, SAME, first):
                 for part in module.modules():
                     part._parameters.update({name: first for name, one in part._parameters.items() if one is own})
 
@@ -198,7 +196,7 @@ def _separated(module: nn.Module, shared: set[int]) -> nn.Module:
     for parameter in module.parameters():
         if id(parameter) in shared:
             own[id(parameter)] = fresh = nn.Parameter(parameter.detach())
-            parameter.__dict__.setdefault(_SAME, object())
+            parameter.__dict__.setdefault(SAME, object())
             fresh.__dict__.update(parameter.__dict__)
     # What is in `own` stands for itself: only shared modules are copied, and names inside a layer stay aliases.
     if id(module) in shared:

@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -151,6 +152,8 @@ class Trainer:
                 raise ConfigError(f"Trainer: {_argument_error(error)}") from None
             self._session.check_faults()
             self._worker = Worker(config, self._session)
+            if (model := self._worker.engine.model) is not None:
+                model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))
         except ConfigError as error:
             self._session.refuse(error)
 
@@ -192,6 +195,7 @@ class Trainer:
                     "trainer.steps() was called before; a trainer has one loop over its steps: make another one"
                 )
             )
+        self._session.guarded(self._check_model)
         self._worker.until = until
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
@@ -254,6 +258,7 @@ class Trainer:
         try:
             if model is None or worker.gatherer is None:
                 raise ConfigError(f"{caller}() needs Trainer(model=...); with layers use final_state() or a checkpoint")
+            self._check_model()
             if not worker.engine.begun:
                 raise ConfigError(f"{caller}() is called before trainer.steps(), where a replacement has no state yet")
             collected = Collected() if self._finished else worker.collect()
@@ -284,6 +289,12 @@ class Trainer:
 
     # ---- inside -------------------------------------------------------------------------------------
 
+    def _check_model(self) -> None:
+        if (model := self._worker.engine.model) is not None and model.guard.taken_over:
+            raise ConfigError(
+                "a later Trainer has taken over this Trainer's model: make each Trainer when the one before it is done"
+            )
+
     def _join(self) -> None:
         self._session.rejoin(self._worker, PeerLost("start"))
         self._worker.survive(lambda: self._worker.advance(0))
@@ -298,6 +309,7 @@ class Trainer:
         self._finished = True
 
     def _run(self, number: int) -> StepResult:
+        self._session.guarded(self._check_model)
         if number == self._over == self.step:
             self._worker.engine.adjustments.take_back()
             self._worker.engine.loop.restore(number)
@@ -339,6 +351,12 @@ class Trainer:
             metrics=dict(report.metrics),
             validation_metrics=dict(validation_metrics),
         )
+
+
+def _end_loop(session: Callable[[], Session | None]) -> None:
+    """Finish a loop that the script broke out of. A weak reference, because the model may outlive its Trainer."""
+    if (alive := session()) is not None:
+        alive.leave()
 
 
 def _linger(gatherer: Callable[[], WeightGatherer | None], process: int) -> None:

@@ -222,7 +222,10 @@ class Local:
             ranges = cut([(c.start, c.stop) for c in chunks if c.slot == held.slot], image_end - HEADER_BYTES)
         frozen = half.frozen()
         same = (other.record for other in self.all() if other.slot == held.slot and other.frozen == frozen)
-        earlier = next((record.chunks for record in same if record is not None and frozen.blocks), ())
+        # Under another placement the blocks have other borders, and bytes that are read again must be checked too.
+        earlier = next(
+            (one.chunks for one in same if one is not None and one.placement == number and frozen.blocks), ()
+        )
         found, digest = measure(
             half.memory, ranges, first=HEADER_BYTES, data_bytes=data_bytes, frozen=frozen, earlier=earlier
         )

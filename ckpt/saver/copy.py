@@ -63,7 +63,9 @@ class Taken:
 
 def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterable[int]) -> list[Taken]:
     """The shares of all `slots` after `step`. SnapshotIncomplete: overwritten meanwhile, or there is no memory."""
-    where = {half.slot: half for half in halves if half.step == step and half.whole}
+    # A half is preferred to a spare buffer, which its rank may clear at any time.
+    ordered = sorted(halves, key=lambda half: -half.half)
+    where = {half.slot: half for half in ordered if half.step == step and half.whole}
     wanted = sorted(slots)
     if missing := [slot for slot in wanted if slot not in where]:
         raise SnapshotIncomplete("not held here, or no longer", step=step, slots=missing)

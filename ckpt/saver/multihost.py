@@ -229,8 +229,9 @@ class MultiHostSaver(Saver):
 
         After a recovery rank 0 may hold an older one, which a rank that was rebuilt elsewhere has not.
         """
-        start = time.monotonic() + allowance_s(self._need_client().held_bytes()) * COPY_SHARE
-        deadline, older_at = start + GATHER_S, start + min(NEWEST_S, GATHER_S / 2)
+        # Only the deadline grows with the state: a scheduler's grace period does not wait for the newest step.
+        start, allowance = time.monotonic(), allowance_s(self._need_client().held_bytes()) * COPY_SHARE
+        deadline, older_at = start + allowance + GATHER_S, start + min(NEWEST_S, GATHER_S / 2)
         while True:
             names = attempt.names()
             held = {**attempt.held(names), self._host: self._held()}

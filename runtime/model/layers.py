@@ -93,7 +93,11 @@ def _view(
             shell._parameters[key] = parameter
     if any(layer in users.get(join(path, key), ()) for key in real._buffers):
         # The same dictionary, because a forward may put another tensor in a buffer's place.
-        shell._buffers, shell._non_persistent_buffers_set = real._buffers, real._non_persistent_buffers_set
+        shell._buffers = real._buffers
+        # Those of other layers are not this layer's state: its copy of them may be stale.
+        shell._non_persistent_buffers_set = {
+            key for key in real._buffers if layer not in users.get(join(path, key), ())
+        }
     for key, child in real._modules.items():
         layers = below.get(join(path, key), set())
         if layers == {layer}:

@@ -20,6 +20,8 @@ def _items(value: Any) -> list[tuple[Any, Any]] | None:
     """The keys and members of a container; None for anything else."""
     if isinstance(value, (tuple, list)):
         return list(enumerate(value))
+    if isinstance(value, slice):
+        return list(enumerate((value.start, value.stop, value.step)))
     if isinstance(value, Mapping):
         return list(value.items())
     if dataclasses.is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "to_json_string"):
@@ -51,7 +53,7 @@ def replace_tensors(value: Any, replace: Callable[[torch.Tensor], torch.Tensor],
     changed = [(key, member) for (key, member), (_, old) in zip(new, items, strict=True) if member is not old]
     if not changed:
         return value
-    if isinstance(value, tuple) or not in_place:
+    if isinstance(value, (tuple, slice)) or not in_place:
         return _build(type(value), new)
     for key, member in changed:
         if isinstance(value, (list, MutableMapping)):
@@ -62,9 +64,9 @@ def replace_tensors(value: Any, replace: Callable[[torch.Tensor], torch.Tensor],
 
 
 def _build(kind: Any, items: list[tuple[Any, Any]]) -> Any:
-    if issubclass(kind, (tuple, list)):
+    if issubclass(kind, (tuple, list, slice)):
         members = [member for _, member in items]
-        return kind(*members) if hasattr(kind, "_fields") else kind(members)
+        return kind(*members) if hasattr(kind, "_fields") or kind is slice else kind(members)
     if not hasattr(kind, "__dataclass_fields__"):
         return kind(dict(items))
     if issubclass(kind, Mapping):  # transformers' ModelOutput

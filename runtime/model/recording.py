@@ -161,7 +161,9 @@ class Recording(TorchFunctionMode):
         name, keywords = operation_name(func), kwargs or {}
         tensors = operands(name, args, keywords)
         if not any(map(self.is_tracked, tensors)) and not _RANDOM.fullmatch(name):
-            return self.unnumbered(name, lambda: func(*args, **keywords), tensors)
+            result = self.unnumbered(name, lambda: func(*args, **keywords), tensors)
+            # It would have the strides of its argument, which is a stand-in on some stages.
+            return result.contiguous() if _LIKE_FIRST.fullmatch(name) and args and self.is_tracked(args[0]) else result
         read = {id(tensor) for tensor in tensors}
 
         def compute() -> tuple[Any, effects.Effects]:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.overrides import _get_current_function_mode_stack
 
 from holdfast.proto.errors import ConfigError
 
@@ -19,9 +18,9 @@ from ..config import TrainerConfig
 from ..pipeline.transfer import Tensors
 from ..state import is_out_of_memory, one_line
 from .blocks import find_blocks
+from .guard import install_guard, remove_hooks, take_over
 from .layers import make_layers
 from .objective import Objective, Scored, weighted
-from .recording import Recording
 from .stage import StageForward, StageSpan
 from .trace import ModelParts, Trace, join
 from .tracing import trace_model
@@ -46,6 +45,7 @@ class SplitModel:
         assert config.model is not None
         self.module = model = config.model
         _check(model)
+        take_over(model)
         if not model.training:  # as from_pretrained returns it
             model.train()
         self.parts = ModelParts(model, find_blocks(model, config.split_at))
@@ -63,11 +63,7 @@ class SplitModel:
         """Equal on ranks that split the model in the same way."""
         self.description = _describe(self.parts)
         """Metadata of the state, by which a checkpoint gives the weights back under the model's own names."""
-        in_layers = {id(module) for layer in self.layers for module in layer.modules()}
-        for module in self.parts.outer:
-            if id(module) not in in_layers and _refuse_saving not in module._state_dict_pre_hooks.values():
-                module.register_state_dict_pre_hook(_refuse_saving)
-                module.register_forward_pre_hook(_refuse_calling)
+        self.guard = install_guard(self.parts, self.layers)
 
     def _trace(self, config: TrainerConfig, sample: Batch, train: bool) -> Trace:
         self.set_mode(train=train)
@@ -140,12 +136,10 @@ class SplitModel:
         self.weights.install({name: t for name, t in collected.tensors.items() if name not in self.weights.hosted})
         if not any(map(is_absent, self.parts.parameters.values())):
             self.module.cpu()
-            for hooks in (one for m in self.parts.outer for one in (m._state_dict_pre_hooks, m._forward_pre_hooks)):
-                for number in [number for number, hook in hooks.items() if hook in (_refuse_saving, _refuse_calling)]:
-                    del hooks[number]
+            remove_hooks(self.parts)
 
     def _install_buffers(self, collected: Collected) -> None:
-        hosted = {name for layer in self._owned for name, _ in self.layers[layer].named_buffers()}
+        hosted = {name for layer in self._owned for name in self.layers[layer].state_dict(keep_vars=True)}
         for name in collected.tensors.keys() & self.parts.buffers.keys() - hosted:
             module, key = self.parts.buffers[name]
             module._buffers[key] = collected.tensors[name].to(self._device)
@@ -180,17 +174,3 @@ def _check(model: nn.Module) -> None:
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:
             raise ConfigError(f"{path or 'the model'} is a TorchScript module with parameters, which cannot be split")
-
-
-def _refuse_saving(module: nn.Module, *_: object) -> None:
-    """Saving the model directly would write NaN for the weights of other ranks."""
-    for name in (name for name, parameter in module.named_parameters() if is_absent(parameter)):
-        raise ConfigError(
-            f"this rank holds only its own part of the model, without {name}: use trainer.state_dict() or "
-            "trainer.save_pretrained(), or use the model on rank 0 after the loop"
-        )
-
-
-def _refuse_calling(module: nn.Module, *_: object) -> None:
-    if not any(isinstance(mode, Recording) for mode in _get_current_function_mode_stack()):
-        _refuse_saving(module)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -154,13 +155,13 @@ class StageForward(Recording):
         # a checkpoint of ours, and the model's is left with nothing to recompute.
         nested = checkpoint_region() is not None
 
-        def seeded(*given: Any, **named: Any) -> Any:
-            seed(unit)
-            return block(*given, **named)
-
         def recomputed(*given: Any, **named: Any) -> Any:
+            same_again = partial(_seeded, partial(block, **named), partial(seed, unit))
+            contexts = partial(_recomputation_contexts, self.parts.inner[own])
             with saved_tensors_hooks(torch.Tensor.detach, _unchanged) if nested else nullcontext():
-                return checkpoint(lambda *a: seeded(*a, **named), *given, use_reentrant=False, preserve_rng_state=False)
+                return checkpoint(
+                    same_again, *given, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
+                )
 
         recomputes = (nested or self.span.recompute) and torch.is_grad_enabled()
         result = self.block_operation(
@@ -210,6 +211,33 @@ class StageForward(Recording):
         if found is not tensor and detached and found.requires_grad and in_autograd_function():
             self.refuse(f"an autograd.Function in layer {self.layer} takes a tensor that an earlier layer looked up")
         return found
+
+
+def _seeded(forward: Callable[..., Any], seed: Callable[[], None], *args: Any) -> Any:
+    seed()
+    return forward(*args)
+
+
+def _recomputation_contexts(modules: Sequence[nn.Module]) -> tuple[Any, Any]:
+    """A recomputation sees the attributes that its forward saw: later microbatches may have set others meanwhile."""
+    seen = [dict(vars(module)) for module in modules]
+
+    @contextmanager
+    def as_in_forward() -> Iterator[None]:
+        now = [dict(vars(module)) for module in modules]
+        try:
+            _set_attributes(modules, seen)
+            yield
+        finally:
+            _set_attributes(modules, now)
+
+    return nullcontext(), as_in_forward()
+
+
+def _set_attributes(modules: Sequence[nn.Module], attributes: Sequence[Mapping[str, Any]]) -> None:
+    for module, values in zip(modules, attributes, strict=True):
+        vars(module).clear()
+        vars(module).update(values)
 
 
 def _forward_of(block: nn.Module) -> Callable[..., Any]:

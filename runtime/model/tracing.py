@@ -108,6 +108,7 @@ class _InsideBlock(TorchFunctionMode):
             tracer.check_visible(tensor)
         versions = [version(tensor) for tensor in passed]
         result = _cheaply(func, args, keywords)
+        tracer.note_writes(passed, versions)
         untouched = {id(tensor) for tensor, old in zip(passed, versions, strict=True) if version(tensor) == old}
         for tensor in (*tensors_in(result), *passed):
             if id(tensor) not in untouched and not tracer.is_tracked(tensor):
@@ -147,6 +148,8 @@ class _Tracer(Recording):
         self._nodes = [0]
         """Autograd's sequence number at the start of each phase."""
         self._functions: list[tuple[int, int, str]] = []
+        self._weight_memory = {name: _memory(parameter) for name, parameter in parts.parameters.items()}
+        self._weight_writes: set[tuple[int, int]] = set()
 
     def run(self, forward: Callable[[], Any]) -> Trace:
         """Trace `forward`."""
@@ -171,6 +174,10 @@ class _Tracer(Recording):
             now = module.get_buffer(key)
             if len(trace.users.get(name, ())) > 1 and not (now is buffers[name] and now.equal(before[name])):
                 self.refuse(f"its forward changes the buffer {name}, which several layers use")
+        for name, parameter in self.parts.parameters.items():
+            writes = any((phase, parameter.numel()) in self._weight_writes for phase in self._users.get(name, ()))
+            if len(trace.users.get(name, ())) > 1 and (writes or _memory(parameter) != self._weight_memory[name]):
+                self.refuse(f"its forward changes the parameter {name}, which several layers use")
         self._check_aliases(trace)
         return trace
 
@@ -268,9 +275,19 @@ class _Tracer(Recording):
         return result
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        for tensor in tensors_in((args, kwargs)):
+        passed = list(tensors_in((args, kwargs)))
+        for tensor in passed:
             self.check_visible(tensor)
-        return super().__torch_function__(func, types, args, kwargs)
+        versions = [version(tensor) for tensor in passed]
+        result = super().__torch_function__(func, types, args, kwargs)
+        self.note_writes(passed, versions)
+        return result
+
+    def note_writes(self, tensors: list[torch.Tensor], versions: list[int]) -> None:
+        """Remember in-place changes of weights. All weights share memory, so only the size tells which one it was."""
+        for tensor, before in zip(tensors, versions, strict=True):
+            if version(tensor) != before and _memory(tensor) in self._weight_memory.values():
+                self._weight_writes.add((self.phase, tensor.numel()))
 
     def track(self, key: Key, handed: torch.Tensor, value: torch.Tensor | None) -> None:
         """See Recording."""

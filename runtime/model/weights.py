@@ -20,7 +20,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 
 from .. import rng
-from .trace import ModelParts
+from .trace import ModelParts, join
 
 _ABSENT: Final = "_holdfast_absent"
 """Attribute of a Parameter that is a stand-in, so that the script's next Trainer knows it too."""
@@ -146,10 +146,13 @@ class Weights:
                 filled = stand_in(buffer.shape, buffer.dtype, self._device).clone() if key in meta else buffer
                 module._buffers[key] = filled.to(self._device)
         if meta:
-            path = self._parts.paths[id(module)]
+            path, blank = self._parts.paths[id(module)], {key: module.get_buffer(key) for key in meta}
+            versions = {key: buffer._version for key, buffer in blank.items()}
             self._run_initialisers([module], path)
             for key in meta:
-                _check_initialised(f"{path}.{key}".lstrip("."), module.get_buffer(key))
+                buffer = module.get_buffer(key)
+                untouched = buffer is blank[key] and buffer._version == versions[key] and not buffer.is_floating_point()
+                _check_initialised(join(path, key), buffer, untouched=untouched)
 
     def _initialise(self, names: set[str]) -> None:
         """Each block is initialised as a whole and under its own seed, so the values do not depend on the layout."""
@@ -161,7 +164,7 @@ class Weights:
             if mine:
                 values = self._run_initialisers(modules, label)
                 for name in mine:
-                    _check_initialised(name, values[name])
+                    _check_initialised(name, values[name], untouched=not values[name].is_floating_point())
                     parts.parameters[name].data = values[name]
                 self.filled |= mine
 
@@ -199,8 +202,9 @@ def _initialisers(parts: ModelParts, module: nn.Module) -> Iterable[Callable[[],
             return
 
 
-def _check_initialised(name: str, tensor: torch.Tensor) -> None:
-    if bool(tensor.isnan().any().cpu()):
+def _check_initialised(name: str, tensor: torch.Tensor, *, untouched: bool = False) -> None:
+    """Floating-point tensors start as NaN; for others the caller has to know."""
+    if untouched or bool(tensor.isnan().any().cpu()):
         raise ConfigError(
             f"{name} is on the meta device, and no reset_parameters() or _init_weights() gives it a value: add one to "
             "its module, or build that module on the CPU"

@@ -9,7 +9,7 @@
 Both ends know the room without asking, as they saw the same activations; a shorter tensor is sent filled up to it, as
 every message must have the size that is waited for. Per path, since two of them
 may hand on other things at one hop: one an embedding's output, the other a block's. Gradients need no header: both ends
-know the activation; which of several outputs were used goes with them. A receive is posted into fresh memory, one
+know the activation; which outputs were used goes with them. A receive is posted into fresh memory, one
 action ahead, so at most look-ahead + 1 buffers exist per direction.
 """
 
@@ -235,7 +235,7 @@ class Wire:
         """Send the gradients of `like`, the inputs of `hop`, to the rank of the previous hop."""
         filled = [torch.zeros_like(t) if g is None else g for g, t in zip(gradients, like, strict=True)]
         payload = tuple(g.permute(order_in_memory(t)).contiguous() for g, t in zip(filled, like, strict=True))
-        if len(payload) > 1:
+        if payload:
             payload += (torch.tensor([g is not None for g in gradients]),)
         tag = self._tag(step, microbatch, hop, _BACKWARD)
         return Pending([self._group.isend(tensor.view(-1), dst, tag) for tensor in payload], payload)
@@ -244,7 +244,7 @@ class Wire:
         """Post the receive of the gradients of our outputs, from the rank of `hop`."""
         orders = [order_in_memory(t) for t in like]
         fresh = [torch.empty_like(t.permute(order)) for t, order in zip(like, orders, strict=True)]
-        used = [torch.empty(len(like), dtype=torch.bool)] if len(like) > 1 else []
+        used = [torch.empty(len(like), dtype=torch.bool)] if like else []
         tag = self._tag(step, microbatch, hop, _BACKWARD)
         works = [self._group.irecv(tensor.view(-1), src, tag) for tensor in (*fresh, *used)]
         return Pending(works, (*map(numbered_again, fresh, orders), *used))
@@ -252,7 +252,7 @@ class Wire:
     def wait_backward(self, pending: Pending) -> Gradients:
         """Wait for gradients."""
         found = self.wait(pending)
-        if len(found) < 2:
+        if not found:
             return found
         return tuple(g if used else None for g, used in zip(found[:-1], found[-1].tolist(), strict=True))
 

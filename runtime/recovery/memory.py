@@ -161,8 +161,11 @@ class Memory:
 
     def _where(self, step: int, partition: int) -> list[tuple[int, int]]:
         """(slot, half) of all that this host holds of that step, as it was kept under that partition."""
-        listed = self._snapshots.connect().list()
-        return [(half.slot, half.half) for half in listed if _kept(half, step) and half.partition == partition]
+        found: dict[int, int] = {}
+        for half in self._snapshots.connect().list():  # in order, so a half is preferred to a spare buffer
+            if _kept(half, step) and half.partition == partition:
+                found.setdefault(half.slot, half.half)
+        return list(found.items())
 
     def _open(self, slot: int, index: int, step: int, opened: ExitStack) -> Snapshot:
         client = self._snapshots.connect()

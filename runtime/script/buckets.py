@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import BuiltinCommHookType
+from torch._C._distributed_c10d import BuiltinCommHookType, ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 
 from holdfast.proto.errors import ConfigError
@@ -27,6 +27,10 @@ def fix_buckets(wrapper: DistributedDataParallel) -> None:
         return  # These modes have no buckets.
     if ddp.find_unused_parameters and not ddp.static_graph:
         return  # Its first buckets already have the configured size, and torch never rebuilds them.
+    if any(not isinstance(state, (type(None), ProcessGroup)) for _, state in ddp._comm_hooks):
+        # A hook's state is kept by bucket, also in checkpoints, and PowerSGD on gloo hangs with several buckets.
+        _keep_buckets(ddp)
+        return
     if not (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued):
         _replace_reducer(ddp)
         return
@@ -39,6 +43,33 @@ def fix_buckets(wrapper: DistributedDataParallel) -> None:
         return DistributedDataParallel._pre_forward(ddp, *inputs, **named)
 
     ddp._pre_forward = torch.compiler.disable(before_forward)
+
+
+class _NoRebuild:
+    """A reducer that never rebuilds its buckets."""
+
+    def __init__(self, reducer: Any) -> None:
+        self._reducer = reducer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reducer, name)
+
+    def _rebuild_buckets(self) -> bool:
+        return False
+
+
+def _keep_buckets(ddp: Any) -> None:
+    """torch's C++ code accepts only the real reducer, so it is replaced only while a forward begins."""
+    reducer, begin = ddp.reducer, ddp._pre_forward
+
+    def before_forward(*inputs: Any, **named: Any) -> Any:
+        ddp.reducer = _NoRebuild(reducer)
+        try:
+            return begin(*inputs, **named)
+        finally:
+            ddp.reducer = reducer
+
+    ddp._pre_forward = before_forward
 
 
 def _replace_reducer(ddp: Any) -> None:

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
+from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from holdfast.proto import env
@@ -37,7 +38,31 @@ _READ_NO_VALUES: Final = frozenset(
     }
 )
 """At most they return another view of the tensor, which is then guarded too."""
+_CONSTRUCTORS: Final = frozenset({"tensor", "as_tensor", "asarray", "new_tensor", "new", "sparse_coo_tensor"})
+"""They copy a tensor that they are given without calling its class's __torch_function__."""
 _guarded: list[Built] = []
+
+
+class _Constructors(TorchFunctionMode):
+    """Active from the first build() until protect()."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", "") in _CONSTRUCTORS:
+            kinds = set(map(type, tree_leaves((args, kwargs))))
+            for built in [built for built in _guarded if not kinds.isdisjoint(built.guarding_classes)]:
+                built.use()
+        return func(*args, **(kwargs or {}))
+
+
+def _watch_constructors(*, on: bool) -> None:
+    """The mode goes below the script's `with` statements, but above the default device, which must be first."""
+    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())][::-1]
+    modes = [mode for mode in modes if not isinstance(mode, _Constructors)]
+    if on:
+        default = getattr(torch._GLOBAL_DEVICE_CONTEXT, "device_context", None)
+        modes.insert(int(default in modes[:1]), _Constructors())
+    for mode in modes:
+        torch._C._push_on_torch_function_stack(mode)
 
 
 class Built:
@@ -52,6 +77,12 @@ class Built:
         for parameter in list(self._versions):
             self._guard(parameter)
         _guarded.append(self)
+        _watch_constructors(on=True)
+
+    @property
+    def guarding_classes(self) -> Iterable[type]:
+        """The classes of the guarded tensors."""
+        return self._classes.values()
 
     def _guard(self, tensor: torch.Tensor) -> None:
         if (kind := type(tensor)) in self._classes:
@@ -140,6 +171,7 @@ def _same_storage(tensor: torch.Tensor, other: object) -> bool:
 
 def claim(modules: Iterable[nn.Module]) -> list[Built]:
     """End all guards. Returns what build() made of `modules`, which the caller must restore or initialize."""
+    _watch_constructors(on=False)
     if not _guarded:
         return []
     parts = [part for module in modules for part in module.modules()]

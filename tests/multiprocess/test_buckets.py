@@ -150,13 +150,22 @@ def unfinished_reduction() -> str:
     return ""
 
 
+def noting(sizes, bucket):
+    sizes.append(bucket.buffer().nbytes)
+    return allreduce_hook(None, bucket)
+
+
 def rank_main(rank: Rank) -> dict[str, Any]:
     rank.torch_group()
     dist._DEFAULT_FIRST_BUCKET_BYTES = LAYER_BYTES  # torch.compile refuses buckets that are smaller than this.
     seen: dict[str, Any] = {name: observe(case) for name, case in CASES.items()}
     original = wrapped(Case())
     seen["copy"] = (gradients(copy.deepcopy(original), 0, 1) - gradients(original, 0, 1)).abs().max().item()
-    return {**seen, "unfinished": unfinished_reduction()}
+    sizes: list[int] = []
+    stateful = wrapped(Case(before=lambda ddp: ddp.register_comm_hook(sizes, noting)))
+    for step in range(3):
+        gradients(stateful, step, 1)
+    return {**seen, "stateful": sizes, "unfinished": unfinished_reduction()}
 
 
 @pytest.fixture(scope="module")
@@ -176,6 +185,10 @@ def test_buckets_overlap_the_backward_pass_and_sum_the_same_in_a_new_process(ran
 def test_buckets_have_the_sizes_that_the_user_configured(ranks: list[Any]) -> None:
     for name, layers in {"default": [2, 2, 2], "list of sizes": [1, 3, 2]}.items():
         assert ranks[0][name]["sizes"] == ", ".join(str(count * LAYER_BYTES) for count in layers)
+
+
+def test_a_hook_with_state_sees_the_same_single_bucket_in_every_step(ranks: list[Any]) -> None:
+    assert ranks[0]["stateful"] == [6 * LAYER_BYTES] * 3
 
 
 def test_a_copy_of_the_wrapper_reduces_its_own_gradients(ranks: list[Any]) -> None:

@@ -191,6 +191,16 @@ def test_damage_to_frozen_weights_is_not_sealed_by_later_snapshots_and_is_repair
     assert torch.equal(restored(host, 5)["frozen"], weight)
 
 
+def test_damage_to_frozen_weights_is_repaired_before_any_reader_finds_it(host: Host, tmp_path: Path) -> None:
+    assert host.protector is not None
+    host.protector.kill()
+    rank = Rank(host, weight := mapped_weight(tmp_path))
+    rank.train(2)
+    flip(host, 2, "frozen")
+    rank.train(32)
+    assert torch.equal(restored(host, 34)["frozen"], weight)
+
+
 def test_a_script_marks_the_weights_that_need_no_gradient() -> None:
     model = nn.Linear(2, 2)
     state = ScriptState({"model": model}, rank=0, world_size=1, device=torch.device("cpu"))

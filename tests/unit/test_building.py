@@ -20,8 +20,10 @@ from holdfast.runtime.script import building
 
 
 @pytest.fixture(autouse=True)
-def _isolated(monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(building, "_guarded", [])
+    yield
+    building._watch_constructors(on=False)
 
 
 @pytest.fixture
@@ -134,3 +136,17 @@ def test_weights_that_are_needed_after_wrapping_are_refused_in_the_first_run(use
 def test_what_cannot_be_deferred_is_refused(make: Callable[[], Any]) -> None:
     with pytest.raises(holdfast.ConfigError, match=r"holdfast.build\(\)"):
         holdfast.build(make)
+
+
+@pytest.mark.parametrize("construct", [torch.asarray, torch.as_tensor])
+def test_constructors_that_bypass_the_guard_get_the_drawn_weights(construct, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = []
+    for incarnation in "01":
+        monkeypatch.setenv(env.INCARNATION, incarnation)
+        torch.manual_seed(3)
+        with torch.device("cpu"):
+            model = holdfast.build(net)
+        found.append(construct(model[0].weight.data, dtype=torch.float64))
+        building.claim([model])
+    assert torch.equal(*found)
+    assert torch._C._len_torch_function_stack() == 0

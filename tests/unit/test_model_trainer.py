@@ -64,6 +64,86 @@ def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host,
     assert_equal(crew, alone)
 
 
+class Small(torch.nn.Module):
+    """Tells its blocks of the batch by an attribute, and has buffers that different layers use."""
+
+    def __init__(self, detach=False):
+        super().__init__()
+        torch.manual_seed(2)
+        self.table, self.head = torch.nn.Embedding(zoo.VOCABULARY, 8), torch.nn.Linear(8, 1)
+        self.blocks, self.detach = torch.nn.ModuleList(Scaled(8, 8) for _ in range(2)), detach
+        self.register_buffer("scale", torch.tensor(2.0))
+        self.register_buffer("mean", torch.zeros(8))
+
+    def forward(self, input_ids, attention_mask, labels):
+        x = self.table(input_ids) * self.scale
+        for block in self.blocks:
+            block.factor = int(input_ids.sum()) % 7 + 1
+            x = block(x)
+        self.mean.lerp_(x.detach().mean((0, 1)), 0.5)
+        return self.head(x.detach() if self.detach else x).square().mean()
+
+
+class Scaled(torch.nn.Linear):
+    def forward(self, x):
+        return (super().forward(x) * self.factor).tanh()
+
+
+@pytest.mark.parametrize("detach", [False, True])
+def test_buffers_recomputed_blocks_and_unused_gradients_do_not_depend_on_the_cut(detach):
+    options = arguments("handwritten", model=Small(detach), checkpoint_activations=True)
+    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", **options, split=[2, 2])
+    for one in (alone, crew):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert torch.equal(crew.workers[0].collect().tensors["mean"], alone.engines[0].model.module.mean)
+
+
+def test_with_zero1_a_tied_weight_is_trained_in_all_its_places_although_the_script_knows_one():
+    def by_name(parameters):
+        return torch.optim.AdamW(dict(parameters.named_parameters()).items(), lr=0.01)
+
+    alone, crew = Crew(1, "exact", **arguments()), Crew(2, "exact", **arguments(stages=1, zero=1, optimizer=by_name))
+    for one in (alone, crew):
+        one.train(3)
+    assert crew.losses == alone.losses
+
+
+def test_layers_move_when_the_data_is_a_stream(host):
+    class Stream:
+        position = 0
+
+        def __iter__(self):
+            while True:
+                self.position += 1
+                yield default_collate(zoo.texts()[self.position : self.position + 2])
+
+        def state_dict(self):
+            return {"position": self.position}
+
+        def load_state_dict(self, state):
+            self.position = state["position"]
+
+    options = arguments("handwritten", data=Stream())
+    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", smp=host.smp, **options)
+    alone.train(4)
+    crew.train(2)
+    repartition(crew, Partition(2, (Stage(6, (0,), (4,)),)), AT_FIRST, {0: "snapshot"}, 2)
+    crew.train(4)
+    assert_equal(crew, alone)
+
+
+def test_a_later_trainer_takes_over_the_model_and_the_earlier_one_is_refused():
+    options = arguments("handwritten")
+    first = Trainer(**options)
+    next(first.steps(until=5)).run()
+    trained, second = first.state_dict(), Trainer(**options)
+    next(second.steps(until=5))
+    torch.testing.assert_close(second.state_dict(), trained, rtol=0, atol=0)
+    with pytest.raises(ConfigError, match="a later Trainer has taken over"):
+        first.state_dict()
+
+
 def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0():
     alone = Crew(1, "exact", **arguments())
     alone.train(2)

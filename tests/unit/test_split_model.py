@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -56,6 +57,18 @@ def test_recomputed_blocks_draw_the_dropout_masks_of_their_forward():
     model = copy.deepcopy(oracle)
     model.gradient_checkpointing_enable()
     assert_same_as_plain(model, *batches("llama"), [0, 3], oracle=oracle)
+
+
+def test_blocks_that_are_compiled_give_the_same_bits_in_every_layout():
+    def compiled(*args, **options):
+        part, config = split(*args, **options)
+        for block in part.parts.blocks.values():
+            block.compile(backend="eager")
+        return part, config
+
+    with mock.patch("staging.split", compiled):
+        found = staged(Net(chain), SAMPLE, BATCH)
+    torch.testing.assert_close(found, staged(Net(chain), SAMPLE, BATCH, [0]), rtol=0, atol=0)
 
 
 def test_under_autocast_the_bits_do_not_depend_on_the_cuts():
@@ -185,6 +198,11 @@ def custom_function(net, x):
     return x
 
 
+def tensor_as_slice_bound(net, x):
+    rows = torch.randint(1, 2, ())
+    return chain(net, x)[rows:]
+
+
 @dataclass
 class Carried:
     hidden: torch.Tensor
@@ -217,7 +235,7 @@ def sometimes_identity(block, x):
     "net",
     [
         *(Net(body) for body in (called_twice, in_place_residual, written_by_index, written_through_a_view)),
-        *(Net(body) for body in (stale_parameter, values_and_draws, strided, custom_function)),
+        *(Net(body) for body in (stale_parameter, values_and_draws, strided, custom_function, tensor_as_slice_bound)),
         Net(lambda net, x: chain(net, Carried(x, 1)).hidden, dataclass_block),
         Net(side_effects, writing_block),
         Net(chain, sometimes_identity),
@@ -231,6 +249,14 @@ def test_unusual_forwards_give_the_plain_models_bits(net, cuts):
 
 def test_a_models_own_checkpoint_around_each_block_is_seeded_when_it_is_recomputed():
     assert_same_as_plain(Net(checkpointed), SAMPLE, BATCH, oracle=Net(chain))
+
+
+def test_zeros_like_a_transposed_tensor_has_one_layout_on_all_stages():
+    def forward(net, x):
+        zeros = torch.zeros_like(x.t().contiguous().t() * 1)
+        return nn.functional.dropout(zeros + 1, 0.5) * 0 + chain(net, x) * zeros.stride(0)
+
+    torch.testing.assert_close(*(staged(Net(forward), SAMPLE, BATCH, cuts) for cuts in (None, [0])), rtol=0, atol=0)
 
 
 HIDDEN = []
@@ -251,6 +277,13 @@ def aliased(net, x):
 def counted(net, x):
     for block in net.blocks:
         net.total += (x := block(x)).detach().sum(0)
+    return x
+
+
+def averaged(net, x):
+    for block in net.blocks:
+        x = block(x) * net.scale.detach().clone()
+    net.scale.data.lerp_(x.detach()[0], 0.1)
     return x
 
 
@@ -276,6 +309,7 @@ STRANGER = nn.Parameter(torch.ones(4))
     [
         (Net(lambda net, x: chain(net, x) + net.blocks[0](x) * HIDDEN[0], leaking_block), "computed in block blocks.0"),
         (Net(aliased), "modified in place in layer 1 or later while a view"),
+        (Net(averaged), "changes the parameter scale, which several layers use"),
         (Net(counted), "changes the buffer total, which several layers use"),
         (Net(lambda net, x: checkpoint(chain, net, x, use_reentrant=True)), "blocks.0 is called inside an autograd"),
         (Net(lambda net, x: checkpoint(stale_parameter, net, x, use_reentrant=False)), "covers block blocks.0 and mul"),
@@ -333,7 +367,8 @@ def test_a_rank_has_memory_for_its_own_weights_only_and_refuses_to_save_or_call_
         assert (parameter.dtype, is_absent(parameter)) == (torch.float64, not own)
         assert parameter.untyped_storage().nbytes() == (parameter.nbytes if own else 8)
     assert part.weights.known == part.weights.hosted
-    for use in (part.module.state_dict, part.module.model.state_dict, lambda: part.module(**sample)):
+    model = part.module
+    for use in (model.state_dict, model.lm_head.state_dict, lambda: model(**sample), lambda: copy.deepcopy(model)):
         with pytest.raises(ConfigError, match=r"holds only its own part of the model.*trainer.state_dict\(\)"):
             use()
 
@@ -360,6 +395,9 @@ def test_what_cannot_be_initialised_or_trained_as_it_is_is_refused():
     net.total = torch.zeros(4)
     with pytest.raises(ConfigError, match="scale is on the meta device, and no reset_parameters"):
         split(net, SAMPLE)[0].host([1], filled=True)
+    net.total = torch.arange(4, device="meta")
+    with pytest.raises(ConfigError, match="total is on the meta device"):
+        split(net, SAMPLE)
     with pytest.raises(ConfigError, match="compiled as a whole"):
         split(nn.ModuleDict({"_orig_mod": Net(chain)}), SAMPLE)
     with pytest.raises(ConfigError, match="Net or its loss fails on the first microbatch: TypeError"):
