@@ -109,7 +109,9 @@ class TrainerConfig:
             object.__setattr__(self, "split_at", [self.split_at])
         if self.dtype is not None and not (isinstance(self.dtype, torch.dtype) and self.dtype.is_floating_point):
             raise ConfigError(f"dtype is a floating-point type such as torch.float32, got {self.dtype!r}")
-        if not callable(self.loss) and (self.model is None or self.loss is not None):
+        if self.model is None and self.loss is None:
+            raise ConfigError("Trainer: missing 1 required keyword-only argument: 'loss'")
+        if self.loss is not None and not callable(self.loss):
             raise ConfigError("loss is a function of (output of the last layer, target)")
         if self.metrics is not None and not callable(self.metrics):
             raise ConfigError("metrics is a function of (output, target) that returns a dictionary of numbers")

@@ -100,6 +100,9 @@ class Shelf:
             raise PeerLost("no snapshot manager")
         return self
 
+    def held_bytes(self) -> int:
+        return sum(mapped.nbytes for mapped in self._held.values())
+
     def list(self) -> tuple[HalfInfo, ...]:
         if self.lost:
             raise PeerLost("lost the snapshot manager")

@@ -1,7 +1,8 @@
-"""Every causal language model of transformers that one rule can shrink is split exactly, or is refused by name."""
+"""Every causal language model of transformers that one rule can shrink gives the same bits however it is split."""
 
 from __future__ import annotations
 
+import copy
 import sys
 import warnings
 from pathlib import Path
@@ -11,8 +12,6 @@ import torch
 from torch.utils.data import default_collate
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-
-from holdfast.proto.errors import ConfigError
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 
@@ -40,8 +39,6 @@ SIZES = {
 }
 SMALL = {name: size for size, names in SIZES.items() for name in names.split()}
 PARAMETERS_MAX = 5_000_000
-REFUSED: dict[str, str] = {}
-"""Model type -> words of its refusal."""
 
 
 def shrunk(kind):
@@ -56,10 +53,9 @@ def shrunk(kind):
             assert size <= PARAMETERS_MAX, f"{size} parameters"
             torch.manual_seed(0)
             model = AutoModelForCausalLM.from_config(config, dtype=torch.float32).train()
-            loss = model(**default_collate(zoo.texts()[3:6]), use_cache=False).loss
-            loss.backward()
-            assert all(p.grad is None or p.grad.isfinite().all() for p in model.parameters())
-            model.zero_grad()
+            trial = copy.deepcopy(model)
+            trial(**default_collate(zoo.texts()[3:6]), use_cache=False).loss.backward()
+            assert all(p.grad is None or p.grad.isfinite().all() for p in trial.parameters())
     except Exception as error:
         pytest.skip(f"no small {kind} runs by itself: {type(error).__name__}")
     return model
@@ -68,10 +64,6 @@ def shrunk(kind):
 @pytest.mark.parametrize("kind", sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES))
 def test_a_causal_language_model_is_split_exactly(kind):
     model, sample, batch = shrunk(kind), default_collate(zoo.texts()[1:3]), default_collate(zoo.texts()[3:6])
-    if kind in REFUSED:
-        with pytest.raises(ConfigError, match=REFUSED[kind]):
-            staged(model, sample, batch)
-        return
     total, count, gradients = staged(model, sample, batch)
     torch.testing.assert_close(staged(model, sample, batch, [0]), (total, count, gradients), rtol=0, atol=0)
     defaults = {"use_cache": False} if getattr(model.config, "use_cache", False) else {}
