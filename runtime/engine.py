@@ -43,24 +43,24 @@ from .lease import Lease
 from .loop_memory import LoopMemory
 from .metrics import gather_metrics
 from .model.split import SplitModel
-from .norm import squared_norms
+from .norm import squared_norms, take_turns
 from .outside import Outside
 from .owner import Entry, Tensors
 from .pipeline.executor import LOSS, Executor, Numerics, Outcome
 from .pipeline.reducer import GradientReducer
 from .pipeline.schedule import make_schedule
 from .pipeline.shadow import Shadows
+from .pipeline.tied_gradients import TiedGradients
 from .recovery.lossy import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .scaler import LossScaler
 from .state import check_layers, kind_of
-from .ties import Tie, agree, exchange_ties
+from .ties import Tie, agree
 from .undo import Undo
 from .validation import Validation
 
 log = logging.getLogger(__name__)
 _UPDATE = 0x09DA7E
-NO_RANK = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +114,9 @@ class Engine:
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
         self._group: Group | None = None
         self._movable = False  # the optimizer was seen to keep its state by parameter
-        self._counted: set[tuple[int, str]] = set()  # parameters whose norm no rank before this one brings
+        self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank brings to the barrier
         self._trained_ties: tuple[Tie, ...] = ()
+        self._tied = TiedGradients()
         # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
         self._builder = LayerBuilder(config, self.layers, self.model, self.device.device)
@@ -221,20 +222,16 @@ class Engine:
             model=self.model,
         )
 
-    def _take_parts(self, whole: Collection[str] = ()) -> dict[str, str]:
-        """With ZeRO-1 only this rank's parts of large gradients come, but for those that are needed `whole`.
-
-        What tells these parts from the other ranks', by name.
-        """
+    def _take_parts(self, whole: Collection[str]) -> None:
+        """With ZeRO-1 only this rank's parts of large gradients come, but for those that are needed `whole`."""
         shards, state = self.state.shards, self.state
         if shards is None:
-            return {}
+            return
         keys = [key for key in self._worked if key[0] not in self.shadows.units and f"{key[0]}.{key[1]}" not in whole]
         shards.take_parts(keys)
         units = self.plan.worked(self.rank)
         apart = {unit: {i for i, key in enumerate(state.keys([unit])) if key in shards.apart} for unit in units}
         self._reducer = self._make_reducer(apart)
-        return {f"{unit}.{name}": shards.label((unit, name)) for unit, name in shards.apart}
 
     def signature(self) -> str:
         """What ranks must agree on besides numerics: the script's plan, and what counts of its configuration."""
@@ -270,18 +267,18 @@ class Engine:
     def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
         """Train over `group` from now on, once all ranks agree on where they are (raises ConfigError if not).
 
-        Parameters' names are exchanged too: the norm adds them in one order; and what each rank holds of the state.
+        Parameters' names are exchanged too: ties are found by them; and what each rank holds of the state.
         `left`: Adjustments.parting() of ranks that have left. Returns what is not exact from here on, and the holdings
         of all.
         """
-        self._group = group
+        self._group, self._tied = group, TiedGradients()
         self._executor.attach(group)
         if self._validation is not None:
             self._validation.attach(group)
         self._lease.renew(Phase.USER)
         data = self.feed.tell(self.step)
         names = [f"{unit}.{name}" for unit, name in self._worked]
-        layers: dict[str, Any] = {"names": names, "parts": self._take_parts(), "gate": self.gate()}
+        layers: dict[str, Any] = {"names": names, "gate": self.gate()}
         layers |= {"outside": self.outside.names, "by_hand": self.adjustments.tell(self.step)}
         layers |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
         self._lease.renew(Phase.WAITING)
@@ -296,7 +293,7 @@ class Engine:
         self._trained_ties = agree([row["ties"] for row in everybody], [row["names"] for row in everybody])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
-        self._counted = self._first_with(told, tied) if self.rank in told else set()
+        self._counted = self._norms_here()
         check_position({rank: row["gate"] for rank, row in told.items()})
         check_settings({rank: row["groups"] for rank, row in told.items()}, self._trained_ties)
         other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
@@ -312,17 +309,14 @@ class Engine:
             self.lossy.began(self.step + 1)
         return other, [Holdings(*held) for _, held in own.values()]
 
-    def _first_with(self, told: Mapping[int, Any], tied: set[str]) -> set[tuple[int, str]]:
-        """Parameters, or parts of them, that no rank before this one has. A tied one counts in its first place."""
-        first = {name: NO_RANK for tie in self._trained_ties for name in tie.names[1:]}
-        for rank, row in told.items():
-            parts = {name: part for name, part in row["parts"].items() if name not in tied}
-            names = [name + parts.get(name, "") for name in row["names"]]
-            for name in names:
-                first.setdefault(name, rank)
-            if rank == self.rank:
-                mine = names
-        return {key for key, name in zip(self._worked, mine, strict=True) if first[name] == self.rank}
+    def _norms_here(self) -> set[tuple[int, str]]:
+        """Parameters whose norm this rank brings to the barrier: its ZeRO-1 parts, and its turn of the others."""
+        later = {place for tie in self._trained_ties for place in tie.places[1:]}  # a tie counts in its first place
+        parts = self.state.shards.apart if self.state.shards is not None else frozenset()
+        workers = {unit: self.plan.workers(unit) for unit in self.plan.worked(self.rank)}
+        whole = [key for key in self._worked if key not in later and key not in parts]
+        measurers = take_turns([(workers[key[0]], self.state.parameters[key].numel()) for key in whole])
+        return {*parts, *(key for key, rank in zip(whole, measurers, strict=True) if rank == self.rank)}
 
     # ---- a step -------------------------------------------------------------------------------------
 
@@ -339,6 +333,7 @@ class Engine:
         self.adjustments.begin(step)
         gradients: Gradients | None = None
         self._reducer.begin(SocketShares(group))
+        self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
         try:
             outcome = self._executor.run(step, self.feed.source, self._reducer, loss_scale=self.scaler.scale)
             gradients = self._exchange(group, step)
@@ -360,7 +355,7 @@ class Engine:
         gradients: Gradients = dict.fromkeys(self.state.parameters)
         flat = [gradient for unit in sorted(totals) for gradient in totals[unit]]
         gradients.update(zip(self._worked, flat, strict=True))
-        exchange_ties(group, self.plan, self._trained_ties, self.state.parameters, gradients)
+        self._tied.finish(gradients)
         self.shadows.hand_on(group, gradients)
         return gradients
 
@@ -369,7 +364,8 @@ class Engine:
         self._lease.renew(Phase.EXCHANGE)
         losses, digests = outcome.losses, self.feed.source.digests(step)
         # A shadow's norm is its worker's, but perhaps not to the bit: strides decide in which order it is added.
-        present = [(key, g) for key in self._worked if (g := gradients[key]) is not None]
+        measured = [key for key in self._worked if self.lossy.allowed or key in self._counted]
+        present = [(key, g) for key in measured if (g := gradients[key]) is not None]
         squares = squared_norms([(g, self.state.parameters[key].numel()) for key, g in present])
         self.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
         rate = self.state.learning_rate

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -37,6 +38,16 @@ def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[f
         blocks += found
     values = iter(torch.cat([block.double() for block in blocks]).tolist() if blocks else ())
     return [exact_sum([value * value for value in itertools.islice(values, count)]) for count in counts]
+
+
+def take_turns(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:
+    """For each (ranks that have a gradient, its elements), the one of them that measures it: an even share each."""
+    seen: Counter[tuple[tuple[int, ...], int]] = Counter()
+    found = []
+    for ranks, elements in parameters:
+        found.append(ranks[seen[ranks, elements] % len(ranks)])
+        seen[ranks, elements] += 1
+    return found
 
 
 def _block_norms(flat: torch.Tensor, grain: int) -> list[torch.Tensor]:

@@ -7,8 +7,8 @@
 
 Each place has a gradient of its own, which is summed over microbatches before it meets the others': so a sum has the
 same bits wherever the places are. Those on one rank are one memory, one state of the optimizer and one update. What a
-layer remembers of its inputs (buffers, as a batch norm's averages) is each place's own. Not here: gradients of the
-replicas of one layer (pipeline/exchange.py). Invariant: copies begin with the first place's value and get the same
+layer remembers of its inputs (buffers, as a batch norm's averages) is each place's own. The sum is in
+pipeline/tied_gradients.py. Invariant: copies begin with the first place's value and get the same
 gradients; that they are updated alike is seen when ranks join (engine.py).
 """
 
@@ -19,22 +19,14 @@ import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Plan
 
-from .comm.group import Group, Work
-from .comm.tags import TIES
-from .pipeline.buckets import allocate
 from .state import SAME, Key, LayerSpec, build_unit, make_layer, one_line
-
-Gradients = dict[Key, torch.Tensor | None]
-Values = Sequence[torch.Tensor | None]
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -260,83 +252,3 @@ def _parameter(modules: Mapping[int, nn.Module], place: Key, tie: Tie) -> nn.Par
 
 def _name(place: Key) -> str:
     return f"{place[0]}.{place[1]}"
-
-
-# ---- every step -------------------------------------------------------------------------------------------------
-
-
-def exchange_ties(
-    group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, nn.Parameter], gradients: Gradients
-) -> None:
-    """Every place of a parameter gets the sum of all places' gradients. `gradients` is updated.
-
-    Parameters that are in the same layers travel together. All ranks do the same exchanges in the same order, and each
-    waits only for earlier ones: no deadlock. Raises Fenced or PeerLost.
-    """
-    together: dict[tuple[int, ...], list[Tie]] = {}
-    for tie in ties:
-        together.setdefault(tuple(unit for unit, _ in tie.places), []).append(tie)
-    for units, tied in sorted(together.items()):
-        holders = [plan.workers(unit) for unit in units]
-        keys = [[tie.places[position] for tie in tied] for position in range(len(units))]
-        like = next(([parameters[key] for key in place] for place in keys if place[0] in parameters), [])
-        own = [[gradients[key] for key in place] if place[0] in gradients else [] for place in keys]
-        total: Values = own[-1]
-        for position in reversed(range(len(units) - 1)):
-            below = _hand(group, total, holders[position + 1], holders[position], like)
-            total = _add(own[position], below) if group.rank in holders[position] else []
-        having = set(holders[0])
-        for position, place in enumerate(keys):
-            total = _hand(group, total, holders[0], holders[position], like, having, own[position])
-            having.update(holders[position])
-            if group.rank in holders[position]:
-                gradients.update(zip(place, map(_kept, own[position], total), strict=True))
-
-
-def _hand(
-    group: Group,
-    values: Values,
-    sources: Sequence[int],
-    targets: Sequence[int],
-    like: Sequence[torch.Tensor],
-    having: Collection[int] = (),
-    room: Values = (),
-) -> Values:
-    """Give each of `targets` what the source in its place has, unless it has them: it is a source, or in `having`.
-
-    Returns this rank's. A gradient that does not exist crosses as zeros, under a flag that says so: what crosses is
-    known beforehand. `room`: tensors that may be received into.
-    """
-    serves = {t: sources[i % len(sources)] for i, t in enumerate(targets) if t not in (*sources, *having)}
-    clients = [target for target, source in serves.items() if source == group.rank]
-    works: list[Work] = []
-    if clients:
-        there = torch.tensor([value is not None for value in values], dtype=torch.uint8)
-        filled = [torch.zeros_like(p) if v is None else v for v, p in zip(values, like, strict=True)]
-        sent = [there, *(value.detach().contiguous() for value in filled)]
-        works = [group.isend(tensor, client, TIES[i]) for client in clients for i, tensor in enumerate(sent)]
-    if group.rank in serves:
-        flags = torch.empty(len(like), dtype=torch.uint8)
-        fresh = [
-            own if own is not None and own.is_contiguous() else allocate(p.numel(), p.detach()).view(p.shape)
-            for own, p in zip_longest(room, like)
-        ]
-        source = serves[group.rank]
-        works += [group.irecv(tensor, source, TIES[i]) for i, tensor in enumerate([flags, *fresh])]
-    for work in works:
-        group.wait(work)
-    if group.rank not in serves:
-        return values
-    return [value if flag else None for value, flag in zip(fresh, flags.tolist(), strict=True)]
-
-
-def _add(above: Values, below: Values) -> Values:
-    """The sum, in the memory of `above` where that exists."""
-    return [b if a is None else a if b is None else a.add_(b) for a, b in zip(above, below, strict=True)]
-
-
-def _kept(own: torch.Tensor | None, total: torch.Tensor | None) -> torch.Tensor | None:
-    """The total in memory that only this place has: each place's gradient is scaled in place."""
-    if total is None or total is own:
-        return total
-    return total.clone() if own is None else own.copy_(total)

@@ -100,10 +100,6 @@ class Shards:
         of whole parameters, those of large ones of blocks (norm.py)."""
         self.apart = frozenset(key for key in keys if key in self._own and self._elements[key] >= BLOCKED)
 
-    def label(self, key: Key) -> str:
-        """What tells this rank's part of a gradient from the others'; empty if it gets all of it."""
-        return "[{}:{}]".format(*self._own[key]) if key in self.apart else ""
-
     def part(self, key: Key, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """This rank's part of a gradient."""
         if gradient is None or key not in self._own or key in self.apart:

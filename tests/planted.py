@@ -48,7 +48,7 @@ devices: gradients of a GPU are summed in host memory
     runtime/pipeline/buckets.py ─▶ unit/test_device.py
     like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
 ties: two places have one gradient in one memory, which is then scaled twice
-    runtime/ties.py ─▶ unit/test_owners_models.py
+    runtime/pipeline/tied_gradients.py ─▶ unit/test_owners_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total
 undo: what a user's object hands out is not copied, and goes on changing
     runtime/undo.py ─▶ unit/test_state.py

@@ -87,8 +87,11 @@ class HostBook:
 
     def heard(self, now_ns: int, part: int = 2) -> set[int]:
         """Numbers of agents that are connected and spoke in the last `part`th of a lease."""
-        here = {i for i, h in self.live().items() if h.connected and now_ns - h.heard_ns <= self.lease_ns // part}
-        return self.same(here)
+        return self.same(self.present(now_ns, part))
+
+    def present(self, now_ns: int, part: int = 2) -> set[int]:
+        """The same without the numbers that these agents had before."""
+        return {i for i, h in self.live().items() if h.connected and now_ns - h.heard_ns <= self.lease_ns // part}
 
     def dead(self) -> set[int]:
         """Numbers of agents whose death is certain."""

@@ -164,7 +164,7 @@ class Job(ElasticMembership):
         return [action for host, reason in hosts for action in self._host_lost(now_ns, host, reason)]
 
     def _has_quorum(self, now_ns: int) -> bool:
-        return self.quorum.decides(self.book.heard(now_ns), self.book.dead())
+        return self.quorum.may_evict(self.book.present(now_ns), self.book.heard(now_ns), self.book.dead())
 
     def is_alone(self, now_ns: int) -> bool:
         """Whether others may have a coordinator of their own by now, who gives up our hosts after a lease.

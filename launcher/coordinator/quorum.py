@@ -84,6 +84,11 @@ class JointQuorum:
         """Whether those who are heard may decide anything for the job."""
         return all(has_quorum(voters, heard, dead) for voters in self.standing)
 
+    def may_evict(self, here: set[int], heard: set[int], dead: Collection[int]) -> bool:
+        """Whether hosts may be declared lost. It takes the quorum of an election, because a coordinator that was cut
+        off may have been replaced. `here`: those of `heard` that are the current numbers of their agents."""
+        return all(may_elect(voters, here, heard - here, dead) for voters in self.standing)
+
     def missing(self, live: Collection[int]) -> set[int]:
         """Hosts, of those not given up, whose agents do not know yet of what is proposed."""
         assert self.proposed is not None

@@ -46,15 +46,16 @@ def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T],
 
     Raises KeyError naming a microbatch that no node covers.
     """
+    return _node(nodes, microbatches, add, max(0, (microbatches - 1).bit_length()), 0)
 
-    def at(level: int, index: int) -> T:
-        if (level, index) in nodes:
-            return nodes[(level, index)]
-        if level == 0:
-            raise KeyError(f"no node covers microbatch {index}")
-        left = at(level - 1, 2 * index)
-        if (2 * index + 1) << (level - 1) >= microbatches:
-            return left
-        return add(left, at(level - 1, 2 * index + 1))
 
-    return at(max(0, (microbatches - 1).bit_length()), 0)
+def _node(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T], level: int, index: int) -> T:
+    """Not a closure: one that calls itself is a reference cycle, which would keep the gradients alive."""
+    if (level, index) in nodes:
+        return nodes[(level, index)]
+    if level == 0:
+        raise KeyError(f"no node covers microbatch {index}")
+    left = _node(nodes, microbatches, add, level - 1, 2 * index)
+    if (2 * index + 1) << (level - 1) >= microbatches:
+        return left
+    return add(left, _node(nodes, microbatches, add, level - 1, 2 * index + 1))

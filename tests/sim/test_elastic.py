@@ -194,8 +194,14 @@ FOUND = {
 
 @pytest.mark.parametrize("seed", FOUND, ids=str)
 def test_histories_that_once_went_wrong(seed: int) -> None:
-    world = simulate(seed, dwindling)
+    world = simulate(seed, dwindling, spares=False)
     assert world.done or world.stopped, f"{FOUND[seed]}: {world}"
+
+
+def test_a_coordinator_that_was_cut_off_and_replaced_does_not_start_the_job_again_when_another_host_dies() -> None:
+    world = simulate(1210, dwindling)
+    assert [form.resume_step for form, _ in world.forms][:4] == [0, 3, 5, 10]
+    assert world.done
 
 
 @pytest.mark.parametrize(
@@ -204,7 +210,7 @@ def test_histories_that_once_went_wrong(seed: int) -> None:
     ids=["a host without ranks is about to connect again", "it tells a new coordinator of a rank that is given away"],
 )
 def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -> None:
-    assert simulate(seed, growing_and_dwindling).forms[-1][0].resume_step >= least
+    assert simulate(seed, growing_and_dwindling, spares=False).forms[-1][0].resume_step >= least
 
 
 @pytest.mark.parametrize(
@@ -218,7 +224,7 @@ def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -
     ],
 )
 def test_jobs_that_once_stopped_or_went_back_without_need(befalls: Callable[[int], Scenario], seed: int) -> None:
-    world = simulate(seed, befalls)
+    world = simulate(seed, befalls, spares=False)
     assert (world.done, world.redone) == (True, 0), f"{world}: {world.stopped}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import sys
 import threading
@@ -81,7 +82,7 @@ def exchanged(
         own = {unit: parameters() for unit in plan.worked(rank)}
         reducer = GradientReducer(plan, rank, own, exact=exact, accumulate=accumulate, apart=apart)
         for _ in range(2):  # the second step finds the first one's numbers in its buffers
-            groups[rank].sent = 0
+            groups[rank].sent, totals[rank] = 0, None
             reducer.begin(SocketShares(groups[rank], eager_bytes=0))  # type: ignore[arg-type]
             for microbatch in sorted(range(plan.microbatches), reverse=accumulate == 1):
                 for hop in (hop for hop in plan.paths[microbatch].hops if hop.rank == rank):
@@ -257,6 +258,18 @@ def test_buffers_are_allocated_once_and_accumulate_bounds_their_number(accumulat
     for _ in range(3):
         train(reducer, layers, range(16))
     assert sizes == [64] * copies * UNITS
+
+
+def test_replicas_reuse_their_buffers_without_waiting_for_the_garbage_collector(monkeypatch) -> None:
+    sizes, allocate = [], buckets.allocate
+    monkeypatch.setattr(buckets, "allocate", lambda elements, like: sizes.append(elements) or allocate(elements, like))
+    monkeypatch.setattr(exchange, "ONE_HOP_BYTES", 0)
+    gc.disable()
+    try:
+        exchanged(deal([0, 1]))
+    finally:
+        gc.enable()
+    assert len(sizes) == 2 * 3, "two ranks, three dtypes, two steps"
 
 
 def test_a_gradient_that_an_optimizer_keeps_is_not_overwritten_by_the_next_step(monkeypatch) -> None:

@@ -17,9 +17,12 @@ def when(chance: random.Random, phases: Sequence[str]) -> tuple[int, str, int]:
     return chance.choice((0, chance.randrange(30 * MS))), chance.choice(phases), chance.choice((1, 2, 3, 5, 9, 30))
 
 
-def simulate(seed: int, befalls: Callable[[int], Scenario]) -> World:
-    """To its end; if it has none, because those who are left may decide nothing."""
-    world = World(seed, befalls(seed)).run()
+def simulate(seed: int, befalls: Callable[[int], Scenario], *, spares: bool = True) -> World:
+    """To its end; if it has none, because those who are left may decide nothing.
+
+    `spares` False: no host has memory for spare buffers, which gives a seed another history.
+    """
+    world = World(seed, befalls(seed), spares=spares).run()
     if not world.done and world.stopped is None:
         leader = world.leader()
         status = leader.job.status() if leader is not None and leader.job is not None else "nobody is in charge"

@@ -353,7 +353,7 @@ class Process(Client):
         """The step in each spare that its machine has memory for: machines differ in that."""
         held = self.machine.slots.get(self.rank)
         count = min(len(SPARES), (self.world.seed + self.machine.number * (self.world.seed % 2)) // 2 % 4)
-        return {spare: held[spare] if held else NO_STEP for spare in SPARES[:count]}
+        return {spare: held[spare] if held else NO_STEP for spare in SPARES[:count] if self.world.has_spare_buffers}
 
     def clear_spares(self, stale: Callable[[int], bool]) -> None:
         for spare, step in self.spares().items():

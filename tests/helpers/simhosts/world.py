@@ -37,8 +37,9 @@ class Barrier:
 class World(Oracle):
     """Clock, network, machines, and what must never happen."""
 
-    def __init__(self, seed: int, scenario: Scenario) -> None:
+    def __init__(self, seed: int, scenario: Scenario, *, spares: bool = True) -> None:
         super().__init__()
+        self.has_spare_buffers = spares
         self.seed, self.scenario, self.size = seed, scenario, scenario.size
         self.layers = Layers(scenario.size, scenario.replicas, zero=scenario.zero, most=scenario.max_ranks)
         self.chance = random.Random(seed)

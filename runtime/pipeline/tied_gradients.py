@@ -1,0 +1,148 @@
+"""Gives every place of a tied parameter the sum of all places' gradients.
+
+    places     (0, "w")        (3, "w")       gradients are added from the last place to the first, as in a backward,
+    a step        g0  ◀───────   g3           so the bits do not depend on which ranks the places are on
+                  Σ   ───────▶   Σ            the sum goes back to all
+
+Parameters that are in the same layers travel together. All ranks do the same exchanges in the same order, and each
+waits only for earlier ones, so they cannot deadlock. A gradient that does not exist is sent as zeros with a flag.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+
+import torch
+from torch import nn
+
+from holdfast.proto.plan import Plan
+
+from ..comm.group import Group, Work
+from ..comm.tags import TIES
+from ..state import Key
+from ..ties import Tie
+from .buckets import allocate
+
+Gradients = dict[Key, torch.Tensor | None]
+Values = Sequence[torch.Tensor | None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Receive:
+    """Gradients on their way here."""
+
+    works: list[Work]
+    flags: torch.Tensor
+    tensors: list[torch.Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class _Route:
+    """Tied parameters that are in the same layers."""
+
+    keys: list[list[Key]]
+    holders: list[tuple[int, ...]]
+    """Both by place."""
+    like: list[nn.Parameter]
+    from_below: dict[int, _Receive]
+    """By place: the sum of the later places, if another rank has it."""
+
+
+class TiedGradients:
+    """Of one rank in one generation, because a message of a broken step may still be written to its memory."""
+
+    def __init__(self) -> None:
+        self._routes: list[_Route] = []
+        self._scratch: dict[Key, torch.Tensor] = {}
+
+    def begin(self, group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, nn.Parameter]) -> None:
+        """A step begins. Later stages finish first, so their gradients are received during this rank's backward."""
+        together: dict[tuple[int, ...], list[Tie]] = {}
+        for tie in ties:
+            together.setdefault(tuple(unit for unit, _ in tie.places), []).append(tie)
+        self._group, self._routes = group, []
+        for index, (units, tied) in enumerate(sorted(together.items())):
+            keys = [[tie.places[position] for tie in tied] for position in range(len(units))]
+            like = next(([parameters[key] for key in place] for place in keys if place[0] in parameters), [])
+            route = _Route(keys, [plan.workers(unit) for unit in units], like, {})
+            for position in reversed(range(len(units) - 1)):
+                source = _sources(route.holders[position + 1], route.holders[position]).get(group.rank)
+                if source is not None:
+                    for key in keys[position]:
+                        if key not in self._scratch:
+                            self._scratch[key] = _like(parameters[key])
+                    room = [self._scratch[key] for key in keys[position]]
+                    route.from_below[position] = self._receive(room, source, TIES[2 * index])
+            self._routes.append(route)
+
+    def finish(self, gradients: Gradients) -> None:
+        """Replace the gradients of tied parameters by their sums. Raises Fenced or PeerLost."""
+        rank = self._group.rank
+        for index, route in enumerate(self._routes):
+            holders, like = route.holders, route.like
+            own = [[gradients[key] for key in place] if place[0] in gradients else [] for place in route.keys]
+            total: Values = own[-1]
+            for position in reversed(range(len(holders) - 1)):
+                sources = _sources(holders[position + 1], holders[position])
+                below = self._pass(total, like, sources, route.from_below.get(position), TIES[2 * index])
+                total = list(map(_add, own[position], below)) if rank in holders[position] else []
+            having = set(holders[0])
+            for position, place in enumerate(route.keys):
+                sources, coming = _sources(holders[0], holders[position], having), None
+                if rank in sources:
+                    pairs = zip_longest(own[position], like)
+                    room = [mine if mine is not None and mine.is_contiguous() else _like(p) for mine, p in pairs]
+                    coming = self._receive(room, sources[rank], TIES[2 * index + 1])
+                total = self._pass(total, like, sources, coming, TIES[2 * index + 1])
+                having.update(holders[position])
+                if rank in holders[position]:
+                    gradients.update(zip(place, map(_kept, own[position], total), strict=True))
+        self._routes = []
+
+    def _receive(self, room: list[torch.Tensor], source: int, tag: int) -> _Receive:
+        flags = torch.empty(len(room), dtype=torch.uint8)
+        return _Receive([self._group.irecv(tensor, source, tag) for tensor in (flags, *room)], flags, room)
+
+    def _pass(
+        self,
+        values: Values,
+        like: Sequence[torch.Tensor],
+        sources: Mapping[int, int],
+        coming: _Receive | None,
+        tag: int,
+    ) -> Values:
+        """Send `values` to the ranks whose source this one is. Returns what is `coming`, or else `values`."""
+        group, works = self._group, coming.works if coming is not None else []
+        if clients := [target for target, source in sources.items() if source == group.rank]:
+            flags = torch.tensor([value is not None for value in values], dtype=torch.uint8)
+            filled = [torch.zeros_like(p) if v is None else v for v, p in zip(values, like, strict=True)]
+            sent = [flags, *(value.detach().contiguous() for value in filled)]
+            works = [*works, *(group.isend(tensor, client, tag) for client in clients for tensor in sent)]
+        for work in works:
+            group.wait(work)
+        if coming is None:
+            return values
+        return [value if flag else None for value, flag in zip(coming.tensors, coming.flags.tolist(), strict=True)]
+
+
+def _sources(senders: Sequence[int], targets: Sequence[int], having: Collection[int] = ()) -> dict[int, int]:
+    """Target -> the sender that serves it, for the targets that do not have the values yet."""
+    return {t: senders[i % len(senders)] for i, t in enumerate(targets) if t not in (*senders, *having)}
+
+
+def _like(parameter: torch.Tensor) -> torch.Tensor:
+    return allocate(parameter.numel(), parameter.detach()).view(parameter.shape)
+
+
+def _add(above: torch.Tensor | None, below: torch.Tensor | None) -> torch.Tensor | None:
+    """The sum, in the memory of `above` if that exists."""
+    return below if above is None else above if below is None else above.add_(below)
+
+
+def _kept(own: torch.Tensor | None, total: torch.Tensor | None) -> torch.Tensor | None:
+    """The total in memory that only this place has: each place's gradient is scaled in place."""
+    if total is None or total is own:
+        return total
+    return total.clone() if own is None else own.copy_(total)
