@@ -36,7 +36,7 @@ class Objective:
         taken = inspect.signature(model.forward).parameters
         self._named = set(taken)
         any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
-        # A transformers model fills a key-value cache unless it is told not to, which training never reads.
+        # A transformers model fills a key-value cache by default, which training never reads.
         caches = getattr(getattr(model, "config", None), "use_cache", None) is True
         self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
 
