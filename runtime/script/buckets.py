@@ -75,12 +75,15 @@ def _keep_buckets(ddp: Any) -> None:
 def _replace_reducer(ddp: Any) -> None:
     """A reducer can only be told to rebuild in the order of its parameter list, so a new one gets the reversed list."""
     logged = ddp._get_ddp_logging_data()
+    # Listing the parameters also lists the buffers again, but DDP must keep broadcasting the same ones.
+    buffers = ddp.modules_buffers, ddp.named_module_buffers
     with _original_requires_grad(ddp):
         parameters, sparse = (values[::-1] for values in ddp._build_params_for_reducer())
         names = ddp._build_debug_param_to_name_mapping(parameters)
         ddp._remove_autograd_hooks()
         ddp.reducer = ddp.logger = None  # Free the old buckets before the new ones are allocated.
         ddp._ddp_init_helper(parameters, sparse, names, ddp.static_graph)
+    ddp.modules_buffers, ddp.named_module_buffers = buffers
     _copy_settings(ddp, logged.get("comm_hook", ""))
     ddp.reducer._push_all_rebuilt_params()
     ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()

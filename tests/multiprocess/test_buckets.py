@@ -150,6 +150,13 @@ def unfinished_reduction() -> str:
     return ""
 
 
+def late_buffer(*, fixed):
+    case = Case(before=lambda ddp: ddp.module.register_buffer("local", torch.tensor(dist.get_rank())))
+    ddp = wrapped(case, fixed=fixed)
+    gradients(ddp, 0, 1)
+    return ddp.module.local.item() == dist.get_rank()
+
+
 def noting(sizes, bucket):
     sizes.append(bucket.buffer().nbytes)
     return allreduce_hook(None, bucket)
@@ -161,6 +168,7 @@ def rank_main(rank: Rank) -> dict[str, Any]:
     seen: dict[str, Any] = {name: observe(case) for name, case in CASES.items()}
     original = wrapped(Case())
     seen["copy"] = (gradients(copy.deepcopy(original), 0, 1) - gradients(original, 0, 1)).abs().max().item()
+    seen["late buffer kept"] = {"plain": late_buffer(fixed=False), "fixed": late_buffer(fixed=True)}
     sizes: list[int] = []
     stateful = wrapped(Case(before=lambda ddp: ddp.register_comm_hook(sizes, noting)))
     for step in range(3):
@@ -197,3 +205,7 @@ def test_a_copy_of_the_wrapper_reduces_its_own_gradients(ranks: list[Any]) -> No
 
 def test_torch_still_reports_a_parameter_that_got_no_gradient(ranks: list[Any]) -> None:
     assert all("Expected to have finished reduction" in rank["unfinished"] for rank in ranks)
+
+
+def test_a_buffer_registered_after_wrapping_keeps_its_value_as_in_plain_ddp(ranks):
+    assert [rank["late buffer kept"] for rank in ranks] == [{"plain": True, "fixed": True}] * RANKS
