@@ -1,0 +1,73 @@
+"""Output that survives its surroundings: users' text without terminal escapes, any locale, and a closed pipe."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import os
+import sys
+from typing import Final
+
+_ERRORS: Final = "holdfast-escape"
+
+
+def printable(text: str, *, keep: str = "") -> str:
+    """Replace control characters in `text` by visible escapes, so that a name cannot command the terminal.
+
+    Args:
+        text: Text that may come from a file or an argument.
+        keep: Control characters to leave as they are, such as "\\n".
+    """
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() or char in keep else _escaped(char) for char in text)
+
+
+def _escaped(char: str) -> str:
+    code = ord(char) - 0xDC00 if "\udc80" <= char <= "\udcff" else ord(char)  # a byte of a file name
+    return f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
+
+
+def _escape_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Write the undecodable bytes of a file name as they came, and other characters as escapes."""
+    assert isinstance(error, UnicodeEncodeError)
+    char = error.object[error.start]
+    return char.encode(errors="surrogateescape") if "\udc80" <= char <= "\udcff" else _escaped(char), error.start + 1
+
+
+class _Output(io.TextIOWrapper):
+    """A standard stream that discards text once its reader has gone, so that the command keeps its exit code."""
+
+    def write(self, text: str) -> int:
+        try:
+            return super().write(text)
+        except BrokenPipeError:
+            discard(self.fileno())
+            return len(text)
+
+    def flush(self) -> None:
+        try:
+            super().flush()
+        except BrokenPipeError:
+            discard(self.fileno())
+
+
+def discard(descriptor: int) -> None:
+    """Send all further output on a file descriptor to the null device."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, descriptor)
+    if null != descriptor:
+        os.close(null)
+
+
+def prepare_streams() -> None:
+    """Make stdout and stderr accept any text, whatever the locale and whether or not anybody reads them."""
+    codecs.register_error(_ERRORS, _escape_unencodable)
+    for name in ("stdout", "stderr"):
+        old = getattr(sys, name)
+        if old is None:  # closed by the shell, as in `>&-`
+            setattr(sys, name, open(os.devnull, "w", errors=_ERRORS))  # noqa: SIM115
+        elif type(old) is io.TextIOWrapper:
+            old.flush()
+            new = _Output(old.buffer, old.encoding, _ERRORS, None, old.line_buffering, old.write_through)
+            setattr(sys, name, new)
