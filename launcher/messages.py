@@ -73,6 +73,7 @@ class Host:
     proven: bool = False  # its agent's death is certain
     held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it: without ranks nobody reports them
     notice: Notice = ""
+    drained_ranks: frozenset[int] = frozenset()  # ranks that had the drained places; they may run elsewhere by now
 
     @property
     def answers(self) -> bool:

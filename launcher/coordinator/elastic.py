@@ -249,6 +249,7 @@ class ElasticMembership(Membership, ABC):
         if record.host != index:
             return []
         host.drained += 1
+        host.drained_ranks |= {rank}
         actions = self._retire(now_ns, rank)
         if not self._may_go_on(self._waiting) and not self._has_room():
             return self.on_agent_failed(index, reason, waits=True)
@@ -264,12 +265,7 @@ class ElasticMembership(Membership, ABC):
             ranks = [int(target)] if self.ranks[int(target)].host in self.book.all else []
             named = [self.book.all[self.ranks[rank].host] for rank in ranks]
         if undo:
-            back = [host for host in named or self.book.live().values() if host.drained and not host.notice]
-            for host in back:
-                host.drained = 0
-            self._leaving -= {rank for rank in self._leaving if self.ranks[rank].host in {host.index for host in back}}
-            told = f"{', '.join(host.name for host in back)} is used again" if back else "nothing is drained there"
-            return [*self._place_waiting(now_ns), self.tell()], "", told
+            return self._undo_drain(now_ns, target, named)
         left = self.world_size - len({*self.absent(), *ranks})
         if not ranks:
             return [], f"there is no rank and no host {target!r} that trains", ""
@@ -277,11 +273,30 @@ class ElasticMembership(Membership, ABC):
             least = f"--min-ranks {self._min_ranks}" if self._min_ranks else "it was started without --min-ranks"
             return [], f"the job cannot go on with {left} ranks: {least}", ""
         for host in named:
-            host.drained += len([rank for rank in ranks if self.ranks[rank].host == host.index])
+            own = {rank for rank in ranks if self.ranks[rank].host == host.index}
+            host.drained += len(own)
+            host.drained_ranks |= own
         self._leaving |= {*ranks}
         self._planned.reason = f"rank {', '.join(map(str, ranks))} of {named[0].name} leaves"
         told = f"{self._planned.reason}; {left} ranks go on"
         return self._go_over(now_ns), "", told
+
+    def _undo_drain(self, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
+        """See on_drain. `named`: the hosts of that name, or the present host of that rank. An empty target means all.
+
+        A rank's present host need not be the one that it was drained from: rank 0 always takes another rank's place.
+        """
+        hosts = list(self.book.live().values())
+        if target.isdecimal() and int(target) in self.ranks:
+            named = [host for host in hosts if int(target) in host.drained_ranks] or named
+        elif target and not named:
+            return [], f"there is no rank and no host {target!r} in the job; see holdfast status", ""
+        back = [host for host in named or hosts if host.drained and not host.notice]
+        for host in back:
+            host.drained, host.drained_ranks = 0, frozenset()
+        self._leaving -= {rank for rank in self._leaving if self.ranks[rank].host in {host.index for host in back}}
+        told = f"{', '.join(host.name for host in back)} is used again" if back else "nothing is drained there"
+        return [*self._place_waiting(now_ns), self.tell()], "", told
 
     def on_leaving(self, now_ns: int, index: int) -> list[Action]:
         """A host has a stop notice. It says so with every beat, and each time its handover goes as far as it can."""

@@ -129,6 +129,7 @@ class HostBook:
         told.index, told.connected, told.heard_ns = index, True, now_ns
         if known is not None:
             told.drained, told.held, told.notice = known.drained, known.held, known.notice
+            told.drained_ranks = known.drained_ranks
         self.all[index] = told
         return told
 
