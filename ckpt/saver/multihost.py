@@ -208,7 +208,7 @@ class MultiHostSaver(Saver):
         started = time.monotonic()
         folder = self._options.folder / attempt_name(step, self._run, self._host)
         self._known.add(folder)
-        self._make_folder()
+        self._prepare_folder()
         try:
             with Attempt(folder, self._host, self._disk) as attempt:
                 step, hosts = self._choose(attempt, step, last=last)
@@ -218,7 +218,10 @@ class MultiHostSaver(Saver):
                 composed, work, copied = self._write_part(attempt, step, hosts)
                 checkpoint = self._commit(attempt, composed, work, step, last=last)
         except HoldfastError as error:
-            return self._failed(step, error)
+            if not self._made_room(error):
+                return self._failed(step, error)
+            self._remove(folder)
+            return self._lead(step, last=last)  # of a later step, if the ranks have overwritten this one
         finally:
             self._remove(folder)
         self._written(step, checkpoint, started=started, copied=copied)

@@ -3,6 +3,7 @@
     saver   DUE, BEAT_NS                 first step of which a checkpoint is wanted now; "I live"
     rank 0  LOSS, VALIDATED              validation loss of a step, which is known only after its snapshot began
     rank 0  RESERVED                     the step that every rank holds whole and leaves untouched for the saver
+    saver   FAILED                       its last attempt to write a checkpoint failed
     agent   TRAINER                      number of the script's trainer that the ranks are at
 
 One file of one page that the agent makes before either starts; each word has one writer and is stored at once.
@@ -34,6 +35,7 @@ class SaverWord(IntEnum):
     LOSS = 3  # bits of a double
     RESERVED = 4  # step + 1; 0: none
     TRAINER = 5  # 0: the first
+    FAILED = 6
 
 
 class SaverPage:
@@ -95,6 +97,15 @@ class SaverPage:
     @trainer.setter
     def trainer(self, number: int) -> None:
         self._words[SaverWord.TRAINER] = number
+
+    @property
+    def failed(self) -> bool:
+        """Whether the saver's last attempt to write a checkpoint failed. Ranks without an agent read it at exit."""
+        return bool(self._words[SaverWord.FAILED])
+
+    @failed.setter
+    def failed(self, failed: bool) -> None:
+        self._words[SaverWord.FAILED] = int(failed)
 
     def validated(self, step: int, loss: float) -> None:
         """Rank 0: the validation loss of `step`."""

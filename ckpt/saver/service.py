@@ -9,7 +9,7 @@ Whatever fails costs that checkpoint only, and is told; the next one is tried. E
 its next trainer, after a last checkpoint of the newest state that all ranks have whole. Invariants:
 
 * nothing is due before the saver beats, and nothing stays due while it does not look;
-* "latest" and pruning follow a commit, never precede it.
+* "latest" and pruning follow a commit; only a disk without room for one more checkpoint is pruned before (room.py).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from holdfast.proto.ids import NO_STEP
 from ..memory.client import HalfInfo, SmpClient
 from ..parity.client import PARITY_SLOT
 from ..universal.disk import Disk
-from ..universal.errors import CheckpointError
+from ..universal.errors import CheckpointError, StorageError
 from ..universal.latest import Candidate, leftovers, plan_prune, prune, write_latest
 from ..universal.model import Checkpoint
 from ..universal.write.save import save_universal
@@ -40,6 +40,7 @@ from .choose import committed_steps, common, holdings, name_of, next_due, pick, 
 from .compose import Composed, compose
 from .copy import Taken, free, ranks_of, take
 from .page import SaverPage
+from .room import is_disk_full, may_not_fit, plan_early_prune
 
 log = logging.getLogger("holdfast.saver")
 
@@ -95,6 +96,7 @@ class Saver:
         self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
         self._told: str = ""
+        self._was_full = False
 
     def stop(self) -> None:
         """The job ends: write what is newest, and return from run(). Safe in a signal handler."""
@@ -117,7 +119,7 @@ class Saver:
                     continue
                 if self._turn(halves):
                     since = 0  # what came meanwhile was not looked at
-            return self._last()
+            return self._last() and not self._newest_is_damaged()
         finally:
             self._page.due = NO_STEP
             self._ended.set()
@@ -191,10 +193,20 @@ class Saver:
                 safe |= bool(common([holdings(halves)], self._slots))  # else steps were trained that a rank has lost
         if step is None:
             return bool(there) and safe
+        newest = step
         while step is not None and not self._save(step, halves, last=True):
             halves = tuple(half for half in halves if half.step < step)  # damaged: the one before is better than none
             step = pick_last(halves, self._slots, self._saved)
-        return step is not None
+        return step == newest
+
+    def _newest_is_damaged(self) -> bool:
+        """Whether a snapshot that is newer than every checkpoint was found corrupt, so that an older step was saved."""
+        try:
+            halves = self._need_client().list()
+        except PeerLost:
+            return False
+        damaged = [half.step for half in halves if half.state == "CORRUPT" and half.slot in self._slots]
+        return max(damaged, default=NO_STEP) > max(self._newest_saved(), 0)
 
     def _save(self, step: int, halves: tuple[HalfInfo, ...], *, last: bool = False) -> bool:
         """Copy, write, tidy up. Afterwards the next one is due, whether this one came to be (True) or not."""
@@ -221,7 +233,7 @@ class Saver:
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
         self._saved = max(self._saved, step)
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
-        self._told = ""
+        self._told, self._page.failed = "", False
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
         seconds = {"seconds": round(time.monotonic() - started, 3), "copy_seconds": round(copied - started, 3)}
         self._tell({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
@@ -231,9 +243,14 @@ class Saver:
         options = self._options
         path = options.folder / name_of(step)
         composed = compose(taken, job=options.job, time_s=time.time())
-        self._make_folder()
+        self._prepare_folder()
         try:
             details = composed.rated(self._metric(composed, step, last=last))
+            try:
+                return save_universal(path, composed.parts, details, disk=self._disk)
+            except StorageError as error:
+                if not self._made_room(error):
+                    raise
             return save_universal(path, composed.parts, details, disk=self._disk)
         finally:
             composed.parts.clear()  # views of memory that is about to be freed
@@ -263,12 +280,15 @@ class Saver:
             log.info("step %d is not whole: %s", step, error)
             self._next = step + 1
             return False
-        self._page.due = NO_STEP
+        self._page.due, self._page.failed = NO_STEP, True
         self._next = next_due(max(step, self._newest()), self._options.every)
         reason = str(error)
         first = reason.partition("[")[0] != self._told
         self._told = reason.partition("[")[0]
-        self._tell({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first})
+        storage = isinstance(error, StorageError) or is_disk_full(error)
+        if is_disk_full(error) and len(committed_steps(self._options.folder)) == 1:
+            reason += "; the only checkpoint is not removed to make room, so the disk must hold two"
+        self._tell({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
         return False
 
     # ---- the folder -----------------------------------------------------------------------------------
@@ -276,18 +296,42 @@ class Saver:
     def _newest_saved(self) -> int:
         return max([self._options.start, *committed_steps(self._options.folder)])
 
-    def _make_folder(self) -> None:
-        """Before each checkpoint: somebody may have moved it away."""
+    def _candidates(self) -> list[Candidate]:
+        there = committed_steps(self._options.folder)
+        return [Candidate(path.name, step, metric_of(path)) for step, path in there.items()]
+
+    def _prepare_folder(self) -> None:
+        """Before each checkpoint: somebody may have moved the folder away, and it may have no room for another."""
         with contextlib.suppress(OSError):  # the write will tell
             self._options.folder.mkdir(parents=True, exist_ok=True)
+        there = committed_steps(self._options.folder)
+        if there and (self._was_full or may_not_fit(there[max(there)])):
+            self._prune_early()
+
+    def _made_room(self, error: HoldfastError) -> bool:
+        """After a failed write: whether the disk was full and has more room now. Free space does not show a quota."""
+        self._was_full |= is_disk_full(error)
+        return is_disk_full(error) and self._prune_early()
+
+    def _prune_early(self) -> bool:
+        """Remove the checkpoints that the next commit would. Returns whether any was removed."""
+        options, found = self._options, self._candidates()
+        names = plan_early_prune(found, keep_last=options.keep, keep_best=options.keep_best)
+        try:
+            prune(options.folder, names, self._disk)
+            if names:  # a full disk may have left "latest" at one of them
+                write_latest(options.folder, found[-1].name, self._disk)
+        except CheckpointError as error:
+            log.warning("making room for a checkpoint: %s", error)
+        return len(committed_steps(options.folder)) < len(found)
 
     def _tidy(self, step: int) -> None:
         """Point to the new one, and let old ones go. What fails here costs disk space, not a checkpoint."""
         options = self._options
         try:
             write_latest(options.folder, name_of(step), self._disk)
-            found = [Candidate(path.name, at, metric_of(path)) for at, path in committed_steps(options.folder).items()]
-            prune(options.folder, plan_prune(found, keep_last=options.keep, keep_best=options.keep_best), self._disk)
+            names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
+            prune(options.folder, names, self._disk)
         except CheckpointError as error:
             self._tell({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
 
