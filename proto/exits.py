@@ -15,9 +15,9 @@ AGAIN: Final = 75
 
 MEANINGS: Final = {
     DONE: "done",
-    FAILED: "failed, or stopped with state that could not be saved",
+    FAILED: "failed, or ended with state that could not be saved",
     USAGE: "wrong arguments: do not run it again",
-    AGAIN: "stopped, state saved: run it again",
+    AGAIN: "stopped or interrupted, and can resume: run it again",
 }
 
 HELP: Final = "exit codes:\n" + "".join(f"  {code:<3} {meaning}\n" for code, meaning in MEANINGS.items())

@@ -520,6 +520,8 @@ class StopJob:
     reason: str
     but: int = local(-1)
     """The host that said it, and knows."""
+    interrupted: bool = False
+    """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
 
 
 @dataclass(frozen=True, slots=True)

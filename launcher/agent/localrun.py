@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +18,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from ..options import JobOptions
 from .bootstrap import Bootstrap
 from .memory_folder import MemoryFolder
+from .outcome import OnDisk
 from .saving import Saving
 from .settings import Setting
 from .standby import Zygote
@@ -71,6 +73,7 @@ class LocalRun:
     """When the scheduler ends this host, in seconds since 1970."""
     saved: bool = False
     """What came of it: the newest state is on disk."""
+    disk: OnDisk = field(default_factory=OnDisk)
 
     def use_folder_of(self, job: str) -> None:
         """Keep the records under the job's name, which only the first host knew at its start. Raises ConfigError."""
@@ -110,13 +113,12 @@ class RunFolder:
         self._made += missing  # deepest first
 
     def tidy(self) -> None:
-        """At the end: take away what is empty."""
-        for root in (self._private, *self._made):
-            if root is None or not root.is_dir():
-                continue
-            for path in sorted(root.rglob("*"), key=lambda one: len(one.parts), reverse=True):
-                if path.is_dir():
-                    with contextlib.suppress(OSError):
-                        path.rmdir()
+        """Remove the empty folders that this run made. Never raises: other hosts may be removing the same ones.
+
+        Parents such as holdfast-runs are not searched, because they hold the folders of other jobs that may be running.
+        """
+        made = self._private is not None or self.folder in self._made
+        below = [Path(path) for path, _, _ in os.walk(self.folder, topdown=False)] if made else []
+        for path in (*below, *self._made):
             with contextlib.suppress(OSError):
-                root.rmdir()
+                path.rmdir()

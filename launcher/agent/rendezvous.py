@@ -27,9 +27,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.ckpt.sockets import listen, readable
-from holdfast.proto import exits
 from holdfast.proto.address import join, split
-from holdfast.proto.errors import ConfigError, JobFailed, PeerLost, TryAgain
+from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 
 from ..client import ControlClient
 from ..options import JobOptions
@@ -76,7 +75,7 @@ class FileRendezvous:
         """A seat in a job that starts, the job that runs, or the exit code of the job that is over.
 
         A job starts with `most` hosts, or `last_call_s` after it had `least`. A `spare` takes no seat. Raises
-        ConfigError if the file cannot be used, JobFailed after --host-wait seconds.
+        ConfigError if the file cannot be used, TryAgain after --host-wait seconds.
         """
         try:
             self._file.path.parent.mkdir(parents=True, exist_ok=True)
@@ -97,13 +96,13 @@ class FileRendezvous:
         except OSError as error:
             raise ConfigError(f"--rdzv-file {self._file.path} cannot be used: {error.strerror or error}") from None
 
-    def close(self, exit_code: int | None) -> None:
-        """This host leaves. `exit_code`: of the whole job, if that ends too."""
+    def close(self, exit_code: int | None, *, finished: bool = False) -> None:
+        """This host leaves. `exit_code`: of the whole job, if that ends too. `finished`: all its ranks ended well."""
         self._closed.set()
         if self._thread.ident is not None:
             self._thread.join()
         # Only the host in charge knows that the job has failed: another one may merely be cut off.
-        if self._round is not None and exit_code is not None and (self._speaks or exit_code == exits.DONE):
+        if self._round is not None and exit_code is not None and (self._speaks or finished):
             self._write(Round(name=self._round.name, run_id=self._round.run_id, exit_code=exit_code))
 
     # ---- coming ---------------------------------------------------------------------------------------
@@ -126,9 +125,7 @@ class FileRendezvous:
 
     def _check_time(self, what: str) -> None:
         if time.monotonic() > self._deadline:
-            raise JobFailed(
-                f"--rdzv-file {self._file.path}: {what} after {self._options.host_wait_s:g} s (--host-wait)"
-            )
+            raise TryAgain(f"--rdzv-file {self._file.path}: {what} after {self._options.host_wait_s:g} s (--host-wait)")
 
     def _join(self, found: Round) -> Bootstrap | None:
         bootstrap = Bootstrap.decoded(found.bootstrap)

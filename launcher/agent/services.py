@@ -23,6 +23,7 @@ from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
+from holdfast.ckpt.saver.choose import committed_steps, folder_of
 from holdfast.ckpt.saver.page import SaverPage
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
@@ -33,10 +34,14 @@ from ..eventlog import EventLog
 from ..messages import Topology, placement_of
 from ..processes import as_typed, tell
 from .child import GOODBYE_S, LocalJob, Service, python
+from .detector import describe_exit
+from .outcome import OnDisk
 from .saving import END_S, LATEST, NEVER, Saving
 
 SMP_TTL_S: Final = 3
 RETRY_S: Final = 0.5
+SAVER_KILLS_MAX: Final = 3
+"""Savers that may be killed while they write the last checkpoint, before it is given up."""
 
 
 class Coordinator(Service):
@@ -293,6 +298,8 @@ class SaverProcess(Service):
         self._began = False
         self._closing_s = 0.0
         self._lost = self._finished = False
+        self._last_failed = self._write_failed = self._saved = False
+        self._unsaved_trainer = 0
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. Only the script's first trainer goes on from what the job started from."""
@@ -306,7 +313,10 @@ class SaverProcess(Service):
 
     def on_news(self, news: dict[str, Any]) -> None:
         """A checkpoint was written, or was not."""
-        first = news.pop("first", True)
+        first, storage = news.pop("first", True), news.pop("storage", False)
+        if news["event"] != "checkpoint_untidy":
+            self._last_failed = news["event"] == "checkpoint_failed"
+            self._write_failed = self._last_failed and (storage or self._write_failed)
         self._events.write({"trainer": self._running, **news} if self._running > 1 else news)
         if news["event"] != "checkpoint_written":
             if first:
@@ -326,10 +336,16 @@ class SaverProcess(Service):
         """Whether it has done with a trainer that is over: the next process saves the next one's steps."""
         if code < 0 or self._running == self._trainer:
             return False
-        if code:  # it has tried, and said why not
-            tell(f"the last state of the script's trainer {self._running} is not on disk")
-        self._running = self._trainer
+        self._next_trainer(code)
         return True
+
+    def _next_trainer(self, code: int | None) -> None:
+        """The saver of an earlier trainer has ended with that exit code; None: it ran out of time."""
+        if code != 0:
+            tell(f"the last state of the script's trainer {self._running} is not on disk")
+            if code is None or self._last_failed:  # a trainer that did no step has nothing to save
+                self._unsaved_trainer = self._running
+        self._running, self._last_failed = self._trainer, False
 
     def follow(self, trainer: int) -> None:
         """The script trains with its next trainer now. What the one before left is written, then a process begins that
@@ -345,7 +361,7 @@ class SaverProcess(Service):
         `finished`: the job has come to its end, so there is nothing to go on with.
         """
         self._finished = finished
-        code, deadline = None, time.monotonic() + patience_s
+        code, kills, deadline = None, 0, time.monotonic() + patience_s
         while self._began:
             if not self.child.pid:  # it was to be started again in a moment
                 self.child.start()
@@ -354,7 +370,22 @@ class SaverProcess(Service):
             code = self.child.end(left_s)
             if code is None:
                 tell(f"the last checkpoint was not written within {left_s:.0f} s")
+            elif code < 0:
+                tell(f"the saver ended ({describe_exit(code)}) before the last checkpoint was written")
+                if (kills := kills + 1) < SAVER_KILLS_MAX:
+                    continue
             if self._running == self._trainer:
                 break
-            self._running = self._trainer  # it was at the last step of the trainer before
-        return code == 0
+            self._next_trainer(code)
+        self._saved = code == 0
+        return self._saved
+
+    def on_disk(self, trained: int) -> OnDisk:
+        """What is in the folder after finish(). `trained`: the last step of this host's ranks."""
+        assert self._saving.folder is not None
+        start = self._saving.start if self._trainer == 1 else NO_STEP
+        step = max([start, *committed_steps(folder_of(self._saving.folder, self._trainer))])
+        missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
+        if not self._saved and trained > max(step, 0):
+            missing = f"the state after step {trained}"
+        return OnDisk(folder=str(self._saving.folder), step=step, write_failed=self._write_failed, missing=missing)

@@ -31,6 +31,7 @@ from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
 
 CONNECT_S: Final = 0.4
+LEFT_POLL_S: Final = 0.1
 _OPTIONS: Final = (
     *CHANNEL,
     ("grpc.keepalive_time_ms", 10_000),
@@ -134,6 +135,19 @@ class CoordinatorSession:
             if protocol.notice() == "draining":  # out of time: it is enough that a generation stands without it
                 return self.index not in protocol.cluster.members.values()
             return protocol.notice() == "released"
+
+    def await_others(self, timeout_s: float) -> None:
+        """After JobDone, wait until the other agents have closed their liveness ports, which shows that they heard it.
+
+        An agent that was stalled, or between two streams, learns it only from this host's coordinator. Without that it
+        would take the hosts that have left for lost.
+        """
+        if not self._closed:
+            return
+        deadline, pause = time.monotonic() + timeout_s, threading.Event()
+        for port in set(self.liveness_ports) - {self._protocol.me.liveness_port}:
+            while time.monotonic() < deadline and answers(port):
+                pause.wait(LEFT_POLL_S)
 
     def fenced(self) -> None:
         """Our ranks have ended because nobody in charge was heard: from now on this is a host without any."""

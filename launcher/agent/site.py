@@ -29,6 +29,7 @@ from holdfast.ckpt.sockets import interface_of, listen
 from holdfast.proto import env
 from holdfast.proto.address import join
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
+from holdfast.proto.ids import NO_STEP
 
 from .. import registry
 from ..client import ControlClient
@@ -467,6 +468,7 @@ class HostServices:
                 self._saver.child.end(0.0)
         elif self._saver is not None:
             run.saved = self._saver.finish(patience_s, finished=finished)
+            run.disk = self._saver.on_disk(self._supervisor.step if self._supervisor is not None else NO_STEP)
         elif self._idle:
             run.saved = True  # a spare that was not needed has lost nothing
         elif finished or self._has_others():
@@ -485,6 +487,8 @@ class HostServices:
         if self.memory is not None and (saved := save_own(self.memory, self.saving, self.run.folder)) is not None:
             protected = self._supervisor is not None and self._supervisor.view().managed
             self.run.saved = saved and (self.run.saved or not protected)
+            if not saved and self.saving.folder is not None:
+                self.run.disk = replace(self.run.disk, write_failed=True, missing=f"the checkpoint in {env.MEMORY}")
 
     def close(self) -> None:
         """End everything; harmless to repeat. After the ranks have ended: the socket is their lifeline."""
@@ -512,6 +516,8 @@ class HostServices:
             for part in (self._protection, self._coordinator, self._liveness_port, self._preemption, self._session):
                 if part is not None:
                     stack.callback(part.close)
+            if finished and self._session is not None and self._session.address == self._coordinator.address:
+                stack.callback(self._session.await_others, self.run.options.host_lease_s)
             if stopped:
                 stack.callback(self._save, finished)
             if self._supervisor is not None:

@@ -48,6 +48,7 @@ from .causes import OUT_OF_MEMORY, OomKills, Raised
 from .detector import Death, Health, Refuse, Verdict, decide_replacement
 from .link import AgentSocket, Welcome
 from .loop import Loop
+from .outcome import JobInterrupted
 from .session import CoordinatorSession
 from .starter import Program, Started, Starter
 from .watcher import TICK_S, Page, Slot, SlotState, Watcher, describe_end, exit_of
@@ -171,6 +172,11 @@ class Supervisor:
         return self._done if self._several else states == {SlotState.FINISHED}
 
     @property
+    def step(self) -> int:
+        """The newest step that a rank of this host had reached when one of them last ended; -1 for none."""
+        return self._best_step
+
+    @property
     def has_ranks(self) -> bool:
         """Whether this host was given any."""
         return bool(self.watcher.slots)
@@ -282,7 +288,7 @@ class Supervisor:
             self._fence(f"no coordinator was heard for {silence_s:.1f} s")
         if silence_s > GONE_S and not self._done:
             self._end_job(
-                JobFailed(f"no coordinator was heard for {silence_s:.0f} s: the job has ended, or is out of reach")
+                JobInterrupted(f"no coordinator was heard for {silence_s:.0f} s: the job has ended, or is out of reach")
             )
 
     def _lost(self, slot: Slot, verdict: Verdict, now_ns: int) -> None:
@@ -401,6 +407,8 @@ class Supervisor:
         match order:
             case InjectOrder(rank, kind):
                 self._inject(rank, kind)
+            case StopJob(reason=reason, interrupted=True):
+                self._end_job(self._refusal or JobInterrupted(reason))
             case StopJob(exit_code, reason):
                 kind_of_end = ConfigError if exit_code == 2 else JobFailed
                 self._end_job(self._refusal or kind_of_end(reason))

@@ -37,6 +37,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from .. import registry, scheduler
 from ..agent.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.localrun import LocalRun, RunFolder
+from ..agent.outcome import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.saving import Saving, check_history, plan_saving
 from ..agent.settings import Settings, settings_of_program
 from ..agent.standby import begin_early
@@ -208,11 +209,6 @@ def _path_of_ranks() -> Iterator[None]:
 
 def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = ()) -> None:
     """Run the job to its end. Raises Stopped for every end but a good one. `early`: signals that came before."""
-    from torch.distributed import DistError
-    from torch.distributed.elastic.multiprocessing.api import SignalException
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-    from torch.distributed.elastic.rendezvous import RendezvousError
-
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # --tee into a pipe or a file: lines as they come
     run.default_folder = not (arguments.log_dir or arguments.events or arguments.job_id)
@@ -220,22 +216,15 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
     run.events, run.folder = folder.events, folder.folder
     if arguments.max_restarts is None:
         arguments.max_restarts = 0
-    code, reason = exits.DONE, ""
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
         with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments.metrics, run):
             for number in tuple(early):
                 signal.raise_signal(number)
             _take_part(arguments, run)
-    except ChildFailedError as error:
-        code, reason = exits.FAILED, f"the job failed\n{error}"
-    except SignalException as error:
-        safe = run.saved or not (run.host or run.memory or arguments.run_path)  # nothing had started
-        code, reason = exits.AGAIN if safe else exits.FAILED, f"stopped by {error.sigval.name}"
-    except (RendezvousError, DistError) as error:
-        code, reason = exits.FAILED, f"no rendezvous: {str(error).splitlines()[0]}"
-    except HoldfastError as error:
-        code, reason = error.exit_code, str(error)
+        code, reason = after_finish(run.disk)
+    except _ends() as error:
+        code, reason = _outcome(error, arguments, run)
     finally:
         folder.tidy()
     if run.host is not None and run.events is not None and run.events.is_file():
@@ -243,6 +232,45 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
         EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **told})
     if code:
         raise Stopped(code, reason)
+
+
+def _ends() -> tuple[type[Exception], ...]:
+    """The exceptions with which a job ends. Any other is a bug, and keeps its traceback."""
+    from torch.distributed import DistError
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.elastic.rendezvous import RendezvousError
+
+    return ChildFailedError, SignalException, RendezvousError, DistError, HoldfastError
+
+
+def _outcome(error: Exception, arguments: argparse.Namespace, run: LocalRun) -> tuple[int, str]:
+    """Exit code and reason of a job that ended with one of _ends()."""
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+
+    unstarted = not (run.host or run.memory or arguments.run_path)
+    if isinstance(error, ChildFailedError):
+        return exits.FAILED, f"the job failed\n{error}"
+    if isinstance(error, SignalException):
+        return after_stop(error.sigval.name, run.disk, saved=run.saved or unstarted)
+    if isinstance(error, JobInterrupted):
+        return after_interruption(str(error), run.disk)
+    if isinstance(error, HoldfastError):
+        return error.exit_code, str(error)
+    reason = f"no rendezvous: {(str(error) or type(error).__name__).splitlines()[0]}"
+    if not _hosts_are_missing(error):
+        return exits.FAILED, reason
+    return (exits.AGAIN, reason) if unstarted else after_interruption(reason, run.disk)
+
+
+def _hosts_are_missing(error: BaseException) -> bool:
+    """Whether torch's rendezvous waited in vain or lost its store. A port that is taken stays so at the next start."""
+    from torch.distributed import DistNetworkError, DistStoreError
+    from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousTimeoutError
+
+    kinds = RendezvousTimeoutError, RendezvousConnectionError, DistStoreError, DistNetworkError
+    return isinstance(error, kinds) and "failed to listen" not in f"{error} {error.__cause__}"
 
 
 def _take_part(arguments: argparse.Namespace, run: LocalRun) -> None:
@@ -287,7 +315,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
     run_id = "" if arguments.rdzv_id == "none" else arguments.rdzv_id
     path = Path(arguments.rdzv_file).absolute()
     rendezvous = FileRendezvous(path, run_id, run.options, lambda: run.host)
-    code = None
+    code, finished = None, False
     try:
         least = least if run.options.max_hosts else max(least, 2)  # only an elastic job grows from one host
         met = rendezvous.meet(least, most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare)
@@ -302,12 +330,12 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
             arguments.local_addr = own_address(run.options.local_address, met.endpoint)
             run.options, run.saving = replace(run.options, endpoint=met.endpoint), run.saving.refreshed()
             _start(arguments, run)
-        code = exits.DONE
+        code, finished = after_finish(run.disk)[0], True
     except (HoldfastError, ChildFailedError) as error:
-        code = exits.USAGE if isinstance(error, ConfigError) else exits.FAILED
+        code = _outcome(error, arguments, run)[0]
         raise
     finally:
-        rendezvous.close(code)
+        rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a job that is requeued goes on
 
 
 def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[object]:

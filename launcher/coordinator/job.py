@@ -178,7 +178,8 @@ class Job(ElasticMembership):
         actions = super().on_tick(now_ns)
         late = sorted(rank for rank, until in self._homeless() if now_ns > until)
         if late:
-            actions.append(StopJob(1, f"no host came for the ranks {', '.join(map(str, late))} of lost hosts"))
+            reason = f"no host came for the ranks {', '.join(map(str, late))} of lost hosts"
+            actions.append(StopJob(1, reason, interrupted=True))
         if any(host.answers for host in self._silent):
             self._silent = []
             actions += self._form_if_waiting(now_ns)

@@ -412,7 +412,7 @@ class Membership:
     def _give_up(self, now_ns: int, reason: str) -> list[Action]:
         """Stop the job; ranks that joined long ago are asked once more, for their hosts may hold more by now."""
         if now_ns - self._began_ns <= REPORT_NS:
-            return [StopJob(1, reason)]
+            return [StopJob(1, reason, interrupted=True)]
         actions = self._begin(now_ns, "ranks are asked again what there is to resume from")
         self._began_ns = now_ns + FOREVER_NS  # once, however long the answers take
         return actions

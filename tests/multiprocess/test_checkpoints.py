@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -313,7 +313,9 @@ def test_a_full_disk_is_told_once_and_training_goes_on(live: Callable[..., Live]
     try:
         run = live(*WIDE, folder=small / "checkpoints")
         ended = run.end()
-        assert_same(ended, wide, since=0)
+        assert ended.code == 1
+        assert "the state after step 40 is not in" in ended.errors[0]
+        assert_same(replace(ended, code=0), wide, since=0)
         assert len(run.events("checkpoint_failed")) >= 3
         assert "no space left" in run.events("checkpoint_failed")[0]["reason"]
         assert ended.err.count("no space left") == 1

@@ -31,7 +31,7 @@ from holdfast.launcher.messages import Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto import exits
 from holdfast.proto.address import split
-from holdfast.proto.errors import ConfigError, JobFailed
+from holdfast.proto.errors import ConfigError, TryAgain
 
 SRUN = {
     "SLURM_JOB_ID": "1234567", "SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID": "2",
@@ -117,7 +117,7 @@ def test_of_four_hosts_three_get_seats_and_the_other_ends_as_the_job_does(comer:
         seated[1].close(exits.FAILED)  # not in charge: its failure may be its own
         seated[0].close(exits.USAGE)
         assert next(done).result() == exits.USAGE
-    with pytest.raises(JobFailed, match="only 1 of 2 hosts"):
+    with pytest.raises(TryAgain, match="only 1 of 2 hosts"):
         comer("another", host_wait_s=0.0).meet(2, 2, 0.0, spare=False)
 
 
@@ -125,7 +125,7 @@ def test_a_round_whose_port_is_open_is_replaced_only_once_nobody_writes(comer: A
     listener, liveness_port = listen("127.0.0.1")
     with listener:
         RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[liveness_port]), None)
-        with pytest.raises(JobFailed, match="no job that this host can join"):
+        with pytest.raises(TryAgain, match="no job that this host can join"):
             comer(host_wait_s=0.2).meet(1, 2, 0.0, spare=False)
         assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
 

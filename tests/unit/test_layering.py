@@ -64,6 +64,7 @@ PURE: Final = (
     "holdfast.launcher.options",
     "holdfast.launcher.scheduler",
     "holdfast.launcher.agent.detector",
+    "holdfast.launcher.agent.outcome",
     "holdfast.launcher.agent.protocol",
     "holdfast.launcher.chaos.invariants",
     "holdfast.launcher.chaos.schedule",

@@ -1,0 +1,59 @@
+"""The exit code of `holdfast run`, from how the job ended and what it left on disk. Pure.
+
+Invariants:
+
+* 0 only if the last checkpoint that the user asked for is on disk;
+* 75 only if the same command can make progress. A scheduler requeues on 75 without a limit, so a cause that a new start
+  would meet again (the script's own error, a disk that refuses writes) is a failure.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.proto import exits
+from holdfast.proto.errors import JobFailed
+from holdfast.proto.ids import NO_STEP
+
+
+class JobInterrupted(JobFailed):
+    """The job lost hosts, or state in their memory. The script is not at fault."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OnDisk:
+    """The checkpoint folder once this host's saver has ended. The default describes a job without one."""
+
+    folder: str = ""
+    step: int = NO_STEP
+    """The newest checkpoint from which the job can resume."""
+    write_failed: bool = False
+    """The file system refused the last attempt to write a checkpoint."""
+    missing: str = ""
+    """Names trained state that should be in the folder and is not."""
+
+
+def after_finish(disk: OnDisk) -> tuple[int, str]:
+    """Exit code and reason when every rank has exited with 0."""
+    if not disk.missing:
+        return exits.DONE, ""
+    newest = f" (the newest checkpoint is of step {disk.step})" if disk.step > 0 else ""
+    return exits.FAILED, (
+        f"training finished, but {disk.missing} is not in {disk.folder}{newest}; fix the cause reported above "
+        "and run the job again"
+    )
+
+
+def after_stop(signal_name: str, disk: OnDisk, *, saved: bool) -> tuple[int, str]:
+    """Exit code and reason after a signal. `saved`: the newest state is on disk, or there was none."""
+    reason = f"stopped by {signal_name}"
+    if saved:
+        return exits.AGAIN, reason
+    if disk.step > 0 and not disk.write_failed:
+        return exits.AGAIN, f"{reason}; the last step was not saved, so the job resumes from step {disk.step}"
+    return exits.FAILED, reason
+
+
+def after_interruption(reason: str, disk: OnDisk) -> tuple[int, str]:
+    """Exit code and reason after JobInterrupted. Without checkpoints every new start would begin at step 0."""
+    return exits.AGAIN if disk.folder and not disk.write_failed else exits.FAILED, reason
