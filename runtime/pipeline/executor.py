@@ -272,7 +272,7 @@ class _Run:
             self.x._lease.renew(Phase.USER)  # the dataset's code, with its own lease
             batch = self.source.microbatch(self.step, action.microbatch)[0]
             # A copy: a layer may begin in place, and the batch is read again when the step is done again.
-            return tuple(t.to(self.x._device, copy=True) for t in _tensors(batch))
+            return tuple(t.to(self.x._device, copy=True) for t in _tensors(batch, "the dataset"))
         previous = hops[action.hop - 1].rank
         if previous == self.x._rank:
             crossing = self.handed.pop((action.microbatch, action.hop))
@@ -335,11 +335,13 @@ class _Run:
             raise ConfigError(
                 f"layer {unit} ({type(module).__name__}) does not take {origin} ({shapes}): {_one_line(error)}"
             ) from None
+        layer = f"layer {unit} ({type(module).__name__})"
+        tensors = _tensors(outputs, layer)
         if unit not in x._proven and self.train and before == _origins(inputs):
-            _refuse_strangers(f"layer {unit} ({type(module).__name__})", _tensors(outputs), before, module.parameters())
+            _refuse_strangers(layer, tensors, before, module.parameters())
         x._proven.add(unit)
         self.forwards[unit] = self.forwards.get(unit, 0.0) + time.perf_counter() - began
-        return _tensors(outputs)
+        return tensors
 
     def loss(self, outputs: Tensors, microbatch: int) -> torch.Tensor:
         """The user's loss of a microbatch; remembers (sum, count) and returns what to differentiate."""
@@ -460,14 +462,23 @@ def _refuse_strangers(what: str, outputs: Tensors, before: Iterable[Any], known:
         waiting += [earlier for earlier, _ in node.next_functions]
 
 
-def _tensors(value: Any) -> Tensors:
+def _tensors(value: Any, origin: str) -> Tensors:
     if isinstance(value, torch.Tensor):
         return (value,)
     if isinstance(value, (tuple, list)) and value and all(isinstance(t, torch.Tensor) for t in value):
         return tuple(value)
-    raise ConfigError(
-        f"layers exchange a tensor or a tuple of tensors, got {type(value).__module__}.{type(value).__qualname__}"
-    )
+    raise ConfigError(f"layers exchange a tensor or a tuple of tensors, got {_described(value)} from {origin}")
+
+
+def _described(value: Any) -> str:
+    """What keeps a value from being tensors: of a sequence, the first item that is none."""
+    if not isinstance(value, (tuple, list)):
+        return "None" if value is None else f"{type(value).__module__}.{type(value).__qualname__}"
+    for index, item in enumerate(value):
+        if not isinstance(item, torch.Tensor):
+            what = f"a nested {type(item).__name__}" if isinstance(item, (tuple, list)) else _described(item)
+            return f"a {type(value).__name__} with {what} at index {index}"
+    return f"an empty {type(value).__name__}"
 
 
 def _shapes(tensors: Tensors) -> str:
