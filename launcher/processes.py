@@ -26,6 +26,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 
+from holdfast.proto.inputs.terminal import printable
+
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
 _LOST_STATUS: Final = 255  # exit code when somebody else collected it
@@ -248,6 +250,7 @@ def as_typed(path: Path | str) -> str:
 
 def tell(line: str) -> None:
     """One line for the operator. Whoever closed our stderr wants none, and must not end the job by it."""
+    text = printable(line, keep="\n\t")
     with contextlib.suppress(OSError, ValueError):
-        sys.stderr.write(f"[holdfast] {line}\n")  # one write: ranks print to the same place
+        sys.stderr.write(f"[holdfast] {text}\n")  # one write: ranks print to the same place
         sys.stderr.flush()

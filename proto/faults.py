@@ -75,9 +75,12 @@ def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
         fields: dict[str, str] = {}
         for field in part.split(","):
             key, sep, value = field.partition("=")
-            if not sep or key.strip() not in ("rank", "step", "at", "kind"):
+            key = key.strip().lower()
+            if not sep or key not in ("rank", "step", "at", "kind"):
                 raise ValueError(f"fault {part!r}: {field!r} is not one of rank=, step=, at=, kind=")
-            fields[key.strip()] = value.strip()
+            if key in fields:
+                raise ValueError(f"fault {part!r}: {key}= is given twice; separate faults with ';'")
+            fields[key] = value.strip().lower()
         point, _, microbatch = fields.get("at", "user").partition(":")
         if point not in POINTS:
             raise ValueError(f"fault {part!r}: no point {point!r}; one of {', '.join(POINTS)}")

@@ -24,6 +24,8 @@ from holdfast.ckpt.universal.latest import committed
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.inputs.limits import DURATION_S
+from holdfast.proto.inputs.values import argument_type, parse_duration
 
 from ..processes import tell
 from .bootstrap import Bootstrap
@@ -128,10 +130,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--checkpoint-grace",
-        type=float,
+        type=argument_type(_grace),
         default=DEFAULT.grace_s,
-        metavar="S",
-        help="when the run is stopped by a signal, longest wait for its last checkpoint (default %(default)g)",
+        metavar="TIME",
+        help="when the run is stopped by a signal, longest wait for its last checkpoint (default %(default)gs)",
     )
     add(
         "--resume",
@@ -140,6 +142,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help="go on from the newest checkpoint in --checkpoint-dir (from the start if there is none), or from PATH; "
         "the layout may be another one",
     )
+
+
+def _grace(text: str) -> float:
+    """A duration, or "inf" to wait as long as it takes."""
+    return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
 
 
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:

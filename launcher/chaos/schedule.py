@@ -8,16 +8,22 @@ Not here: how a fault is done (inject.py). Invariant: the same arguments give th
 
 from __future__ import annotations
 
-import csv
 import json
 import math
 import random
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import FaultKind
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.limits import InputError, excerpt
+from holdfast.proto.inputs.table import read_rows
+from holdfast.proto.inputs.text import parse_json
+from holdfast.proto.inputs.values import parse_duration
 
 ORDERED: Final = tuple(member.lower() for member in FaultKind.__members__)
 """Faults that end a rank's process; its agent or the rank itself does them."""
@@ -29,6 +35,14 @@ HOST_LOSSES: Final = ("host-kill", "power-off", "partition")
 KINDS: Final = (*OF_RANKS, *PRELOADED, "fd-full", *HOST_LOSSES)
 TOGETHER_S: Final = 0.05
 """Faults of one kind that a trace has within this time are one burst."""
+_COLUMNS: Final = (
+    ("seconds", "second", "time", "at", "at_s"),
+    ("kind", "fault"),
+    ("target",),
+    ("hold", "hold_s", "duration"),
+)
+_Row = tuple[float, str, int, float]
+"""Seconds from the start, kind, target, and seconds that the fault lasts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,54 +92,93 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
 
     `text` is a report of `holdfast chaos --json`, an event record, or CSV: seconds,kind,target[,seconds it lasts].
     """
+    is_json = text.lstrip().startswith(("{", "["))
     try:
-        rows = list(_from_json(text, hold_s) if text.lstrip().startswith("{") else _from_csv(text, hold_s))
-    except (KeyError, TypeError, ValueError, IndexError, csv.Error):
+        rows = list(islice(_from_json(text, hold_s) if is_json else _from_csv(text, hold_s), limits.TRACE_ROWS + 1))
+    except (KeyError, TypeError, ValueError, OverflowError):
         raise ConfigError("it is neither CSV, nor an event record, nor a report of holdfast chaos --json") from None
+    if len(rows) > limits.TRACE_ROWS:
+        raise ConfigError(f"it has more than the limit of {limits.TRACE_ROWS:,} faults; replay a part of it")
     if not rows:
         raise ConfigError("it has no faults")
-    faults, before_s = list[PlannedFault](), 0.0
+    bursts: list[tuple[float, str, set[int], float]] = []
+    before_s = 0.0
     for at_s, kind, target, held_s in sorted(rows):
         if kind not in KINDS:
             raise ConfigError(f"no fault kind {kind!r}; one of {', '.join(KINDS)}")
         if not all(math.isfinite(number) and number >= 0 for number in (at_s, target, held_s)):
             raise ConfigError(f"{kind} at {at_s:g} s: times and targets are numbers from 0 up")
-        if faults and faults[-1].kind == kind and at_s - before_s <= TOGETHER_S:
-            last = faults.pop()
-            faults.append(PlannedFault(last.wait_s, kind, tuple(sorted({*last.targets, target})), last.hold_s))
+        if bursts and bursts[-1][1] == kind and at_s - before_s <= TOGETHER_S:
+            bursts[-1][2].add(target)
         else:
-            faults.append(PlannedFault(round((at_s - before_s) / speedup, 3), kind, (target,), held_s))
+            bursts.append((round((at_s - before_s) / speedup, 3), kind, {target}, held_s))
             before_s = at_s
-    return faults
+    return [PlannedFault(wait_s, kind, tuple(sorted(targets)), held_s) for wait_s, kind, targets, held_s in bursts]
 
 
 def events_in(text: str) -> list[dict[str, Any]]:
     """The events of a record; a line that a crash or a full disk has torn is left out."""
+    return [event for line in text.split("\n") if (event := _event(line))]
+
+
+def read_events(text: str) -> list[dict[str, Any]]:
+    """The events of a record that a user names. Raises ConfigError for a line that is no event.
+
+    A torn line is not an error: the record of a job whose coordinator was killed has one, and it holds no event.
+    """
     found = []
-    for line in text.splitlines():
+    for number, line in enumerate(text.split("\n"), 1):
+        if event := _event(line):
+            found.append(event)
+        elif line.strip("\0 \t") and not _is_torn(line):
+            raise InputError(f"line {number} is not an event of holdfast run: {excerpt(line)}; correct or remove it")
+    return found
+
+
+def torn_lines(text: str) -> list[int]:
+    """The numbers of the lines that `read_events` leaves out; none if `text` is no event record."""
+    return [number for number, line in enumerate(text.split("\n"), 1) if _is_torn(line)] if _is_record(text) else []
+
+
+def _is_record(text: str) -> bool:
+    return re.search(r'^[ \t]*\{.*"event"', text, re.MULTILINE) is not None
+
+
+def _event(line: str) -> dict[str, Any] | None:
+    try:
+        event = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return event if isinstance(event, dict) and "event" in event else None
+
+
+def _is_torn(line: str) -> bool:
+    """Whether a line is the start of an event whose end was never written."""
+    outside_strings = re.sub(r'"(?:[^"\\]|\\.)*+(?:"|\\?$)', "", line)
+    return line.startswith("{") and outside_strings.count("{") > outside_strings.count("}")
+
+
+def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
+    for row in read_rows(text, _COLUMNS, required=3):
+        kind = row.cells["kind"].lower()
+        at, hold = row.decimal("seconds"), row.decimal("hold")
         try:
-            found.append(json.loads(line))
-        except ValueError:
-            continue
-    return [event for event in found if isinstance(event, dict) and "event" in event]
+            at_s, held_s = parse_duration(at, zero=True), parse_duration(hold, zero=True) if hold else hold_s
+        except InputError as error:
+            raise row.error(f"expected {error}; a row is seconds,kind,target[,hold] as in 12.5,kill,3") from None
+        if kind not in KINDS:
+            raise row.error(f"no fault kind {excerpt(kind)}; one of {', '.join(KINDS)}")
+        yield at_s, kind, row.count("target"), held_s
 
 
-def _from_csv(text: str, hold_s: float) -> Iterator[tuple[float, str, int, float]]:
-    for number, row in enumerate(csv.reader(text.splitlines(), skipinitialspace=True), 1):
-        if not row or row[0].startswith(("#", "seconds")):
-            continue
-        try:
-            yield float(row[0]), row[1], int(row[2]), float(row[3]) if row[3:] and row[3] else hold_s
-        except (ValueError, IndexError):
-            raise ConfigError(f"line {number} is not seconds,kind,target[,hold] as in 12.5,kill,3") from None
-
-
-def _from_json(text: str, hold_s: float) -> Iterator[tuple[float, str, int, float]]:
-    events = events_in(text)
-    for one in [] if events else json.loads(text)["faults"]:
-        fault = one["fault"]
-        for target in fault["targets"]:
-            yield float(one["at_s"]), str(fault["kind"]), int(target), float(fault["hold_s"])
+def _from_json(text: str, hold_s: float) -> Iterator[_Row]:
+    if not _is_record(text):
+        for one in parse_json(text)["faults"]:
+            fault = one["fault"]
+            for target in fault["targets"]:
+                yield float(one["at_s"]), str(fault["kind"]), int(target), float(fault["hold_s"])
+        return
+    events = read_events(text)
     began = next((event["time"] for event in events if event["event"] == "formed"), 0.0)
     for event in events:
         at_s = max(0.0, event["time"] - began)

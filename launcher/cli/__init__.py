@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn
 
 from holdfast.proto import exits
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
 
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script; torchrun's arguments, and ours"),
@@ -86,8 +87,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return _find("version" if arguments[0] == "--version" else arguments[0])(arguments[1:])
     except ConfigError as error:
-        print(f"holdfast: error: {error}", file=sys.stderr)
+        print(f"holdfast: error: {printable(str(error))}", file=sys.stderr)
         return error.exit_code
+    except OSError as error:
+        if arguments[0] == "run":  # it names every failure that it expects
+            raise
+        return _failed(error)
+
+
+def _failed(error: OSError) -> int:
+    """Report a file or stream that the system refused."""
+    with contextlib.suppress(OSError):
+        where = f"{error.filename}: " if error.filename else ""
+        print(printable(f"holdfast: error: {where}{error.strerror or error}"), file=sys.stderr)
+    return exits.FAILED
 
 
 def command() -> NoReturn:
@@ -96,8 +109,14 @@ def command() -> NoReturn:
     An agent ends without the interpreter's teardown. That stops daemon threads wherever they ask for the GIL, which in
     C++ code aborts the process: a scheduler would see SIGABRT in place of the job's exit code.
     """
+    prepare_streams()
     code = main()
     if sys.argv[1:2] != ["run"]:
+        try:
+            sys.stdout.flush()
+        except OSError as error:  # a full disk: the result is lost
+            discard(sys.stdout.fileno())
+            code = code or _failed(error)
         sys.exit(code)
     internals: Any = threading
     internals._shutdown()

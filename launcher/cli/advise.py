@@ -11,16 +11,32 @@ from collections.abc import Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any, Final
 
-from holdfast.ckpt.cli.arguments import size
 from holdfast.ckpt.cli.console import human, table
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.values import size_argument
 
 from .. import goodput
-from ..chaos.schedule import events_in
+from ..chaos.schedule import read_events
 from ..goodput import Forecast, UnitCosts, Workload
-from .values import OneLineParser, at_least, not_negative, parse_seconds, positive, read_text
+from .values import (
+    OneLineParser,
+    at_least,
+    given_options,
+    naming,
+    not_negative,
+    parse_seconds,
+    positive,
+    read_record,
+    refuse_unused,
+)
 
+RACK_SIZE_MAX: Final = 512
+STATE_BYTES_MAX: Final = 1 << 50
+STEP_MIN_S: Final = 1e-9
+CHOICES_MAX: Final = 20_000
+"""Redundancies times snapshot intervals times checkpoint intervals."""
 EXAMPLES: Final = """examples:
   holdfast advise --hosts 128 --state 1T --step 10s --host-failures 20 --rank-failures 40
   holdfast advise --hosts 64 --state 1T --step 5s --host-failures 8 --rack-size 16 --rack-failures 1 --network-rate 25
@@ -38,19 +54,25 @@ def _parser() -> argparse.ArgumentParser:
     count: dict[str, Any] = {"type": at_least(1), "metavar": "N"}
     time: dict[str, Any] = {"type": parse_seconds, "metavar": "TIME"}
     add = parser.add_argument_group("the job").add_argument
-    add("--hosts", **count, required=True)
-    add("--state", type=size, required=True, metavar="SIZE", help="weights and optimizer state, replicas counted once")
+    add("--hosts", type=at_least(1, limits.HOSTS), metavar="N", required=True)
+    add(
+        "--state",
+        type=size_argument,
+        required=True,
+        metavar="SIZE",
+        help="weights and optimizer state, replicas counted once",
+    )
     add("--step", **time, required=True, dest="step_s", help="of one step without snapshots")
-    add("--ranks-per-host", **count, help="(8)")
+    add("--ranks-per-host", type=at_least(1, limits.PROCESSES_PER_HOST), metavar="N", help="(8)")
     add("--days", type=positive, help="length of the run (30)")
-    add("--memory", type=size, metavar="SIZE", help="that a host can give to snapshots and parity (no limit)")
+    add("--memory", type=size_argument, metavar="SIZE", help="that a host can give to snapshots and parity (no limit)")
     add = parser.add_argument_group("failures in the whole job, in 30 days").add_argument
     for what in ("rank", "host", "rack"):
         add(f"--{what}-failures", type=not_negative, metavar="N", help=f"{what}s that are lost (0)")
-    add("--rack-size", **count, help="hosts that fail together (1)")
+    add("--rack-size", type=at_least(1, RACK_SIZE_MAX), metavar="N", help="hosts that fail together (1)")
     add("--repair", **time, dest="repair_s", help="an elastic job does without a lost host so long (a spare at once)")
     add("--stages", **count, help="of the pipeline, for --repair (1)")
-    add("--layers", **count, help="of the model, for --repair (32)")
+    add("--layers", type=at_least(1, limits.LAYERS), metavar="N", help="of the model, for --repair (32)")
     add = parser.add_argument_group("costs (the defaults were measured on two cores)").add_argument
     add("--measured", metavar="FILE", help="take recoveries and disk rate from an event record of this job")
     for what, of in (("copy", "a rank"), ("encode", "a host"), ("network", "a host"), ("disk", "a host")):
@@ -73,8 +95,10 @@ def _given(arguments: argparse.Namespace, kind: type[Workload | UnitCosts]) -> d
 
 def _workload(arguments: argparse.Namespace) -> Workload:
     work = Workload(**_given(arguments, Workload))
-    if not work.state:
-        raise ConfigError("--state must be above 0, as in 80G")
+    if not 0 < work.state <= STATE_BYTES_MAX:
+        raise ConfigError("--state must be above 0 and at most 1P, as in 80G")
+    if work.step_s < STEP_MIN_S:
+        raise ConfigError(f"--step must be at least {STEP_MIN_S:g} seconds")
     if not work.rank_failures + work.host_failures + work.rack_failures:
         raise ConfigError("say what fails in 30 days: --host-failures N, --rank-failures N or --rack-failures N")
     if work.rack_size > work.hosts or (work.rack_failures and work.rack_size == 1):
@@ -91,13 +115,25 @@ def _costs(arguments: argparse.Namespace, work: Workload) -> UnitCosts:
         raise ConfigError(f"--overlap is a part from 0 to 1, not {costs.overlap:g}")
     if not arguments.measured:
         return costs
-    events = events_in(read_text("--measured", arguments.measured))
+    text = read_record("--measured", arguments.measured)
     try:
-        return replace(goodput.calibrated(costs, work, events), **given)
-    except ConfigError as error:
-        raise ConfigError(f"--measured {arguments.measured}: {error}") from None
-    except (KeyError, TypeError):
+        with naming("--measured", arguments.measured):
+            return replace(goodput.calibrated(costs, work, read_events(text)), **given)
+    except (KeyError, TypeError, OverflowError):
         raise ConfigError(f"--measured {arguments.measured} is no event record of holdfast run") from None
+
+
+def _unused(arguments: argparse.Namespace, work: Workload, codes: Sequence[Redundancy]) -> dict[str, str | None]:
+    """The rules for `refuse_unused`."""
+    hosts_fail = work.host_failures or work.rack_failures
+    overridden = {"rank_recovery_s", "host_recovery_s", "disk_rate"} <= _given(arguments, UnitCosts).keys()
+    return {
+        "--stages --layers": None if work.repair_s else "without --repair",
+        "--repair --host-recovery": None if hosts_fail else "without --host-failures or --rack-failures",
+        "--rank-recovery": None if work.rank_failures else "without --rank-failures",
+        "--encode-rate --network-rate": None if any(code.m for code in codes) else "without a redundancy",
+        "--measured": "beside --rank-recovery, --host-recovery and --disk-rate" if overridden else None,
+    }
 
 
 def _why_not(other: Forecast, best: Forecast, memory: int | None) -> str:
@@ -138,11 +174,15 @@ def describe(found: Sequence[Forecast], best: Forecast, memory: int | None) -> l
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast advise`; returns the exit code."""
-    arguments = _parser().parse_args(list(argv))
+    parser = _parser()
+    arguments = parser.parse_args(list(argv))
     work = _workload(arguments)
     costs = _costs(arguments, work)
     asked = list(dict.fromkeys(Redundancy.parse(text, work.hosts) for text in arguments.redundancy))
     codes = asked or goodput.codes_for(work.hosts)
+    refuse_unused(given_options(parser, argv), _unused(arguments, work, codes))
+    if len(codes) * len(arguments.snapshot_every) * len(arguments.checkpoint_every) > CHOICES_MAX:
+        raise ConfigError(f"more than the limit of {CHOICES_MAX:,} combinations to compare; give fewer intervals")
     found = goodput.estimates(work, costs, codes, arguments.snapshot_every, arguments.checkpoint_every)
     fitting = [one for one in found if arguments.memory is None or one.memory <= arguments.memory]
     if not fitting:

@@ -8,18 +8,21 @@ Not here: torchrun's own options, the script, and what a host makes of all that 
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import re
 import secrets
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import parse_faults
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.table import read_rows
+from holdfast.proto.inputs.text import read_text
+from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
 from holdfast.proto.recovery.ladder import MODES
 
 from .. import scheduler
@@ -27,10 +30,13 @@ from ..agent import saving
 from ..agent.bootstrap import endpoint_of
 from ..agent.standby import program_at
 from ..options import DEFAULT, MANAGED_BUDGET, JobOptions, Limits, Recovering
+from .values import given_options, naming, unused_options
 
 STALE_EVERY: Final = 50
 LEASE_LEAST_S: Final = 3.0
 _JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
+_PATHS: Final = ("checkpoint_dir", "resume", "events", "log_dir", "rdzv_file", "preemption_file")
+_DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domain", "rack"))
 
 
 # ---- the parser --------------------------------------------------------------------------------------------
@@ -76,7 +82,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_seconds(add: Callable[..., object], option: str, default: float, about: str) -> None:
-    add(option, type=float, default=default, metavar="S", help=f"{about} (default {default:g})")
+    seconds = argument_type(partial(parse_duration, zero=True))
+    add(option, type=seconds, default=default, metavar="TIME", help=f"{about} (default {default:g}s)")
 
 
 def _add_recovery(parser: argparse.ArgumentParser) -> None:
@@ -172,6 +179,11 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
     separator = ["--"] if argv[at + 1 : at + 2] == ["--"] else []  # whose it is, torchrun's parser decides
     arguments = parser.parse_args([*argv[: at + 1], *separator])
     arguments.training_script_args += argv[at + 1 + len(separator) :]
+    arguments.given = given_options(parser, argv[: at + 1])
+    for name in _PATHS:
+        if text := getattr(arguments, name):
+            path = parse_path(text, f"--{name.replace('_', '-')}")
+            setattr(arguments, name, str(path) if text.startswith("~") else text)  # "./latest" is not "latest"
     return arguments
 
 
@@ -208,7 +220,7 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         preemption_command=arguments.preemption_command,
         host_lease_s=arguments.host_lease,
         standbys=arguments.standbys,
-        preload=tuple(name for name in arguments.preload.split(",") if name),
+        preload=tuple(arguments.preload.replace(",", " ").split()),
         budget=MANAGED_BUDGET if arguments.max_restarts is None else arguments.max_restarts,
         faults=arguments.faults,
         zero=arguments.zero,
@@ -245,8 +257,6 @@ def _check(arguments: argparse.Namespace) -> None:
     for name in ("lease_min", "lease_start", "lease_user", "stop_grace", "host_wait", "host_lease"):
         if not getattr(arguments, name) > 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
-        if math.isinf(getattr(arguments, name)):
-            raise ConfigError(f"--{name.replace('_', '-')} must be finite: give a large number of seconds")
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: less would lose "
@@ -258,6 +268,8 @@ def _check(arguments: argparse.Namespace) -> None:
     for name in ("min_ranks", "standbys", "max_restarts"):
         if (getattr(arguments, name) or 0) < 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be 0 or more, got {getattr(arguments, name)}")
+    if arguments.standbys > limits.PROCESSES_PER_HOST:
+        raise ConfigError(f"--standbys {arguments.standbys} is above the limit of {limits.PROCESSES_PER_HOST}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):
         raise ConfigError("--min-ranks needs the state of those that are lost: snapshots, and --recovery exact")
     for name in ("coordinator_bind", "join"):
@@ -273,13 +285,59 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--job-id has letters, digits, '.', '_' and '-' (at most 40), got {arguments.job_id!r}")
 
 
+def unused_run_options(arguments: argparse.Namespace, hosts: int, processes: int) -> list[str]:
+    """Describe our options that have no effect in this command. torchrun's own are not looked at.
+
+    Args:
+        arguments: The result of `parse_before_script`.
+        hosts: The most hosts that the job may have.
+        processes: The ranks on this host.
+
+    Raises:
+        ConfigError: Ignoring an option would make the command do something else than what was asked.
+    """
+    alone = hosts == 1 and not (arguments.spare or arguments.join)
+    if hosts == 1 and arguments.spare and arguments.rdzv_file:
+        raise ConfigError("--spare with --rdzv-file needs the job's --nnodes, 2 or more: it would never find the job")
+    folder = arguments.checkpoint_dir not in ("", saving.NONE)
+    standbys = arguments.standbys and not arguments.no_python
+    neighbours = arguments.recovery.startswith("neighbours") and not arguments.checkpoint_dir
+    rules = {
+        "--checkpoint-every --checkpoint-keep --checkpoint-keep-best": (
+            None if folder else "without --checkpoint-dir, unless the script passes checkpoint_dir to protect()"
+        ),
+        "--rdzv-file --failure-domain --lost-host --host-wait --host-lease": "on one host (--nnodes)"
+        if alone
+        else None,
+        "--standbys": "with --no-python" if arguments.standbys and not standbys else None,
+        "--preload": None if standbys else "without standbys",
+        "--snapshots": (
+            f"with --recovery {arguments.recovery}, which takes snapshots only for --checkpoint-dir"
+            if neighbours and arguments.snapshots == "on"
+            else None
+        ),
+    }
+    absent = [fault.rank for fault in parse_faults(arguments.faults) if alone and not 0 <= fault.rank < processes]
+    faults = [f"--faults has no effect on rank {rank}: the ranks are 0 to {processes - 1}" for rank in absent[:1]]
+    return unused_options(arguments.given, rules) + faults
+
+
 def _domain(given: str) -> str:
-    """The failure domain of this host: a label, or its line in a file."""
-    if not given or not os.path.isfile(given):
+    """The failure domain of this host: a label, or its row in a file."""
+    if not given or "://" in given or not os.path.isfile(path := parse_path(given, "--failure-domain")):
+        if given.startswith(("/", "./", "../", "~/")) and given.lower().endswith((".txt", ".csv", ".tsv")):
+            raise ConfigError(f"--failure-domain: no such file: {given}; give a file that exists, or a label")
         return given
-    name = socket.gethostname()
-    for line in Path(given).read_text().splitlines():
-        words = line.split()
-        if len(words) == 2 and words[0] == name:
-            return words[1]
-    raise ConfigError(f"--failure-domain: {given} has no line '{name} LABEL'")
+    name, text = socket.gethostname(), read_text(path, "--failure-domain")
+    labels: dict[str, dict[str, int]] = {}
+    with naming("--failure-domain", given):
+        for row in read_rows(re.sub(r"[ \t]+#.*", "", text), _DOMAIN_COLUMNS, required=2, delimiters="\t ;,"):
+            if row.surplus:
+                raise row.error("expected 'HOSTNAME LABEL'; put a label that has blanks in double quotes")
+            labels.setdefault(row.cells["hostname"].lower(), {}).setdefault(row.cells["label"], row.line)
+        own = labels.get(name.lower(), {})
+        if len(own) > 1:
+            raise ConfigError(f"lines {' and '.join(map(str, own.values()))} give {name} different labels; keep one")
+    if not own:
+        raise ConfigError(f"--failure-domain: {given} has no line '{name} LABEL'")
+    return next(iter(own))

@@ -7,6 +7,7 @@ looked for in the current folder and those above it, so that what is measured is
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -61,4 +62,15 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="given to the script; --help for its own")
     arguments = parser.parse_args(list(argv))
     script = find(arguments.name, Path.cwd())
-    return subprocess.run([sys.executable, str(script), *arguments.arguments], check=False).returncode
+    return _run([sys.executable, str(script), *arguments.arguments])
+
+
+def _run(command: Sequence[str]) -> int:
+    """Run a script. Unless it prints to a terminal its output passes through here, where a closed pipe does no harm."""
+    if sys.stdout.isatty():
+        return subprocess.run(command, check=False).returncode
+    environment = os.environ | {"PYTHONIOENCODING": "utf-8"}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
+        for line in process.stdout or ():
+            print(line.decode(errors="replace"), end="", flush=True)
+    return process.returncode

@@ -18,20 +18,45 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.inputs.text import parse_json
+from holdfast.proto.inputs.values import path_argument
 
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
 from ..chaos.invariants import History, span_percentiles
 from ..chaos.job import END_S, JobUnderTest, with_options
 from ..chaos.namespaces import EmulatedHosts
 from ..chaos.preload import build_library
-from ..chaos.schedule import HOST_LOSSES, KINDS, OF_DISKS, PRELOADED, FaultMix, PlannedFault, plan_faults, read_trace
-from .values import OneLineParser, at_least, parse_seconds, positive, read_text
+from ..chaos.schedule import (
+    HOST_LOSSES,
+    KINDS,
+    OF_DISKS,
+    OF_RANKS,
+    ORDERED,
+    PRELOADED,
+    FaultMix,
+    PlannedFault,
+    plan_faults,
+    read_trace,
+)
+from .values import (
+    OneLineParser,
+    at_least,
+    given_options,
+    naming,
+    parse_seconds,
+    positive,
+    read_record,
+    read_text,
+    refuse_overwriting,
+    refuse_unused,
+)
 
 FAILED: Final = 3
 HOSTS_MOST: Final = 200
@@ -50,7 +75,12 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument_group("when (one of)").add_mutually_exclusive_group().add_argument
     add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (5s)")
     add("--mtbf", type=parse_seconds, help="mean time between failures of a Poisson process")
-    add("--trace", metavar="FILE", help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]")
+    add(
+        "--trace",
+        type=path_argument,
+        metavar="FILE",
+        help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]",
+    )
     add = parser.add_argument_group("what").add_argument
     add("--seed", type=int, default=0, help="decides times, targets and kinds (0)")
     add("--kinds", default="kill", help=f"comma-separated, or 'all' (default kill): {', '.join(KINDS)}")
@@ -59,13 +89,18 @@ def _parser() -> argparse.ArgumentParser:
     add("--hosts", type=at_least(1), default=1, metavar="N", help="run the command on N emulated hosts; needs root")
     add("--rack-size", type=at_least(1), default=1, metavar="N", help="hosts are lost in racks of N (1)")
     add("--speedup", type=positive, default=1.0, metavar="X", help="divide the intervals of --trace by X (1)")
-    add("--count", type=at_least(0), default=1000, help="at most so many faults (1000)")
+    add("--count", type=at_least(0, sys.maxsize), default=1000, help="at most so many faults (1000)")
     add("--duration", type=parse_seconds, default=math.inf, help="no more faults after this time; the job goes on")
     add = parser.add_argument_group("checks").add_argument
-    add("--reference", metavar="FILE", help="--json of a run without faults: losses and data must equal its")
+    add(
+        "--reference",
+        type=path_argument,
+        metavar="FILE",
+        help="--json of a run without faults: losses and data must equal its",
+    )
     add("--deadline", type=parse_seconds, default=180.0, help="for a fault to fire, and to be survived (3m)")
     add("--start-deadline", type=parse_seconds, default=600.0, help="for the first step (10m)")
-    add("--json", type=Path, metavar="FILE", help="write what became of every fault there")
+    add("--json", type=path_argument, metavar="FILE", help="write what became of every fault there")
     parser.add_argument("command", nargs=argparse.REMAINDER, metavar="-- holdfast run ...")
     return parser
 
@@ -75,9 +110,9 @@ def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
     needs = dict.fromkeys(HOST_LOSSES, "--hosts 2 or more") if hosts < 2 else {}
     if not any(word.startswith("--checkpoint-dir") for word in command):
         needs |= dict.fromkeys(OF_DISKS, "a job that writes: give holdfast run a --checkpoint-dir")
-    if text == "all":
+    if text.strip().lower() == "all":
         return [kind for kind in KINDS if kind not in (*needs, "gone")]  # a device that is gone never comes back
-    kinds = [kind.strip() for kind in text.split(",")]
+    kinds = [kind.strip().lower() for kind in text.split(",")]
     for kind in kinds:
         if kind not in KINDS:
             raise ConfigError(f"no fault kind {kind!r}; one of {', '.join(KINDS)}")
@@ -89,11 +124,11 @@ def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
 class Campaign:
     """One run of `holdfast chaos`. The constructor checks the arguments, raises ConfigError, and starts nothing."""
 
-    def __init__(self, arguments: argparse.Namespace) -> None:
+    def __init__(self, arguments: argparse.Namespace, given: Collection[str] = ()) -> None:
         self._arguments = arguments
         self._command = with_options(arguments.command[arguments.command[:1] == ["--"] :], [])
         self._trace = _trace(arguments)
-        named = ",".join(fault.kind for fault in self._trace) or arguments.kinds
+        named = ",".join(dict.fromkeys(fault.kind for fault in self._trace)) or arguments.kinds
         self._mix = FaultMix(
             kinds=choose_kinds(named, self._command, arguments.hosts),
             mean_s=arguments.mtbf or arguments.every,
@@ -107,10 +142,30 @@ class Campaign:
         self._window = {"seconds": 0.0, "steps": 0}
         if not arguments.rack_size <= arguments.hosts <= HOSTS_MOST:
             raise ConfigError(f"--hosts must be from --rack-size {arguments.rack_size} to {HOSTS_MOST}")
+        refuse_unused(given, self._unused())
+        refuse_overwriting(
+            {"--json": arguments.json}, [path for path in (arguments.trace, arguments.reference) if path]
+        )
         if arguments.hosts > 1 and (reason := EmulatedHosts.available()):
             raise ConfigError(f"--hosts: {reason}")
         if arguments.json and (arguments.json.is_dir() or not os.access(arguments.json.parent, os.W_OK)):
             raise ConfigError(f"--json {arguments.json}: name a file in a folder that can be written")
+
+    def _unused(self) -> dict[str, str | None]:
+        """The rules for `refuse_unused`."""
+        arguments, kinds = self._arguments, set(self._mix.kinds)
+        held = any(fault.kind not in ORDERED and fault.hold_s == arguments.hold for fault in self._trace)
+        one_target = arguments.hosts == 1 and kinds.isdisjoint(OF_RANKS)
+        faults = "--every --mtbf --trace --seed --kinds --hold --burst --speedup --duration"
+        return {
+            faults: "with --count 0, which injects no fault" if arguments.count == 0 else None,
+            "--seed --kinds --burst": "with --trace, which states every fault" if self._trace else None,
+            "--speedup": None if self._trace else "without --trace",
+            "--burst": "on faults of hosts while there is one host" if one_target else None,
+            "--hold": "on these faults: they end a process, or the trace states how long they last"
+            if kinds.issubset(ORDERED) or (self._trace and not held)
+            else None,
+        }
 
     def run(self) -> dict[str, Any]:
         """Start the job, inject, wait for its end. Returns the report."""
@@ -211,33 +266,34 @@ def _became(outcome: FaultOutcome, job: JobUnderTest) -> str:
 def _trace(arguments: argparse.Namespace) -> list[PlannedFault]:
     if not arguments.trace:
         return []
-    text = read_text("--trace", arguments.trace)
-    try:
+    text = read_record("--trace", arguments.trace)
+    with naming("--trace", arguments.trace):
         return read_trace(text, hold_s=arguments.hold, speedup=arguments.speedup)
-    except ConfigError as error:
-        raise ConfigError(f"--trace {arguments.trace}: {error}") from None
 
 
-def _reference(path: str | None) -> History:
+def _reference(path: Path | None) -> History:
     if path is None:
         return History()
     text = read_text("--reference", path)
     try:
-        found = json.loads(text)["history"]
+        found = parse_json(text)["history"]
         return History(dict(found["losses"]), list(found["ledgers"]))
+    except ConfigError as error:
+        raise ConfigError(f"--reference {path} is no report of holdfast chaos --json: {error}") from None
     except (ValueError, KeyError, TypeError):
         raise ConfigError(f"--reference {path} is no report of holdfast chaos --json") from None
 
 
 def say(line: str) -> None:
     """One line for the operator, in one write: the job prints to the same place."""
-    print(f"[chaos] {line}\n", end="", file=sys.stderr, flush=True)
+    print(f"[chaos] {printable(line)}\n", end="", file=sys.stderr, flush=True)
 
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast chaos`; returns the exit code."""
-    arguments = _parser().parse_args(list(argv))
-    report = Campaign(arguments).run()
+    parser = _parser()
+    arguments = parser.parse_args(list(argv))
+    report = Campaign(arguments, given_options(parser, argv)).run()
     if arguments.json:
         arguments.json.write_text(json.dumps(report, indent=1) + "\n")
     for span, values in report["spans_ms"].items():

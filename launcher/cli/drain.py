@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.inputs.terminal import printable
 
 from .. import registry
 from ..client import ControlClient
@@ -38,5 +39,5 @@ def main(argv: Sequence[str]) -> int:
             raise ConfigError(f"the coordinator of {job.job} does not answer: {error}") from None
     if refused:
         raise ConfigError(refused)
-    print(told)
+    print(printable(told))
     return 0

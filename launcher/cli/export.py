@@ -15,12 +15,14 @@ from rich.console import Console
 from rich.progress import Progress
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.inputs.values import path_argument
 
 from ..observe.exports import ScalarWriter, write_csv, write_trace
 from ..observe.records import PORTION, RUN_HELP, RunRecords, open_run, replacing
 from ..observe.steps import Commits
 from ..observe.summary import LIVE
-from .values import OneLineParser
+from .values import OneLineParser, refuse_overwriting
 
 FOLLOW_S: Final = 2.0
 PATIENCE_S: Final = 120.0
@@ -70,9 +72,13 @@ def main(argv: Sequence[str]) -> int:
     about = "Write a run's steps and recoveries for other tools."
     parser = OneLineParser("holdfast export", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
-    parser.add_argument("--tensorboard", type=Path, metavar="DIR", help="scalars: loss, step time, recovery spans")
-    parser.add_argument("--trace", type=Path, metavar="FILE", help="steps, recoveries, ranks and hosts for Perfetto")
-    parser.add_argument("--csv", type=Path, metavar="FILE", help="one row for each committed step")
+    parser.add_argument(
+        "--tensorboard", type=path_argument, metavar="DIR", help="scalars: loss, step time, recovery spans"
+    )
+    parser.add_argument(
+        "--trace", type=path_argument, metavar="FILE", help="steps, recoveries, ranks and hosts for Perfetto"
+    )
+    parser.add_argument("--csv", type=path_argument, metavar="FILE", help="one row for each committed step")
     parser.add_argument("--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="only these steps (default: all)")
     parser.add_argument("--follow", action="store_true", help="keep writing --tensorboard until the job ends")
     arguments = parser.parse_args(list(argv))
@@ -81,15 +87,16 @@ def main(argv: Sequence[str]) -> int:
     if arguments.follow and not arguments.tensorboard:
         raise ConfigError("--follow needs --tensorboard DIR")
     steps, run, path = parse_steps(arguments.steps), open_run(arguments.run), arguments.tensorboard
+    refuse_overwriting({"--tensorboard": path, "--trace": arguments.trace, "--csv": arguments.csv}, run.events)
     try:
         if path:
             _scalars(run, steps, path, follow=arguments.follow)
-            print(f"wrote {path}", file=sys.stderr)
+            print(printable(f"wrote {path}"), file=sys.stderr)
         for path, write in ((arguments.trace, write_trace), (arguments.csv, write_csv)):
             if path:
-                with replacing(path) as file:
+                with contextlib.suppress(BrokenPipeError), replacing(path) as file:  # --csv /dev/stdout | head
                     write(run.model, _chosen(run, steps, {}), file)
-                print(f"wrote {path}", file=sys.stderr)
+                print(printable(f"wrote {path}"), file=sys.stderr)
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
     except KeyboardInterrupt:

@@ -6,25 +6,39 @@ the full job, who is lost, costs ──▶ proto/elastic.py ──▶ the same l
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import accumulate, pairwise
-from math import isfinite
-from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from holdfast.ckpt.cli.console import human, table
 from holdfast.proto.elastic import Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.limits import excerpt
+from holdfast.proto.inputs.text import read_json
+from holdfast.proto.inputs.values import path_argument
 from holdfast.proto.plan import Stage, stages_of
 from holdfast.proto.planner import choose_grid, grid_plan
 
-from .values import OneLineParser, positive, read_text
+from .values import OneLineParser, naming, positive
+
+Number = TypeVar("Number", int, float)
 
 MICROBATCHES: Final = 8
 """By replica, if none are given."""
 ROOM: Final = 2.0
+RANKS_MAX: Final = 1 << 15
+SPEED_MAX: Final = 1e6
+"""The smallest speed is the inverse of this."""
+PASSES_MAX: Final = 1 << 25
+"""Layers times microbatches."""
+TABLE_MAX: Final = 1 << 25
+"""Layers squared, times stages and distinct speeds: the planner's memory."""
+SEARCH_MAX: Final = 1 << 30
+"""Layers squared, times ranks, times distinct speeds: the planner's time."""
 
 EXAMPLES: Final = """\
 examples:
@@ -50,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser("holdfast plan", about, EXAMPLES)
     add = parser.add_argument_group("the full job").add_argument
     add("--layers", type=int, metavar="L", help="how many; all cost the same")
-    add("--costs", type=Path, metavar="FILE", help="JSON with the costs of each layer, instead of --layers")
+    add("--costs", type=path_argument, metavar="FILE", help="JSON with the costs of each layer, instead of --layers")
     add("--stages", type=int, metavar="S", help="pipeline stages (default: a rank each)")
     add("--replicas", type=int, metavar="R", help="copies of the pipeline (default: 1)")
     add("--microbatches", type=int, metavar="M", help=f"of a step, over all replicas (default: {MICROBATCHES} each)")
@@ -72,7 +86,8 @@ def _parser() -> argparse.ArgumentParser:
 def explain(arguments: argparse.Namespace) -> dict[str, Any]:
     """The full job and both ways to go on, as plain values. Raises ConfigError."""
     costs = _costs(arguments)
-    full = _full(arguments, len(costs.seconds))
+    speeds = _speeds(arguments.speeds)
+    full = _full(arguments, len(costs.seconds), len({1.0, *speeds.values()}))
     world = sum(len(stage.ranks) for stage in full)
     lost = _ranks(arguments.lost)
     there = range(world if arguments.ranks is None else arguments.ranks)
@@ -81,7 +96,8 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
     members = set(there) - lost
     if not members:
         raise ConfigError("no rank is left")
-    speeds = _speeds(arguments.speeds)
+    if unknown := speeds.keys() - members - set(range(world)):
+        raise ConfigError(f"--speeds has no effect on rank {min(unknown)}, which is not in the job; remove it")
     fullest = max(moved_bytes((), full, costs).values(), default=0)
     room = dict.fromkeys(members, int(arguments.room * fullest))
     ways = {
@@ -167,26 +183,49 @@ def _costs(arguments: argparse.Namespace) -> Costs:
     if arguments.costs is None:
         if arguments.layers < 1:
             raise ConfigError(f"--layers must be at least 1, not {arguments.layers}")
+        _within("--layers", arguments.layers, limits.LAYERS)
         return Costs((1.0,) * arguments.layers, (1,) * arguments.layers)
-    try:
-        found = json.loads(read_text("--costs", arguments.costs))
-        seconds = tuple(map(float, found["seconds"]))
-        nbytes = tuple(map(int, found.get("nbytes", [1] * len(seconds))))
-    except (ValueError, TypeError, KeyError, AttributeError):
-        raise ConfigError(f"--costs {arguments.costs}: no JSON as `holdfast plan --help` shows it") from None
-    if not seconds or len(nbytes) != len(seconds) or not all(isfinite(n) and n >= 0 for n in (*seconds, *nbytes)):
-        raise ConfigError(f"--costs {arguments.costs}: a number, at least 0, is needed for each layer")
+    found = read_json(arguments.costs, "--costs")
+    with naming("--costs", arguments.costs):
+        columns = {key.strip().lower(): value for key, value in found.items()} if isinstance(found, dict) else {}
+        seconds = _column("seconds", columns.get("seconds"), float)
+        nbytes = _column("nbytes", columns.get("nbytes", [1] * len(seconds)), int)
+        if len(nbytes) != len(seconds):
+            raise ConfigError(f"{len(seconds)} seconds but {len(nbytes)} nbytes: a number is needed for each layer")
     return Costs(seconds, nbytes)
 
 
-def _full(arguments: argparse.Namespace, layers: int) -> tuple[Stage, ...]:
+def _column(name: str, values: object, kind: Callable[[Any], Number]) -> tuple[Number, ...]:
+    if not isinstance(values, list) or not values:
+        raise ConfigError(f'it needs "{name}": a list with a number for each layer, as `holdfast plan --help` shows')
+    _within("the number of layers", len(values), limits.LAYERS)
+    for layer, value in enumerate(values):
+        with contextlib.suppress(ValueError, TypeError, OverflowError):
+            if 0 <= kind(value) <= limits.NUMBER:
+                continue
+        raise ConfigError(f"{name} of layer {layer} must be a number from 0 to {limits.NUMBER:g}, not {excerpt(value)}")
+    return tuple(map(kind, values))
+
+
+def _within(what: str, value: int, limit: int) -> None:
+    if value > limit:
+        raise ConfigError(f"{what} is {value:,}, above the limit of {limit:,}; plan a smaller job, or group the layers")
+
+
+def _full(arguments: argparse.Namespace, layers: int, speeds: int) -> tuple[Stage, ...]:
+    """The stages of the full job, if the planner can handle its size with so many distinct speeds."""
     stages, replicas = arguments.stages, arguments.replicas
     if stages is None and replicas is None:
         if arguments.ranks is None:
             raise ConfigError("give --stages and --replicas, or --ranks")
         stages, replicas = choose_grid(arguments.ranks, None, None)
-    stages, replicas = stages or 1, replicas or 1
+    stages, replicas = 1 if stages is None else stages, 1 if replicas is None else replicas
     microbatches = arguments.microbatches if arguments.microbatches is not None else MICROBATCHES * replicas
+    ranks = max(stages * replicas, arguments.ranks or 0)
+    _within("the number of ranks", ranks, RANKS_MAX)
+    _within("layers x microbatches", layers * microbatches, PASSES_MAX)
+    _within("layers^2 x (stages + distinct speeds)", layers**2 * (min(stages, layers) + speeds), TABLE_MAX)
+    _within("layers^2 x ranks x distinct speeds", layers**2 * ranks * speeds, SEARCH_MAX)
     return stages_of(grid_plan(units=layers, stages=stages, replicas=replicas, microbatches=microbatches))
 
 
@@ -203,6 +242,6 @@ def _speeds(text: str) -> dict[int, float]:
     except ValueError:
         raise ConfigError(f"--speeds {text!r}: RANK=X with commas between them is needed, as in 3=0.5,7=0.8") from None
     for rank, speed in speeds.items():
-        if not (isfinite(speed) and speed > 0):
-            raise ConfigError(f"--speeds: that of rank {rank} must be above 0, not {speed:g}")
+        if not 1 / SPEED_MAX <= speed <= SPEED_MAX:
+            raise ConfigError(f"--speeds: that of rank {rank} must be above 0 (from 1e-6 to 1e6), not {speed:g}")
     return speeds

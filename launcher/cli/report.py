@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.inputs.values import path_argument
 
 from ..observe.records import RUN_HELP, open_run
 from ..observe.report import report_path, write_report
 from ..observe.summary import summarize
-from .values import OneLineParser
+from .values import OneLineParser, refuse_overwriting
 
 EXAMPLES: Final = """\
 examples:
@@ -34,7 +36,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument("other", nargs="?", metavar="OTHER", help="a run to compare it with")
     output = parser.add_mutually_exclusive_group()
-    output.add_argument("-o", "--out", type=Path, metavar="FILE", help="default: report.html in the run's folder")
+    output.add_argument(
+        "-o", "--out", type=path_argument, metavar="FILE", help="default: report.html in the run's folder"
+    )
     output.add_argument("--json", action="store_true", help="print the figures instead, one line for each run")
     arguments = parser.parse_args(list(argv))
     runs = [open_run(arguments.run), *([open_run(arguments.other)] if arguments.other else [])]
@@ -43,9 +47,12 @@ def main(argv: Sequence[str]) -> int:
             print(json.dumps(asdict(summarize(run.model, time.time()))))
         return 0
     path = arguments.out or (Path("comparison.html") if arguments.other else report_path(runs[0].events[0]))
+    refuse_overwriting({"--out": path}, [events for run in runs for events in run.events])
     try:
         write_report([run.model for run in runs], path, time.time())
+    except BrokenPipeError:  # --out /dev/stdout | head
+        return 0
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}; give another file with --out") from None
-    print(path.absolute())
+    print(printable(str(path.absolute())))
     return 0

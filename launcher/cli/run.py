@@ -33,6 +33,8 @@ from holdfast.ckpt.collecting import uncollected
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.proto import env, exits
 from holdfast.proto.errors import ConfigError, HoldfastError
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.terminal import discard, printable
 
 from .. import registry, scheduler
 from ..agent.bootstrap import Bootstrap, await_name, own_address, place
@@ -44,7 +46,7 @@ from ..agent.standby import begin_early
 from ..eventlog import EventLog
 from ..options import MANAGED_BUDGET
 from ..processes import tell
-from .arguments import add_options, job_options, parse_on_cluster
+from .arguments import add_options, job_options, parse_on_cluster, unused_run_options
 
 LAST_CALL_S: Final = 30.0  # torchrun's
 CPP_LOG: Final = "TORCH_CPP_LOG_LEVEL"
@@ -117,6 +119,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
+    unused = unused_run_options(arguments, most, processes)
     if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
         most = 1 if arguments.standalone else most  # nobody could find its rendezvous
         options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)
@@ -129,6 +132,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
     saving = plan_saving(arguments, most)
     end_time = scheduler.end_time(os.environ)
+    if unused:
+        tell(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(options=options, token=token, saving=saving, settings=settings.given, end_time=end_time)
 
 
@@ -146,6 +151,8 @@ def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
         raise ConfigError(f"--nnodes is N or MIN:MAX, got {arguments.nnodes!r}") from None
     if not 0 < least <= most:
         raise ConfigError(f"--nnodes must be at least 1 and rising, got {arguments.nnodes!r}")
+    if least > limits.HOSTS:
+        raise ConfigError(f"--nnodes {arguments.nnodes} is above the limit of {limits.HOSTS} hosts")
     try:
         Redundancy.parse(arguments.redundancy, least)
     except ConfigError as error:
@@ -156,6 +163,8 @@ def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
         raise ConfigError(f"--nproc-per-node: {error}") from None
     if processes < 1:
         raise ConfigError(f"--nproc-per-node must be at least 1, got {processes}")
+    if processes > limits.PROCESSES_PER_HOST:
+        raise ConfigError(f"--nproc-per-node {processes} is above the limit of {limits.PROCESSES_PER_HOST}")
     for name in ("redirects", "tee"):
         try:
             Std.from_str(getattr(arguments, name))
@@ -412,11 +421,12 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
 
 def _last_words(error: str) -> None:
     """Print the error, if any. The exit code stands even if nobody reads: a scheduler's signal ends a `tee` too."""
+    error = printable(error, keep="\n\t")
     for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"holdfast: error: {error}\n")):
         try:
             print(text, end="", file=stream, flush=True)
         except OSError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # else Python's own flush exits with 120
+            discard(stream.fileno())  # else Python's own flush exits with 120
 
 
 def main(argv: Sequence[str] | None = None) -> int:

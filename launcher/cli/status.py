@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.inputs.terminal import printable
 
 from .. import registry
 from ..client import ControlClient
@@ -31,7 +32,8 @@ def main(argv: Sequence[str]) -> int:
             state = client.status(ANSWER_S)
         except PeerLost as error:
             raise ConfigError(f"the coordinator of {job.job} does not answer: {error}") from None
-    print(as_json(job.events, state) if arguments.json else "\n".join(describe(job.job, job.events, state)))
+    lines = [] if arguments.json else describe(job.job, job.events, state)
+    print(as_json(job.events, state) if arguments.json else "\n".join(map(printable, lines)))
     return 0
 
 

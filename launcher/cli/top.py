@@ -15,11 +15,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
+from rich.segment import Segment
 from rich.text import Text
 
 from holdfast.ckpt.sockets import readable
+from holdfast.proto.inputs.terminal import printable
 
 from ..observe.model import RankState
 from ..observe.records import RUN_HELP, RunRecords, open_run
@@ -58,6 +60,17 @@ class Selection:
             if wanted := {"l": "log", "s": "stack", "\x1b": "ranks"}.get(key):
                 view = "ranks" if wanted == view else wanted
         return Selection(ranks[at] if ranks else self.rank, view)
+
+
+@dataclass(frozen=True, slots=True)
+class _Printable:
+    """A picture without the control characters that names, messages and logs may hold. Its styles stay."""
+
+    picture: RenderableType
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        for segment in console.render(self.picture, options):
+            yield Segment(printable(segment.text, keep="\n"), segment.style)
 
 
 def _log(row: RankState, width: int, height: int) -> list[Text]:
@@ -123,14 +136,14 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(list(argv))
     run, console, chosen = open_run(arguments.run), Console(), Selection()
     if arguments.once or not console.is_interactive or not sys.stdin.isatty():
-        console.print(dashboard(run.model, time.time(), console.width, 30 + len(ranks_now(run.model, time.time()))))
+        height = 30 + len(ranks_now(run.model, time.time()))
+        console.print(_Printable(dashboard(run.model, time.time(), console.width, height)))
         return 0
     keys, live = sys.stdin.fileno(), Live(console=console, screen=True, auto_refresh=False)
     with contextlib.suppress(KeyboardInterrupt), _single_keys(keys), live:
         while chosen.view != "quit":
-            live.update(
-                Group(picture(run, chosen, console.width, console.height - 1), line((KEYS, GREY))), refresh=True
-            )
+            shown = _Printable(picture(run, chosen, console.width, console.height - 1))
+            live.update(Group(shown, line((KEYS, GREY))), refresh=True)
             typed = (os.read(keys, 256) or b"q").decode(errors="ignore") if readable(keys, REFRESH_S) else ""
             chosen = chosen.after(typed, [row.rank for _, row in ranks_now(run.refresh(), time.time())])
     return 0

@@ -1,16 +1,24 @@
-"""The parser of every verb, and times, counts and files in it: what is wrong is a ConfigError of one line."""
+"""The argument parser of every command, and the types of its numeric options. Each refusal is one line."""
 
 from __future__ import annotations
 
 import argparse
-import math
-from collections.abc import Callable
+import contextlib
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.limits import InputError, excerpt
+from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.inputs.text import read_text as read_text_file
+from holdfast.proto.inputs.values import duration_argument, parse_number
 
-UNITS: Final = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
+from ..chaos.schedule import torn_lines
+
+parse_seconds: Final = duration_argument
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -25,50 +33,108 @@ class OneLineParser(argparse.ArgumentParser):
         raise ConfigError(f"{message} (see {self.prog} --help)")
 
 
-def _number(text: str) -> float:
-    """NaN, which fails every comparison, for what is no finite number."""
+def given_options(parser: argparse.ArgumentParser, argv: Sequence[str]) -> set[str]:
+    """The options that a valid `argv` sets, even to their default, each by its first long name."""
+    options = [action for action in parser._actions if action.option_strings]
+    parsed = parser.parse_args(list(argv), argparse.Namespace(**{action.dest: None for action in options}))
+    given = (action.option_strings for action in options if getattr(parsed, action.dest) is not None)
+    return {min(names, key=lambda name: not name.startswith("--")) for names in given}
+
+
+def unused_options(given: Collection[str], rules: Mapping[str, str | None]) -> list[str]:
+    """Describe the given options that have no effect.
+
+    Args:
+        given: The result of `given_options`.
+        rules: Options, separated by blanks, and the circumstance that makes them useless here; None if there is none.
+    """
+    found, reported = [], set[str]()
+    for names, circumstance in rules.items():
+        unused = [name for name in names.split() if name in given and name not in reported]
+        if circumstance and unused:
+            found.append(f"{', '.join(unused)} {'has' if len(unused) == 1 else 'have'} no effect {circumstance}")
+            reported.update(unused)
+    return found
+
+
+def refuse_unused(given: Collection[str], rules: Mapping[str, str | None]) -> None:
+    """Raise ConfigError if `unused_options` finds any."""
+    if found := unused_options(given, rules):
+        raise ConfigError(f"{'; '.join(found)}; remove what is not needed")
+
+
+def refuse_overwriting(outputs: Mapping[str, Path | None], inputs: Collection[Path]) -> None:
+    """Raise ConfigError if an output option names an input file, or the file of another output option."""
+    taken = {_identity(path): "a file that this command reads" for path in inputs}
+    for option, path in outputs.items():
+        if path is None or (file := _identity(path)) is None:
+            continue
+        if file in taken:
+            raise ConfigError(f"cannot write {path}: {option} would overwrite {taken[file]}; give another name")
+        taken[file] = f"the output of {option}"
+
+
+def _identity(path: Path) -> Path | None:
+    """None for what writing does not replace, such as a pipe."""
     try:
-        return float(text) if math.isfinite(float(text)) else math.nan
-    except ValueError:
-        return math.nan
-
-
-def parse_seconds(text: str) -> float:
-    """'5s', '500ms', '2m', '1h' or plain seconds. Raises argparse.ArgumentTypeError."""
-    unit = next(unit for unit in UNITS if text.endswith(unit))
-    if not (value := _number(text.removesuffix(unit))) > 0:
-        raise argparse.ArgumentTypeError(f"a time such as 5s, 500ms or 2m, not {text!r}")
-    return value * UNITS[unit]
+        return path.resolve() if path.is_file() or not path.exists() else None
+    except (OSError, RuntimeError):
+        return None
 
 
 def positive(text: str) -> float:
     """A number above 0. Raises argparse.ArgumentTypeError."""
-    if not _number(text) > 0:
-        raise argparse.ArgumentTypeError(f"a number above 0, not {text!r}")
-    return float(text)
+    return _number(text, 1 / limits.NUMBER, "above 0")
 
 
 def not_negative(text: str) -> float:
     """A number from 0 up. Raises argparse.ArgumentTypeError."""
-    if not _number(text) >= 0:
-        raise argparse.ArgumentTypeError(f"a number from 0 up, not {text!r}")
-    return float(text)
+    return _number(text, 0.0, "from 0 up")
 
 
-def at_least(least: int) -> Callable[[str], int]:
+def _number(text: str, least: float, wanted: str) -> float:
+    try:
+        value = parse_number(text)
+    except InputError:
+        value = -1.0
+    if least <= value <= limits.NUMBER:
+        return value
+    bounds = f"from {least:g} to {limits.NUMBER:g}" if value > 0 else wanted
+    raise argparse.ArgumentTypeError(f"a number {bounds}, not {excerpt(text)}")
+
+
+def at_least(least: int, most: int = limits.COUNT) -> Callable[[str], int]:
     """The type of an option that counts."""
 
     def count(text: str) -> int:
-        if not text.isdecimal() or int(text) < least:
-            raise argparse.ArgumentTypeError(f"a whole number from {least} up, not {text!r}")
+        if not text.isdecimal() or len(text) > limits.VALUE_CHARS or int(text) < least:
+            raise argparse.ArgumentTypeError(f"a whole number from {least} up, not {excerpt(text)}")
+        if int(text) > most:
+            raise argparse.ArgumentTypeError(f"{text} is above the limit of {most:,}")
         return int(text)
 
     return count
 
 
-def read_text(option: str, path: str) -> str:
-    """The file that an option names. Raises ConfigError."""
+def read_text(option: str, path: str | Path) -> str:
+    """Read the record, report or trace that an option names. Raises ConfigError."""
+    return read_text_file(path, option, limit_bytes=limits.RECORD_BYTES)
+
+
+def read_record(option: str, path: str | Path) -> str:
+    """As `read_text`, with a warning if the file is an event record with lines that were not completely written."""
+    text = read_text(option, path)
+    if torn := torn_lines(text):
+        others = f" and {len(torn) - 1} more are" if torn[1:] else " is"
+        warning = f"{option} {path}: line {torn[0]}{others} incomplete, as after a crash or a full disk, and left out"
+        print(f"holdfast: warning: {printable(warning)}", file=sys.stderr)
+    return text
+
+
+@contextlib.contextmanager
+def naming(option: str, value: object) -> Iterator[None]:
+    """Put an option and its value in front of any ConfigError that the block raises."""
     try:
-        return Path(path).read_text(encoding="utf-8", errors="replace")
-    except OSError as error:
-        raise ConfigError(f"{option} {path}: {error.strerror}") from None
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{option} {value}: {error}") from None

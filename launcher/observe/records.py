@@ -13,15 +13,20 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import io
 import json
 import secrets
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, BinaryIO, Final, TextIO
 
 import numpy as np
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.causes import cause_of
+from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES, InputError
+from holdfast.proto.inputs.text import read_text
+from holdfast.proto.inputs.values import parse_path
 
 from .. import registry
 from ..eventlog import records_folder
@@ -81,9 +86,13 @@ class RunRecords:
     def _events(self, path: Path) -> Iterator[dict[str, Any]]:
         if not path.is_file():
             return
-        with path.open("rb") as file:
+        with _as_utf8(path) as file:
             file.seek(self._read.setdefault(path, 0))
-            for line in file:
+            while line := file.readline(TEXT_BYTES):
+                if len(line) == TEXT_BYTES:
+                    raise ConfigError(
+                        f"{path} has a line above the limit of {TEXT_BYTES >> 20} MiB: it is no event record"
+                    )
                 if not line.endswith(b"\n"):
                     return
                 self._read[path] += len(line)
@@ -91,6 +100,16 @@ class RunRecords:
                     yield event
                 elif line.strip():
                     self.model.damaged += 1
+
+
+def _as_utf8(path: Path) -> BinaryIO:
+    """The file itself, as a job writes it; or its text, if a copy was saved in UTF-16 or with CR line endings."""
+    with path.open("rb") as file:
+        head = file.read(4096)
+    if (b"\0" in head[:4] and any(head[:4])) or (b"\r" in head and b"\n" not in head):
+        with contextlib.suppress(InputError):  # open_run names what it is
+            return io.BytesIO(read_text(path, limit_bytes=RECORD_BYTES).encode())
+    return path.open("rb")
 
 
 def _portions(read: dict[Path, int], until: dict[Path, int]) -> Iterator[Commits]:
@@ -111,7 +130,7 @@ def _event(line: bytes) -> dict[str, Any]:
     try:
         event: dict[str, Any] = json.loads(line)
         return event if 0 < event["time"] < LAST_TIME else {}
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, TypeError, KeyError, RecursionError):
         return {}
 
 
@@ -120,13 +139,15 @@ def open_run(name: str | None) -> RunRecords:
     records = RunRecords(_find(name))
     model = records.refresh()
     if model.end < model.start:
-        raise ConfigError(f"{records.events[0]} has no records of a run; give the folder that `holdfast run` wrote")
+        cause = cause_of(records.events[0])
+        advice = f": it is {cause}" if cause else "; give the folder that `holdfast run` wrote"
+        raise ConfigError(f"{records.events[0]} has no records of a run{advice}")
     return records
 
 
 def _find(name: str | None) -> list[Path]:
-    if name is not None and Path(name).exists():
-        return _within(Path(name))
+    if name is not None and (path := parse_path(name)).exists():
+        return _within(path)
     running = [job for job in registry.list_jobs() if name in (None, job.job)]
     if len(running) > 1:
         raise ConfigError(f"several jobs run: {', '.join(job.job for job in running)}; name one")

@@ -17,9 +17,18 @@ NESTING: Final = 64
 PATH_BYTES: Final = 4095
 VALUE_CHARS: Final = 100
 """One typed number, size or duration."""
-SIZE_BYTES: Final = 1 << 70
+NUMBER: Final = 1e30
+"""A typed rate or factor. The smallest positive one is the inverse of this, so that products stay finite."""
+COUNT: Final = 1 << 63
+SIZE_BYTES: Final = 1 << 100
 DURATION_S: Final = 9e9
-"""285 years. Nanoseconds up to here fit in 64 bits, and threads can wait that long."""
+"""285 years; a longer duration counts as this. Its nanoseconds fit in 64 bits, and threads can wait that long."""
+TRACE_ROWS: Final = 1_000_000
+LAYERS: Final = 2048
+"""Of a model for `holdfast plan` and `holdfast advise`."""
+HOSTS: Final = 1 << 16
+PROCESSES_PER_HOST: Final = 4096
+"""Ranks or standbys."""
 
 
 class InputError(ConfigError):

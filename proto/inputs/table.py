@@ -22,6 +22,8 @@ class TableRow:
 
     line: int
     cells: Mapping[str, str]
+    surplus: bool = False
+    """Whether it has further cells that no header accounts for."""
 
     def error(self, problem: str) -> InputError:
         """An error that names this row's line."""
@@ -58,12 +60,14 @@ def read_rows(
         delimiters: The delimiters to try on each line, in this order.
     """
     names = [column[0] for column in columns]
-    places = dict(zip(names, itertools.count()))
+    places, width = dict(zip(names, itertools.count())), len(names)
     for line, cells in _records(text, required, delimiters):
         if header := _header(cells, columns, required):
-            places = header
+            places, width = header, max(len(cells), len(names))
             continue
-        row = TableRow(line, {name: "".join(cells[places.get(name, len(cells)) :][:1]) for name in names})
+        row = TableRow(
+            line, {name: "".join(cells[places.get(name, len(cells)) :][:1]) for name in names}, any(cells[width:])
+        )
         for name, cell in row.cells.items():
             if _SPREADSHEET_ERROR.fullmatch(cell) or set(cell) == {"#"}:
                 raise row.error(f"{name} is the spreadsheet error {excerpt(cell)}; correct that cell")

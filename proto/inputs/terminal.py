@@ -5,10 +5,13 @@ from __future__ import annotations
 import codecs
 import io
 import os
+import re
 import sys
 from typing import Final
 
 _ERRORS: Final = "holdfast-escape"
+_DRAWING: Final = dict(zip("↑↓↻─━│■▸●✗▁▂▃▄▅▆▇█▏▎▍▌▋▊▉…", "^v@-=|#>*x__.-=+*#   ####~", strict=True))
+"""Stand-ins of the same width for the characters in our charts and progress bars."""
 
 
 def printable(text: str, *, keep: str = "") -> str:
@@ -20,7 +23,16 @@ def printable(text: str, *, keep: str = "") -> str:
     """
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() or char in keep else _escaped(char) for char in text)
+    return re.sub(r"[\udc80-\udcff]+|[^ -~]", lambda found: found[0] if found[0] in keep else _safe(found[0]), text)
+
+
+def _safe(part: str) -> str:
+    """`part` is one character, or bytes of a file name that the locale cannot decode and that may be harmless UTF-8."""
+    try:
+        harmless = part.encode(errors="surrogateescape").decode().isprintable()
+    except UnicodeError:
+        harmless = False
+    return part if harmless else "".join(map(_escaped, part))
 
 
 def _escaped(char: str) -> str:
@@ -32,7 +44,9 @@ def _escape_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
     """Write the undecodable bytes of a file name as they came, and other characters as escapes."""
     assert isinstance(error, UnicodeEncodeError)
     char = error.object[error.start]
-    return char.encode(errors="surrogateescape") if "\udc80" <= char <= "\udcff" else _escaped(char), error.start + 1
+    if "\udc80" <= char <= "\udcff":
+        return char.encode(errors="surrogateescape"), error.start + 1
+    return _DRAWING.get(char) or _escaped(char), error.start + 1
 
 
 class _Output(io.TextIOWrapper):

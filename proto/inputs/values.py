@@ -105,9 +105,9 @@ def parse_duration(text: str, *, zero: bool = False) -> float:
         least = "" if math.isnan(value) else "; it must be 0 or more" if zero else "; it must be above 0"
         advice = "; with colons write H:MM:SS" if ":" in text else _comma_advice(text)
         raise InputError(f"a time such as 5s, 500ms or 2m, not {excerpt(text)}{least or advice}")
-    if value > limits.DURATION_S:
-        raise InputError(f"a time must be finite and at most {limits.DURATION_S:.0f} seconds, not {excerpt(text)}")
-    return value
+    if math.isinf(value):
+        raise InputError(f"a time must be finite, not {excerpt(text)}; give a large one, such as 999d")
+    return min(value, limits.DURATION_S)
 
 
 def _seconds(word: str) -> float:
