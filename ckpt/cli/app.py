@@ -9,16 +9,17 @@ the one that was asked for is imported. An error that is none of ours is a bug o
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError
+from holdfast.proto.inputs.terminal import discard, printable
 
 from ..collecting import uncollected
+from ..universal.causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
-from .arguments import Parser, make_parser
+from .arguments import Parser, make_parser, parse_paths
 from .console import Console
 
 VERBS: Final[Mapping[str, tuple[str, str]]] = {
@@ -71,14 +72,14 @@ def main(argv: Sequence[str]) -> int:
     try:
         return _run(arguments[0], arguments[1:])
     except HoldfastError as error:
-        print(one_line(arguments[0], error), file=sys.stderr)
+        print(printable(one_line(arguments[0], error)), file=sys.stderr)
         return exit_code(error)
-    except BrokenPipeError:  # `| head` has seen enough
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except BrokenPipeError:  # `slice --out - | head` has seen enough
+        discard(sys.stdout.fileno())
         return 0
     except OSError as error:
         reason = error.strerror or str(error)
-        print(f"holdfast ckpt {arguments[0]}: error: {reason} [file={error.filename}]", file=sys.stderr)
+        print(printable(f"holdfast ckpt {arguments[0]}: error: {reason} [file={error.filename}]"), file=sys.stderr)
         return 6
     except MemoryError:
         print(f"holdfast ckpt {arguments[0]}: error: out of memory; next: fewer --jobs", file=sys.stderr)
@@ -102,8 +103,10 @@ def _run(verb: str, argv: list[str]) -> int:
         parser: Parser = make_parser(verb, about, examples if isinstance(examples, str) else examples[verb])
         module.add(parser)
         arguments = parser.parse_args(argv)
+    sources = parse_paths(arguments)
     console = Console(json=arguments.json, verb=verb, progress=not arguments.no_progress)
-    code: int = module.run(arguments, console)
+    with naming_causes(sources):
+        code: int = module.run(arguments, console)
     return code
 
 

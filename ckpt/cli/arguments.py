@@ -9,13 +9,20 @@ from __future__ import annotations
 
 import argparse
 import re
+from pathlib import Path
 from typing import Final, NoReturn
+
+from holdfast.proto.inputs.limits import VALUE_CHARS
+from holdfast.proto.inputs.values import path_argument, size_argument
 
 from ..universal.errors import UsageError
 
-_SIZE: Final = r"(\d{1,15})(?:\.(\d{1,3}))?\s*([KMGT]?)i?B?"
-_POWER: Final = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
 JOBS_MAX: Final = 256
+SOURCES: Final = ("path", "source", "sources", "a", "b", "copies")
+TARGETS: Final = ("target", "out")
+"""The arguments of any verb that name what it reads, and what it writes."""
+
+size: Final = size_argument
 
 
 class Parser(argparse.ArgumentParser):
@@ -70,18 +77,30 @@ def add_writing(parser: Parser) -> None:
     group.add_argument("--tile", action="store_true", help="store large optimizer tensors as tiles along dim 1")
 
 
-def size(text: str) -> int:
-    """Bytes from "256M", "1.5GiB", "4096"; K is 1024."""
-    match = re.fullmatch(_SIZE, text.strip(), re.IGNORECASE)
-    if match is None:
-        raise argparse.ArgumentTypeError(f"not a size: {text!r} (like 256M or 1.5G)")
-    whole, part, unit = match.groups()
-    return int(float(f"{whole}.{part or 0}") * 1024 ** _POWER[unit.upper()])
+def path(text: str) -> str:
+    """The type of an option that names a file or folder."""
+    parsed = path_argument(text)
+    return str(parsed) if text.startswith("~") else text
+
+
+def parse_paths(arguments: argparse.Namespace) -> list[Path]:
+    """Apply `path` to the SOURCES and TARGETS of any verb, in place. Return the sources."""
+    sources = []
+    for name in (*SOURCES, *TARGETS):
+        if not (given := getattr(arguments, name, None)):
+            continue
+        try:
+            parsed = [path(text) for text in given] if isinstance(given, list) else [path(str(given))]
+        except argparse.ArgumentTypeError as error:
+            raise UsageError(str(error)) from None
+        setattr(arguments, name, parsed if isinstance(given, list) else parsed[0])
+        sources += parsed if name in SOURCES else []
+    return [Path(text) for text in sources]
 
 
 def jobs(text: str) -> int:
     """A number of threads."""
-    if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= JOBS_MAX:
+    if not text.isascii() or not text.isdigit() or len(text) > VALUE_CHARS or not 1 <= int(text) <= JOBS_MAX:
         raise argparse.ArgumentTypeError(f"from 1 to {JOBS_MAX}, not {text!r}")
     return int(text)
 

@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from holdfast.proto.inputs.terminal import printable
+
 REDRAW_S: Final = 0.2
 WIDTH: Final = 24
 
@@ -34,16 +36,16 @@ class Console:
     def note(self, text: str) -> None:
         """Something to know that is no error; also in the JSON object."""
         self.notes.append(text)
-        print(f"holdfast ckpt {self.verb}: note: {text}", file=sys.stderr)
+        print(f"holdfast ckpt {self.verb}: note: {printable(text)}", file=sys.stderr)
 
     def result(self, value: Mapping[str, Any], lines: Iterable[str]) -> None:
         """The outcome: `value` for programs, `lines` for people."""
         if self.json:
             notes = {"notes": self.notes} if self.notes else {}
-            print(json.dumps(plain({**value, **notes}), ensure_ascii=False, allow_nan=False))
+            print(json.dumps(plain({**value, **notes}), allow_nan=False))
         else:
             for line in lines:
-                print(shown(line))
+                print(printable(line))
         sys.stdout.flush()
 
     @contextlib.contextmanager
@@ -98,7 +100,7 @@ def duration(seconds: float) -> str:
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
     """Columns, aligned: numbers right, text left."""
-    cells = [[str(cell) for cell in row] for row in rows]
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
     right = [all(row[at].replace(",", "").replace(".", "").isdigit() for row in cells) for at in range(len(head))]
     widths = [max(len(head[at]), *(len(row[at]) for row in cells), 0) for at in range(len(head))]
     lines = []
@@ -106,11 +108,6 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
         parts = [cell.rjust(w) if r else cell.ljust(w) for cell, w, r in zip(row, widths, right, strict=True)]
         lines.append("  ".join(parts).rstrip())
     return lines
-
-
-def shown(line: str) -> str:
-    """A line without control characters: names in a checkpoint may be anything."""
-    return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in line)
 
 
 def plain(value: Any) -> Any:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ..universal.errors import UsageError
-from ..universal.latest import ITERATION, POINTER, committed, read_latest
+from ..universal.latest import ITERATION, POINTER, committed, read_latest, read_pointer
 from ..universal.model import Checkpoint, safe_path
 from ..universal.model_names import under_model_names
 from ..universal.open import is_ours, open_checkpoint
@@ -63,7 +63,7 @@ def _pointed_to(folder: Path) -> Path | None:
         from ..formats.dcp.megatron import pointed_to
 
         return pointed_to(folder)
-    name = pointer.read_bytes()[:4096].decode("utf-8", "replace").strip()
+    name = read_pointer(pointer)
     return folder / name if safe_path(name) and "/" not in name else None
 
 

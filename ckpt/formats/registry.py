@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ..collecting import uncollected
+from ..universal.causes import naming_causes
+from ..universal.disk import local_path
 from ..universal.errors import CorruptError, LossyError, UsageError
 from ..universal.latest import POINTER, read_latest
 from ..universal.model import BoxFilter, Checkpoint
@@ -52,7 +54,7 @@ FORMATS: Final[tuple[tuple[str, Detect, Open], ...]] = (
 
 def detect(path: Path | str) -> str | None:
     """The name of the format, or None."""
-    return next((name for name, knows, _ in FORMATS if knows(Path(path))), None)
+    return next((name for name, knows, _ in FORMATS if knows(local_path(path))), None)
 
 
 @uncollected()
@@ -62,7 +64,12 @@ def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
     `wanted` says which parts of which tensors will be read. Where that saves time (DCP, whose parts are archives each)
     others are left out of their tensors: to read one is an IncompleteError then.
     """
-    path = Path(path)
+    path = local_path(path)
+    with naming_causes([path]):
+        return _open_any(path, wanted)
+
+
+def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
     if not path.exists():
         raise UsageError("no such file or folder", path=str(path))
     for name, knows, opens in FORMATS:
@@ -168,4 +175,4 @@ def write_as(target: str, reader: Reader, path: Path | str, *, allow_lossy: bool
     options = {**wanted.options, **more}
     if wanted.variant:
         options["variant"] = wanted.variant
-    TARGETS[wanted.kind].write(Presented(reader, keeps), Path(path), **options)
+    TARGETS[wanted.kind].write(Presented(reader, keeps), local_path(path), **options)

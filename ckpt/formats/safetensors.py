@@ -29,7 +29,7 @@ from ..universal.convert import FLOATS, float_dtype
 from ..universal.disk import Disk, explained
 from ..universal.errors import CorruptError, IncompleteError, UsageError
 from ..universal.geometry import box_of, full_box
-from ..universal.jsonio import parse
+from ..universal.jsonio import parse, parse_saved
 from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
 from ..universal.read import Reader
@@ -87,7 +87,7 @@ def open(path: Path) -> Checkpoint:
         metadata["client"] = client
     if config.is_file():
         with explained(config, "reading a model's config"):
-            metadata["model_config"] = parse(config.read_bytes(), "config.json")
+            metadata["model_config"] = parse_saved(config.read_bytes(), "config.json")
     kept = dict.fromkeys(("rng", "data", "scheduler", "optimizer"), "absent")
     return builder.checkpoint(root, "safetensors", metadata=metadata, completeness=kept)  # type: ignore[arg-type]
 
@@ -139,7 +139,7 @@ def _indexed(builder: Builder, root: Path, index: Path) -> Headers:
     with explained(index, "reading an index"):
         if index.stat().st_size > INDEX_BYTES_MAX:
             raise CorruptError("an index larger than any", file=INDEX)
-        value = parse(index.read_bytes(), INDEX)
+        value = parse_saved(index.read_bytes(), INDEX)
     places = value.get("weight_map") if isinstance(value, dict) else None
     if not isinstance(places, dict) or not all(isinstance(f, str) and safe_path(f) for f in places.values()):
         raise CorruptError("an index without a weight_map of files beside it", file=INDEX)

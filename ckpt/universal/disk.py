@@ -20,6 +20,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from holdfast.proto.inputs.limits import InputError
+from holdfast.proto.inputs.values import parse_path
+
 from .errors import IncompleteError, StorageError, UsageError
 
 WRITE_BACK_BYTES: Final = 256 << 10
@@ -43,6 +46,14 @@ def explained(path: Path | str, doing: str, *, part: str = "") -> Iterator[None]
             free = free_bytes(Path(path))
             raise StorageError(f"no space left while {doing}", file=str(path), free_bytes=free) from error
         raise StorageError(f"{error.strerror or error} while {doing}", file=str(path)) from error
+
+
+def local_path(given: Path | str) -> Path:
+    """A path argument of the checkpoint library, with `~` expanded. Raises UsageError for a URL."""
+    try:
+        return parse_path(given)
+    except InputError as error:
+        raise UsageError(error.message) from None
 
 
 def free_bytes(path: Path) -> int:

@@ -13,11 +13,15 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from typing import Any, Final
+
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.text import decode, too_deep
 
 from .errors import CorruptError, UsageError
 
-DEPTH_MAX: Final = 64
+DEPTH_MAX: Final = limits.NESTING
 _FLOATS: Final = {"inf": math.inf, "-inf": -math.inf, "nan": math.nan}
 
 
@@ -53,8 +57,17 @@ def parse(data: bytes, label: str) -> Any:
         value = json.loads(data.decode(), object_pairs_hook=lambda pairs: _object(pairs, label))
     except (ValueError, RecursionError) as error:
         raise CorruptError("not JSON", file=label, reason=str(error)[:200]) from error
-    _check_depth(value, label)
+    if too_deep(value):
+        raise CorruptError("nested too deeply", file=label)
     return value
+
+
+def parse_saved(data: bytes, label: str) -> Any:
+    """As parse(), for a file that a user may have edited and saved in any common encoding, such as config.json."""
+    try:
+        return parse(decode(data).encode(), label)
+    except limits.InputError as error:
+        raise CorruptError("not JSON", file=label, reason=str(error)) from error
 
 
 def parse_canonical(data: bytes, label: str) -> Any:
@@ -72,23 +85,10 @@ def parse_canonical(data: bytes, label: str) -> Any:
 def _object(pairs: list[tuple[str, Any]], label: str) -> Any:
     found = dict(pairs)
     if len(found) != len(pairs):
-        keys = [key for key, _ in pairs]
-        raise CorruptError("a key twice", file=label, key=next(key for key in keys if keys.count(key) > 1))
+        raise CorruptError("a key twice", file=label, key=Counter(key for key, _ in pairs).most_common(1)[0][0])
     if len(found) == 1 and isinstance(found.get("$float"), str):
         number = _FLOATS.get(found["$float"])
         if number is None:
             raise CorruptError("an unknown number", file=label, value=found["$float"])
         return number
     return found
-
-
-def _check_depth(value: Any, label: str) -> None:
-    waiting = [(value, 0)]
-    while waiting:
-        item, depth = waiting.pop()
-        if depth > DEPTH_MAX:
-            raise CorruptError("nested too deeply", file=label)
-        if isinstance(item, dict):
-            waiting += [(inner, depth + 1) for inner in item.values() if isinstance(inner, (dict, list))]
-        elif isinstance(item, list):
-            waiting += [(inner, depth + 1) for inner in item if isinstance(inner, (dict, list))]

@@ -13,6 +13,7 @@ rename before the first file goes, so that a crash leaves it whole or hidden. In
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Collection, Iterable, Sequence
@@ -20,7 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from .disk import Disk, explained
+from holdfast.proto.inputs.limits import InputError
+from holdfast.proto.inputs.text import decode
+
+from .disk import Disk, explained, local_path
 from .errors import IncompleteError, UsageError
 from .manifest import COMMIT
 
@@ -45,18 +49,25 @@ def committed(folder: Path) -> bool:
 
 def write_latest(folder: Path | str, name: str, disk: Disk | None = None) -> None:
     """Point "latest" to a committed checkpoint in the folder."""
-    base, disk = Path(folder), disk or Disk()
+    base, disk = local_path(folder), disk or Disk()
     if "/" in name or name.startswith(".") or not committed(base / name):
         raise UsageError("latest can only point to a committed checkpoint of its folder", name=name, folder=str(base))
     with explained(base / POINTER, "pointing to the latest checkpoint"):
         disk.replace_file(base / POINTER, name.encode() + b"\n")
 
 
+def read_pointer(file: Path) -> str:
+    """The name or number in a file such as "latest", which users edit; "" if it is not text. Raises OSError."""
+    with file.open("rb") as stream, contextlib.suppress(InputError):
+        return decode(stream.read(4096)).strip()
+    return ""
+
+
 def read_latest(folder: Path | str) -> Path:
     """The checkpoint that "latest" points to. IncompleteError if there is none."""
-    base = Path(folder)
+    base = local_path(folder)
     try:
-        name = (base / POINTER).read_bytes()[:4096].decode("utf-8", "replace").strip()
+        name = read_pointer(base / POINTER)
     except FileNotFoundError:
         raise IncompleteError("no checkpoint here yet", folder=str(base), file=POINTER) from None
     if not name or "/" in name or name.startswith(".") or not committed(base / name):
@@ -86,7 +97,7 @@ def plan_prune(
 
 def prune(folder: Path | str, names: Iterable[str], disk: Disk | None = None) -> None:
     """Remove checkpoints: hidden by one rename, then deleted."""
-    base, disk = Path(folder), disk or Disk()
+    base, disk = local_path(folder), disk or Disk()
     for name in names:
         if "/" in name or name.startswith(".") or not name:
             raise UsageError("not the name of a checkpoint of this folder", name=repr(name))
@@ -111,4 +122,4 @@ def remove_hidden(folder: Path, disk: Disk) -> None:
 def leftovers(folder: Path | str) -> list[Path]:
     """Hidden folders that interrupted writes and removals left. A write in progress is among them."""
     marks = (".tmp-", ".removed-")
-    return sorted(p for p in Path(folder).iterdir() if p.name.startswith(".") and any(m in p.name for m in marks))
+    return sorted(p for p in local_path(folder).iterdir() if p.name.startswith(".") and any(m in p.name for m in marks))

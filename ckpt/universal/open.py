@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from ..collecting import uncollected
 from .chunks import digest
-from .disk import explained
+from .disk import explained, local_path
 from .errors import CheckpointError, CorruptError, IncompleteError
 from .geometry import validate
 from .jsonio import parse_canonical
@@ -40,7 +40,7 @@ def open_checkpoint(path: Path | str) -> Checkpoint:
     def refuse(error: CheckpointError) -> None:
         raise error
 
-    checkpoint = load(Path(path), refuse)
+    checkpoint = load(local_path(path), refuse)
     for name, facts in checkpoint.files.items():
         check_file(checkpoint, name, facts)
     return checkpoint

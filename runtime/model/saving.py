@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.values import parse_path
 
 
 def copied_state(model: nn.Module) -> dict[str, Any]:
@@ -30,7 +31,7 @@ def copied_state(model: nn.Module) -> dict[str, Any]:
 
 def save_pretrained(model: nn.Module, path: str | os.PathLike[str], options: Mapping[str, Any]) -> None:
     """Write the model's files beside `path`'s contents and rename them into place. Raises ConfigError."""
-    target = Path(path).expanduser()
+    target = parse_path(path, "save_pretrained")
     save = getattr(model, "save_pretrained", None)
     if save is None and options:
         raise ConfigError(f"{type(model).__name__} has no save_pretrained() that would take {', '.join(options)}")

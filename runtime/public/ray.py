@@ -17,13 +17,13 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import ray
 
 from holdfast.proto import exits
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.values import parse_path
 
 POLL_S: Final = 0.2
 ANSWER_S: Final = 10.0
@@ -98,11 +98,12 @@ def launch(
     if min(nnodes, nproc_per_node) < 1 or spares < 0 or (spares and nnodes < 2):
         counts = {"nnodes": nnodes, "nproc_per_node": nproc_per_node, "spares": spares}
         raise ConfigError("nnodes and nproc_per_node must be at least 1, and spares need 2 nodes or more", **counts)
-    folder = Path(storage).absolute()
+    folder = parse_path(storage, "storage").absolute()
+    several = ["--lost-host=wait", f"--rdzv-file={folder / 'rendezvous'}"] if nnodes > 1 else []
     command = [
-        f"--nnodes={nnodes}", f"--nproc-per-node={nproc_per_node}", "--lost-host=wait", f"--log-dir={folder}",
-        f"--rdzv-file={folder / 'rendezvous'}", f"--rdzv-id={secrets.token_hex(8)}",
-        f"--checkpoint-dir={folder / 'checkpoints'}", "--resume=latest", *options, os.fspath(script), *arguments,
+        f"--nnodes={nnodes}", f"--nproc-per-node={nproc_per_node}", f"--log-dir={folder}", *several,
+        f"--rdzv-id={secrets.token_hex(8)}", f"--checkpoint-dir={folder / 'checkpoints'}", "--resume=latest",
+        *options, os.path.expanduser(script), *arguments,
     ]  # fmt: skip
     bundle = dict(resources or {"CPU": nproc_per_node})
     group = ray.util.placement_group([bundle] * (nnodes + spares), strategy="STRICT_SPREAD")

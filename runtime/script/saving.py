@@ -17,7 +17,6 @@ import sys
 import tempfile
 import threading
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
@@ -27,6 +26,7 @@ from holdfast.ckpt.saver.page import PAGE_BYTES
 from holdfast.ckpt.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.values import parse_path
 
 from ..identity import Identity
 
@@ -48,7 +48,7 @@ class CheckpointRequest:
             return identity
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, which checkpoints are written from: turn them on")
-        folder = Path(self.folder).absolute()
+        folder = parse_path(self.folder, "checkpoint_dir").absolute()
         try:
             folder.mkdir(parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=folder).close()

@@ -19,7 +19,7 @@ from typing import Any, Final
 from ...universal.disk import explained
 from ...universal.errors import IncompleteError
 from ...universal.geometry import boxes_of_flat, row_major
-from ...universal.latest import ITERATION
+from ...universal.latest import ITERATION, read_pointer
 from ...universal.model import Box
 from ..torch_files.read import number, read_torch
 from .paths import Meaning, client, state_of, unique
@@ -37,7 +37,7 @@ def pointed_to(folder: Path) -> Path | None:
     if not pointer.is_file():
         return None
     with explained(pointer, "reading which checkpoint is the newest"):
-        text = pointer.read_bytes()[:64].decode("utf-8", "replace").strip()
+        text = read_pointer(pointer)[:64]
     if text != "release" and not (text.isascii() and text.isdigit()):
         raise IncompleteError("a pointer that names no iteration", file=ITERATION, text=repr(text))
     found = folder / ("release" if text == "release" else f"iter_{int(text):07d}")

@@ -20,6 +20,7 @@ from typing import Final
 
 from ...universal.disk import explained
 from ...universal.errors import IncompleteError, UsageError
+from ...universal.latest import read_pointer
 from ...universal.model import safe_path
 
 MODEL: Final = r"mp_rank_(\d+)_model_states\.pt"
@@ -69,8 +70,8 @@ def folder_of(path: Path, pointer: str = "latest") -> Path:
     latest = path / pointer
     if not latest.is_file():
         return path
-    with explained(latest, "reading which tag is the latest"), open(latest, encoding="utf-8", errors="replace") as file:
-        tag = file.read(4096).strip()
+    with explained(latest, "reading which tag is the latest"):
+        tag = read_pointer(latest)
     if not safe_path(tag):
         raise UsageError(f"`{pointer}` names no folder beside it", file=str(latest), tag=tag[:100])
     return path / tag

@@ -11,12 +11,16 @@ both sides have the same gaps; every variable is declared; a rule is invertible,
 from __future__ import annotations
 
 import difflib
+import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from importlib import resources
-from pathlib import Path
 from typing import Any, Final, Literal
+
+from holdfast.proto.inputs.limits import NESTING, InputError
+from holdfast.proto.inputs.text import decode, too_deep
+from holdfast.proto.inputs.values import parse_path
 
 from ..disk import explained
 from ..errors import MappingError, UsageError
@@ -26,6 +30,8 @@ from .pattern import Pattern, expand
 
 FILE_BYTES_MAX: Final = 1 << 20
 RULES_MAX: Final = 10_000
+_KEY_PART: Final = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
+_DEEP_KEY: Final = re.compile(rf"(?:^|[{{,\[])(?:{_KEY_PART}\.){{{NESTING}}}", re.MULTILINE)
 Otherwise = Literal["error", "keep", "drop"]
 _RULE_KEYS: Final = ("match", "to", "op", "over", "optional", "lossy", "about")
 
@@ -75,12 +81,16 @@ def shipped() -> list[str]:
 
 def load_layout(text: str) -> MappingFile:
     """A mapping file by its path, or a shipped one by its name."""
-    path = Path(text)
-    if path.suffix == ".toml" or path.is_file():
-        with explained(path, "reading a mapping file"):
-            if path.stat().st_size > FILE_BYTES_MAX:
-                raise MappingError("a mapping file larger than any", file=text)
-            return parse_layout(path.read_bytes().decode("utf-8", "replace"), text)
+    path = parse_path(text, "--layout")
+    if path.suffix.lower() == ".toml" or path.is_file() or path.is_fifo():
+        with explained(path, "reading a mapping file"), path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise MappingError("a mapping file larger than any", file=text, limit_bytes=FILE_BYTES_MAX)
+        try:
+            return parse_layout(decode(data), text)
+        except InputError as error:
+            raise MappingError("not TOML", file=text, reason=str(error)) from error
     known = shipped()
     if text not in known:
         near = difflib.get_close_matches(text, known, n=1)
@@ -90,10 +100,7 @@ def load_layout(text: str) -> MappingFile:
 
 def parse_layout(text: str, label: str = "mapping") -> MappingFile:
     """The rules in some TOML; MappingError naming rule and key for what cannot be meant."""
-    try:
-        value = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise MappingError("not TOML", file=label, reason=str(error)[:200]) from error
+    value = _parse_toml(text, label)
     _known(value, ("layout", "variables", "rule"), label)
     head, variables, rules = value.get("layout", {}), value.get("variables", {}), value.get("rule", [])
     if not isinstance(head, dict) or not isinstance(variables, dict) or not isinstance(rules, list) or not rules:
@@ -110,6 +117,18 @@ def parse_layout(text: str, label: str = "mapping") -> MappingFile:
     if stacked and stacked not in shipped():
         raise MappingError("stacked names a shipped mapping", file=label, found=stacked, known=shipped())
     return MappingFile(str(head.get("name", label)), parsed, variables, otherwise, str(head.get("about", "")), stacked)
+
+
+def _parse_toml(text: str, label: str) -> dict[str, Any]:
+    try:
+        # tomllib takes time quadratic in the parts of a dotted key.
+        if not _DEEP_KEY.search(text) and not too_deep(value := tomllib.loads(text)):
+            return value
+    except ValueError as error:
+        raise MappingError("not TOML", file=label, reason=str(error)[:200]) from error
+    except RecursionError:
+        pass
+    raise MappingError(f"not TOML that is nested at most {NESTING} levels deep", file=label)
 
 
 def _known(value: Mapping[str, Any], known: tuple[str, ...], label: str) -> None:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from ..chunks import Buffer, Codec, digest
-from ..disk import Disk, explained, refuse_existing
+from ..disk import Disk, explained, local_path, refuse_existing
 from ..errors import UsageError
 from ..geometry import validate
 from ..jsonio import canonical
@@ -79,7 +79,7 @@ class Writer:
     """
 
     def __init__(self, target: Path | str, options: WriteOptions | None = None, disk: Disk | None = None) -> None:
-        self.target: Final = Path(os.path.abspath(target))
+        self.target: Final = Path(os.path.abspath(local_path(target)))
         self.options: Final = options or WriteOptions()
         self._disk: Final = disk or Disk()
         self._stage: StagedFiles | Assembled | None = None

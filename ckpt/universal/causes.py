@@ -1,0 +1,62 @@
+"""Restate an error about an unreadable checkpoint with its ordinary cause, such as a Git LFS pointer.
+
+Readers only know that bytes are wrong. Files are examined here after a failure, so a healthy read costs nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto.inputs.causes import cause_of
+
+from .errors import CheckpointError, CorruptError, IncompleteError, StorageError, UnsafeError, UsageError
+
+_PAYLOAD: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp", ".metadata", ".index.json")
+_UNRECOGNISED: Final = ("not a checkpoint", "no such file")
+"""The usage errors that are about a file, not about the request."""
+_FILES_MAX: Final = 2000
+
+
+@contextlib.contextmanager
+def naming_causes(paths: Sequence[Path]) -> Iterator[None]:
+    """Name the cause in an error of the block if a file at or below `paths` has one. The error keeps its class."""
+    try:
+        yield
+    except (CorruptError, IncompleteError, StorageError, UnsafeError, UsageError) as error:
+        for file in () if "symptom" in error.fields else _suspects(error, paths):
+            if cause := cause_of(file):
+                what, _, advice = cause.partition("; ")
+                error.message, error.fields = f"{file} is {what}", {**error.fields, "symptom": error.message}
+                error.fields["next"] = advice or "give another file"
+                error.args = (error.message,)
+                break
+        raise
+
+
+def _suspects(error: CheckpointError, paths: Sequence[Path]) -> Iterator[Path]:
+    """The file that the error names; if it names a folder that no reader accepts, the payload files in it."""
+    named = str(error.fields.get("file") or error.fields.get("path") or "")
+    if not named or (isinstance(error, UsageError) and not error.message.startswith(_UNRECOGNISED)):
+        return
+    for path in paths:
+        if named == str(path) and os.path.isdir(path):
+            yield from (file for file in _files(path) if file.name.endswith(_PAYLOAD))
+        elif Path(named).absolute().is_relative_to(path.absolute()) and os.path.lexists(named):
+            yield Path(named)
+        elif not os.path.isabs(
+            named
+        ):  # relative to the checkpoint, which may be a subfolder that a `latest` file names
+            found = [file for file in _files(path) if file.parts[-len(Path(named).parts) :] == Path(named).parts]
+            yield from [path / named] if os.path.lexists(path / named) else found if len(found) == 1 else []
+
+
+def _files(path: Path) -> Iterator[Path]:
+    if not os.path.isdir(path):
+        return iter([path])
+    below = (Path(folder, name) for folder, _, names in os.walk(path) for name in sorted(names) if name[:2] != "._")
+    return islice(below, _FILES_MAX)
