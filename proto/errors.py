@@ -16,14 +16,19 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from . import exits
+
+Effect = Literal["none", "unknown"]
+"""Whether the operation that failed may have changed anything."""
 
 
 class HoldfastError(Exception):
     """Base of all errors of ours. Fields are printed after the message, in the order given."""
 
+    effect: ClassVar[Effect] = "unknown"
+    handled_by: ClassVar[str] = "operator"
     exit_code: ClassVar[int] = exits.FAILED
 
     def __init__(self, message: str, **fields: object) -> None:
@@ -41,15 +46,28 @@ class HoldfastError(Exception):
 class ConfigError(HoldfastError):
     """What the operator asked for cannot be done; nothing has started."""
 
+    effect: ClassVar[Effect] = "none"
     exit_code: ClassVar[int] = exits.USAGE
 
 
 class PeerLost(HoldfastError):
     """Communication with a peer broke. Says nothing about who is to blame: the agent knows."""
 
+    handled_by: ClassVar[str] = "rank"
+
+
+class StaleGeneration(HoldfastError):
+    """Deprecated and never raised: a message of an older generation is dropped. Handlers may still name it."""
+
+    effect: ClassVar[Effect] = "none"
+    handled_by: ClassVar[str] = "rank"
+
 
 class SnapshotError(HoldfastError):
     """Something about kept state."""
+
+    effect: ClassVar[Effect] = "none"
+    handled_by: ClassVar[str] = "ckpt"
 
 
 class SnapshotIncomplete(SnapshotError):
@@ -60,6 +78,12 @@ class SnapshotCorrupt(SnapshotError):
     """A digest differs from what was sealed; the piece counts as missing."""
 
 
+class SnapshotLost(SnapshotError):
+    """Deprecated and never raised: a job whose state is lost ends with JobFailed. Handlers may still name it."""
+
+    handled_by: ClassVar[str] = "operator"
+
+
 class ProtocolViolation(HoldfastError):
     """A peer sent what the protocol does not allow."""
 
@@ -67,6 +91,7 @@ class ProtocolViolation(HoldfastError):
 class TryAgain(HoldfastError):
     """This host cannot take part now, and has lost nothing."""
 
+    effect: ClassVar[Effect] = "none"
     exit_code: ClassVar[int] = exits.AGAIN
 
 

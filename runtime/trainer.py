@@ -60,7 +60,7 @@ class StepResult:
     """One line per recovery that this rank survived during the call."""
     snapshot_step: int
     """Newest step whose state every rank had wholly in its snapshot manager; -1 for none."""
-    ledger: int
+    ledger: int = 0
     """Tells the data of all steps so far, each once and in their order: two runs in which it is equal have trained on
     the same samples. The event record has that of the last step."""
     metrics: dict[str, float] = field(default_factory=dict, hash=False)

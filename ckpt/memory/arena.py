@@ -32,6 +32,7 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
+from ..deprecated import install_aliases
 from ..pieces import Piece
 from .digest import DIGEST_BYTES, NO_PREFIX, Prefix, digest_of, digest_while
 from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, arena_bytes, layout, place
@@ -258,6 +259,10 @@ class Half:
             if self._extra_digest(table.entries) != self._raw(HeaderWord.EXTRA_DIGEST, DIGEST_BYTES):
                 raise SnapshotCorrupt("the metadata's tensors are not what was written", **self._named())
 
+    def table(self) -> Table:
+        """The same as read() without arguments."""
+        return self.read()
+
     def data(self) -> memoryview:
         """The bytes that the data digest covers."""
         return self._span(HeaderWord.DATA_OFFSET, HeaderWord.DATA_BYTES)
@@ -415,3 +420,6 @@ def _state(word: int, verdict: int) -> HalfState:
     ):
         return HalfState(verdict & 0xFF)
     return HalfState(state) if state <= HalfState.COPIED else HalfState.CORRUPT
+
+
+install_aliases(globals())

@@ -10,7 +10,9 @@ A rule holds for every state of a parameter, so moments follow their weights. No
 
 from __future__ import annotations
 
+from ...deprecated import install_aliases
 from .language import MappingFile, load_layout, parse_layout
 from .mapped import Mapped
 
 __all__ = ["Mapped", "MappingFile", "load_layout", "parse_layout"]
+install_aliases(globals())

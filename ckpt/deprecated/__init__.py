@@ -1,0 +1,61 @@
+"""The table of deprecated aliases: names that a release exported and that have since moved or been removed.
+
+A module that once exported such a name calls `install_aliases(globals())`. The replacement is imported when the old
+name is first used, with a DeprecationWarning. Entries are never removed: tests/compatibility pins them.
+"""
+
+from __future__ import annotations
+
+import importlib
+import warnings
+from collections.abc import Mapping
+from typing import Any, Final
+
+_REMOVED: Final = "deprecated.removed"
+
+
+def _moved(module: str, *names: str) -> dict[str, str]:
+    return {name: f"{module}.{name}" for name in names}
+
+
+ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
+    "memory.arena": {"State": "memory.arena.HalfState"},
+    "memory.erasure": {
+        **_moved("parity.erasure", "BLOCK_BYTES", "Code", "decode", "encode", "engine"),
+        "Engine": "parity.erasure.ErasureEngine",
+    },
+    "memory.placement": {
+        **_moved("parity.placement.redundancy", "NONE", "SHARDS_MAX", "Chunk", "HostInfo", "Placement"),
+        **_moved("parity.placement.redundancy", "Redundancy", "SlotInfo", "Stripe"),
+        **_moved("parity.placement.place", "decodable", "place", "survivable"),
+        **_moved(_REMOVED, "lost_slots", "tolerance"),
+    },
+    "memory.protect.client": {
+        **_moved("parity.client", "NO_DUTY", "PARITY_SLOT", "ProtectorClient", "Rebuilt"),
+        **_moved(_REMOVED, "CONTROL_BYTES_MAX"),
+        "Page": "parity.client.ProtectedPage",
+    },
+    "universal.mapping": {"Layout": "universal.mapping.MappingFile"},
+    "universal.write": {
+        **_moved("universal.write.writer", "Details", "WriteOptions", "Writer"),
+        **_moved(_REMOVED, "StatePlan"),
+    },
+}
+"""Old module -> old name -> where the object is now. All paths are relative to `holdfast.ckpt`."""
+
+
+def install_aliases(namespace: dict[str, Any]) -> None:
+    """Make the module with these globals export its deprecated names, also to `import *`."""
+    module = namespace["__name__"]
+    aliases = ALIASES[module.removeprefix("holdfast.ckpt.")]
+
+    def resolve(name: str) -> Any:
+        if name not in aliases:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home, _, current = f"holdfast.ckpt.{aliases[name]}".rpartition(".")
+        advice = "it still works, and has no successor" if home.endswith(_REMOVED) else f"use {home}.{current}"
+        warnings.warn(f"{module}.{name} is deprecated; {advice}", DeprecationWarning, stacklevel=2)
+        return getattr(importlib.import_module(home), current)
+
+    namespace["__getattr__"] = resolve
+    namespace["__all__"] = [*namespace.get("__all__", ()), *aliases]

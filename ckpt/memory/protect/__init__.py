@@ -1,0 +1,1 @@
+"""Deprecated: the protector is in `holdfast.ckpt.parity`."""
