@@ -25,3 +25,4 @@ SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; un
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
+TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks write a trace there, and end after STEPS

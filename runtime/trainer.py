@@ -196,7 +196,8 @@ class Trainer:
                 )
             )
         self._session.guarded(self._check_model)
-        self._worker.until = until
+        tracer, wanted = self._worker.tracer, until
+        self._worker.until = until = until if tracer is None else min(until, tracer.last_step)
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
         self._session.guarded(self._join)
@@ -215,11 +216,15 @@ class Trainer:
             number = self.step + 1
             self._session.lease.renew(Phase.USER)
             self._session.injector.at("user", number)
+            if tracer is not None:
+                tracer.resumed()
             yield Step(self, number)
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
             self._session.guarded(self._worker.engine.adjustments.check_behind)
         self._finish()
+        if tracer is not None and self.step == tracer.last_step < wanted:
+            tracer.exit()
         self._session.lease.renew(Phase.USER)
 
     def state_dict(self) -> dict[str, Any]:

@@ -36,6 +36,7 @@ from .recovery.rebuild import restore_state
 from .recovery.rejoin import Session
 from .snapshot import Snapshots
 from .spread import recall, spread, start_alike
+from .trace.tracer import Tracer
 
 
 class Worker:
@@ -53,6 +54,7 @@ class Worker:
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
+        self.tracer = Tracer.from_environment(engine, session.trainer)
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
         self._migration: Migration | None = None
         """Until the moments of layers that have moved are in place."""
@@ -111,6 +113,8 @@ class Worker:
             snapshots.begin(step)
         if snapshots.settled:
             lease.owe(False)
+        if self.tracer is not None:
+            self.tracer.committed(gathered.loss)
 
     def _ready(self) -> Holdings:
         """The optimizer may change the state: it is all here, and the copy of it is whole."""

@@ -20,6 +20,7 @@ from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
 
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script; torchrun's arguments, and ours"),
+    "check": ("holdfast.launcher.cli.check", "test that a script is deterministic, and that recovery reproduces it"),
     "status": ("holdfast.launcher.cli.status", "what a running job does now"),
     "top": ("holdfast.launcher.cli.top", "watch a job live: ranks, loss, throughput, recoveries"),
     "report": ("holdfast.launcher.cli.report", "one HTML page of a run, or of two side by side"),

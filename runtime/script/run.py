@@ -34,6 +34,7 @@ from ..device import choose_device, numerics_identity
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
+from ..trace.tracer import Tracer
 from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import fix_buckets
 from .building import Built, claim
@@ -100,6 +101,7 @@ class Protected:
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
+            self._tracer = Tracer.from_environment(state)
             self._compute = numerics_identity(None, device.device)
             tell = session.holds if others is None else others.holds
             self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
@@ -240,6 +242,8 @@ class Protected:
         self.rewind()
         if self._generators is not None:
             rng.restore(self._generators, self._device.device)
+        if self._tracer is not None:
+            self._tracer.resumed()
 
     def fence(self, *_: Any) -> None:
         """An optimizer is about to change the state: returns when it is copied."""
@@ -323,6 +327,8 @@ class Protected:
             self._updated = not self.fences
             if snapshots.settled:
                 session.lease.owe(False)
+        if self._tracer is not None:
+            self._tracer.committed(loss, self.end)
         state.gradients.next_step()
         session.stopping.border()  # not before: another rank's loop may have gone on from this step
         session.lease.renew(Phase.SCRIPT)
@@ -394,6 +400,8 @@ class Protected:
                 [*self._state.outside.names, *([] if self._told or self._position else self._state.set_attributes())]
             )
             self._state.mark()
+        if self._tracer is not None:
+            self._tracer.await_forward()
         self._session.lease.renew(Phase.SCRIPT)
         self._began = time.monotonic()
 

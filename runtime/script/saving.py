@@ -44,7 +44,7 @@ class CheckpointRequest:
         """A rank that saves to the folder, and goes on from the newest checkpoint there. Raises ConfigError."""
         if self.every is not None and (self.every < 1 or self.folder is None):
             raise ConfigError(f"checkpoint_every={self.every} must be at least 1, and needs checkpoint_dir")
-        if self.folder is None or identity.checkpoints:  # the command line wins
+        if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line wins
             return identity
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, which checkpoints are written from: turn them on")

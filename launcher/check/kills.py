@@ -1,0 +1,53 @@
+"""Chooses the steps and ranks of the kills, and finds them in the event record. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from holdfast.proto.faults import FaultKind, ScriptedFault
+
+FIRST_KILL_STEP: Final = 4
+"""A recovery may go back a few steps, and one that starts from step 0 restores nothing."""
+STEPS_AFTER: Final = 2
+"""Steps after the last kill, in which its effect can show."""
+STEPS_MIN: Final = FIRST_KILL_STEP + STEPS_AFTER
+PERIODS: Final = (2, 3, 4, 5)
+
+
+def plan_kills(steps: int, count: int, ranks: int) -> tuple[ScriptedFault, ...]:
+    """Up to `count` kills, spread over a job of `steps` steps, on the ranks in turn.
+
+    State that is renewed every few steps is lost only by a kill in the middle of its period. So each kill takes, near
+    its evenly spaced position, the step with the most remainders that no other kill has.
+    """
+    free = list(range(FIRST_KILL_STEP, steps - STEPS_AFTER + 1))
+    count, span = min(count, len(free)), len(free)
+    chosen: list[int] = []
+    for number in range(count, 0, -1):
+        ideal = FIRST_KILL_STEP - 1 + span * number // count
+        near = sorted(free, key=lambda step: (abs(step - ideal), step))[: 2 * max(PERIODS) - 1]
+        best = max(near, key=lambda step: _new_remainders(step, chosen))
+        chosen.append(best)
+        free.remove(best)
+    # At "commit" the snapshot of the previous step is complete, so the step to resume from does not depend on timing.
+    return tuple(
+        ScriptedFault(rank=(ranks - 1 - number) % ranks, kind=FaultKind.KILL, at="commit", step=step)
+        for number, step in enumerate(sorted(chosen))
+    )
+
+
+def _new_remainders(step: int, chosen: Sequence[int]) -> list[bool]:
+    return [all((step - other) % period for other in chosen) for period in PERIODS]
+
+
+def unfired(kills: Sequence[ScriptedFault], events: Iterable[Mapping[str, Any]]) -> list[ScriptedFault]:
+    """The kills for which the event record has no rank that died of SIGKILL."""
+    deaths = Counter(one["rank"] for one in events if one["event"] == "rank_lost" and "SIGKILL" in one["reason"])
+    missing = []
+    for kill in kills:
+        deaths[kill.rank] -= 1
+        if deaths[kill.rank] < 0:
+            missing.append(kill)
+    return missing

@@ -1,0 +1,190 @@
+"""`holdfast check`: tests in a short job that a script is deterministic and that recovery reproduces it.
+
+    unbroken run, unbroken run ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
+
+Exit code 0 if both hold, 1 if not, 2 if the check could not be made.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto import exits
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.inputs.values import duration_argument, path_argument
+
+from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
+from ..check.kills import STEPS_MIN, plan_kills, unfired
+from ..check.runs import ISOLATED, TracedJob, TracedRun
+from ..check.verdict import CheckVerdict
+from . import run
+from .arguments import parse_on_cluster
+from .values import OneLineParser, at_least
+
+KILLS_MAX: Final = 64
+INTERRUPTED: Final = 130
+EXAMPLES: Final = """examples:
+  holdfast check -- --nproc-per-node 2 train.py --config small.toml
+  holdfast check --steps 120 --kills 8 --json -- --nproc-per-node 8 train.py
+
+The script runs three times and writes its own files each time. Holdfast's checkpoints are neither read nor written.
+
+exit codes:
+  0   the script is deterministic, and recovery reproduces it
+  1   one of the two does not hold
+  2   not checked: wrong arguments, or the script fails, protects nothing or is too short
+"""
+
+
+def _parser() -> argparse.ArgumentParser:
+    about = "Run the first steps of a job twice unbroken and once with kills, and compare its state after each step."
+    parser = OneLineParser("holdfast check", about, EXAMPLES, abbreviations=False)
+    add = parser.add_argument
+    add("--steps", type=at_least(STEPS_MIN), default=24, metavar="N", help="end each run after N steps (24)")
+    add("--kills", type=at_least(1), default=4, metavar="K", help="kill a rank at K different steps (4)")
+    add("--json", action="store_true", help="print the result as JSON")
+    add("--keep", type=path_argument, metavar="DIR", help="keep the runs' logs and event records in this new folder")
+    add("--start-deadline", type=duration_argument, default=600.0, metavar="TIME", help="for the first step (10m)")
+    add("command", nargs=argparse.REMAINDER, metavar="-- [arguments of holdfast run] SCRIPT ...")
+    return parser
+
+
+def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """The options of `holdfast run`, and the script with its arguments. Raises ConfigError."""
+    words = list(words)
+    for prefix in (["--"], ["holdfast", "run"]):
+        words = words[len(prefix) :] if words[: len(prefix)] == prefix else words
+    if not words:
+        raise ConfigError("no script given: holdfast check -- --nproc-per-node 2 train.py")
+    try:
+        arguments = parse_on_cluster(run.build_parser(), words, os.environ)
+    except run.Stopped as stopped:
+        raise ConfigError(stopped.message) from None
+    if arguments.nnodes not in ("1", "1:1") or arguments.join or arguments.spare:
+        raise ConfigError("holdfast check runs on one host: give --nnodes 1, without --join and --spare")
+    if arguments.faults:
+        raise ConfigError("holdfast check chooses the faults itself: leave out --faults, and set --kills")
+    at = len(words) - len(arguments.training_script_args) - 1
+    at -= words[at] == "--"  # torchrun's parser drops one after the script
+    at -= words[at - 1 : at] == ["--"]
+    run.parse([*words[:at], *ISOLATED, *words[at:]])  # refuses what each of the runs would
+    return words[:at], words[at:]
+
+
+def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
+    """Make the runs in `folder`, and compare them. Raises ConfigError if they allow no verdict."""
+    _progress(f"run 1 of 3: unbroken, up to {job.steps} steps")
+    reference = _unbroken(job, folder / "unbroken-1")
+    records = commits(reference.trace)
+    steps, ranks = max(record.step for record in records), len({record.rank for record in records})
+    if steps < STEPS_MIN:
+        raise ConfigError(f"the script ends after {steps} steps, too few to kill it: let it run at least {STEPS_MIN}")
+    _progress("run 2 of 3: unbroken again")
+    determinism = compare_unbroken(reference.trace, _unbroken(job, folder / "unbroken-2").trace)
+    if not determinism.holds:
+        return CheckVerdict(ranks=ranks, determinism=determinism)
+    kills = plan_kills(steps, kill_count, ranks)
+    _progress(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
+    killed = job.run(folder / "killed", kills)
+    missing = unfired(kills, killed.events)
+    reproduction = compare_recovered(reference.trace, killed.trace, determinism)
+    if len(missing) == len(kills) and killed.exit_code != 0:
+        raise ConfigError(f"the third run failed before its first kill{_quoted(killed)}")
+    verdict = CheckVerdict(
+        ranks=ranks,
+        determinism=determinism,
+        kills=[kill for kill in kills if kill not in missing],
+        reproduction=reproduction,
+        failure="" if killed.exit_code == 0 else killed.log_tail or f"exit code {killed.exit_code}",
+    )
+    if verdict.passed and missing:
+        raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{_quoted(killed)}")
+    if verdict.passed and not any(reproduction.resumed_from):
+        raise ConfigError(
+            f"every restart began at step 0, so no state was restored in {steps} steps: set --steps to at least "
+            "three times the interval between snapshots"
+        )
+    return verdict
+
+
+def _unbroken(job: TracedJob, folder: Path) -> TracedRun:
+    ended = job.run(folder)
+    if ended.exit_code:
+        raise ConfigError(f"the job fails without any kill (exit code {ended.exit_code}){_quoted(ended)}")
+    if step_count(ended.trace):
+        return ended
+    late = f" within {job.start_deadline_s:g} s (see --start-deadline)" if ended.exit_code is None else ""
+    if ended.protects:
+        raise ConfigError(
+            f"the script committed no step{late}: loop over run.batches() or run.steps(), or call run.commit()"
+        )
+    raise ConfigError(
+        f"the script protected nothing{late}: it must use holdfast.protect(), a framework's entry point or "
+        "holdfast.Trainer (docs/PROTECT.md)"
+    )
+
+
+def _quoted(ended: TracedRun) -> str:
+    """Print the end of a run's log, and return the words that refer to it."""
+    for line in ended.log_tail.splitlines():
+        print(f"  | {printable(line)}", file=sys.stderr)
+    return ": the end of its log is above" if ended.log_tail else ""
+
+
+def _progress(text: str) -> None:
+    print(f"[holdfast] {text}", file=sys.stderr, flush=True)
+
+
+@contextlib.contextmanager
+def _folder(keep: Path | None) -> Iterator[Path]:
+    if keep is None:
+        with tempfile.TemporaryDirectory(prefix="holdfast-check-", ignore_cleanup_errors=True) as name:
+            yield Path(name)
+        return
+    try:
+        keep.mkdir(parents=True, exist_ok=True)
+        if any(keep.iterdir()):
+            raise ConfigError(f"--keep {keep} is not empty: name a new folder")
+        tempfile.TemporaryFile(dir=keep).close()
+    except OSError as error:
+        raise ConfigError(f"--keep {keep} cannot be written: {error.strerror}") from None
+    yield keep.absolute()
+
+
+@contextlib.contextmanager
+def _interruptible() -> Iterator[None]:
+    """Treat other requests to stop as Ctrl-C, so that the job ends with this process. Not SIGHUP under nohup."""
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN else []
+    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Entry point of `holdfast check`; returns the exit code. Raises ConfigError."""
+    arguments = _parser().parse_args(argv)
+    if arguments.kills > KILLS_MAX:
+        raise ConfigError(f"--kills is at most {KILLS_MAX}, got {arguments.kills}")
+    try:
+        job = TracedJob(*split_command(arguments.command), arguments.steps, arguments.start_deadline)
+        with _interruptible(), _folder(arguments.keep) as folder:
+            verdict = check(job, arguments.kills, folder)
+    except KeyboardInterrupt:
+        _progress("interrupted: no result")
+        return INTERRUPTED
+    print(json.dumps(verdict.as_json(), indent=2) if arguments.json else "\n".join(map(printable, verdict.lines())))
+    return exits.DONE if verdict.passed else exits.FAILED

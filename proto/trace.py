@@ -1,0 +1,60 @@
+"""The trace that ranks write and `holdfast check` compares: a file for each process, a JSON line for each record.
+
+The format is private to one version of Holdfast, and is never stored.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+VariableKind = Literal["value", "generator", "weights", "optimizer", "scheduler", "container", "code", "object"]
+MEMORY_NAME: Final = "memory"
+"""The prefix of names in `TraceRecord.state` that are in run.memory or trainer.memory."""
+GENERATORS_NAME: Final = "rng"
+"""The prefix of the process-wide random generators."""
+
+
+class Variable(NamedTuple):
+    """One of the script's variables, or something that it holds."""
+
+    digest: str
+    kind: VariableKind = "value"
+    own: bool = True
+    """False for an attribute of an object whose class is defined by an installed package."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TraceRecord:
+    """Digests by name of what one process holds after a committed step, or when its loop resumes."""
+
+    event: Literal["commit", "resume"]
+    rank: int
+    incarnation: int
+    step: int
+    trainer: int = 1
+    """Which of the script's Trainers the step belongs to."""
+    tensors: dict[str, str] = field(default_factory=dict)
+    """Weights, buffers and optimizer state."""
+    state: dict[str, str] = field(default_factory=dict)
+    """All other protected state."""
+    logged: dict[str, str] = field(default_factory=dict)
+    """Values that training does not depend on, unless the tensors show that it does."""
+    variables: dict[str, Variable] = field(default_factory=dict)
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """Orders the steps of a script."""
+        return self.trainer, self.step
+
+    def encode(self) -> str:
+        """One line of a trace."""
+        return json.dumps({name: getattr(self, name) for name in self.__slots__}, separators=(",", ":")) + "\n"
+
+    @staticmethod
+    def decode(line: str) -> TraceRecord:
+        """Inverse of encode()."""
+        fields = json.loads(line)
+        fields["variables"] = {name: Variable(*parts) for name, parts in fields["variables"].items()}
+        return TraceRecord(**fields)

@@ -1,0 +1,137 @@
+"""Digests of single values, computed without calling any method that user code could have overridden.
+
+A number is represented by its text, so that a report can show it. Everything else is "#" and a hash, so that a trace
+holds neither training data nor strings.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Final
+
+import numpy as np
+import torch
+import xxhash
+
+from ..sharded import local_of
+
+SAMPLE_ELEMENTS: Final = 4096
+_NUMBERS: Final = (type(None), bool, int, float, complex)
+_SEQUENCES: Final[tuple[Any, ...]] = (list, tuple, deque, set, frozenset)
+_BIT_GENERATORS: Final = (np.random.PCG64, np.random.PCG64DXSM, np.random.MT19937, np.random.Philox, np.random.SFC64)
+
+
+def is_of(value: Any, kinds: Any) -> bool:
+    """isinstance() that does not consult the `__class__` property of a proxy."""
+    return issubclass(type(value), kinds)
+
+
+def combined(parts: Iterable[Any]) -> str:
+    """One digest of several strings or buffers."""
+    hasher = xxhash.xxh3_64()
+    for part in parts:
+        hasher.update(f"{len(part)}:{part}".encode(errors="surrogatepass") if isinstance(part, str) else part)
+    return f"#{hasher.hexdigest()}"
+
+
+def plain_tensor(value: Any) -> torch.Tensor | None:
+    """The local elements of a dense tensor; None for other values, and for tensors without memory."""
+    if is_of(value, torch.Tensor) and type(value).__name__ == "DTensor":
+        value = local_of(value)
+    if type(value) not in (torch.Tensor, torch.nn.Parameter):
+        return None
+    tensor: torch.Tensor = value
+    if tensor.layout != torch.strided or tensor.is_meta or tensor.is_nested or tensor.is_quantized:
+        return None
+    has_memory = torch._C._has_storage(tensor) and (tensor.untyped_storage().nbytes() or not tensor.numel())
+    return tensor.detach() if has_memory else None  # FSDP frees the storage of unsharded parameters
+
+
+def tensor_digest(tensor: torch.Tensor, *, sampled: bool = False) -> str:
+    """Digest of the type, the shape and all bytes; with `sampled`, of some elements of a large tensor."""
+    header = f"{tensor.dtype}{tuple(tensor.shape)}"
+    tensor = tensor.detach().resolve_conj().resolve_neg()
+    if sampled and tensor.numel() > 3 * SAMPLE_ELEMENTS:
+        tensor = _take(tensor)
+    if not tensor.numel():
+        return combined([header])
+    flat = tensor.cpu().reshape(-1)
+    flat = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
+    return combined([header, flat.view(torch.uint8).numpy()])
+
+
+def _take(tensor: torch.Tensor) -> torch.Tensor:
+    """Sampled elements, by slicing: it works for every type, and copies nothing of a contiguous tensor."""
+    flat = tensor.reshape(-1)
+    parts = (flat[:SAMPLE_ELEMENTS], flat[:: flat.numel() // SAMPLE_ELEMENTS], flat[-SAMPLE_ELEMENTS:])
+    return torch.cat([part.cpu() for part in parts])
+
+
+def _array_digest(value: Any) -> str:
+    array = np.ndarray.view(value, np.ndarray)
+    header = f"{array.dtype}{array.shape}"
+    if array.dtype.hasobject:
+        return combined([header])
+    if array.size > 3 * SAMPLE_ELEMENTS:
+        flat, stride = array.flat, array.size // SAMPLE_ELEMENTS
+        array = np.concatenate([flat[:SAMPLE_ELEMENTS], flat[::stride], flat[-SAMPLE_ELEMENTS:]])
+    return combined([header, array.tobytes()])
+
+
+def simple_digest(value: Any, *, sampled: bool = False) -> str | None:
+    """Digest of a number, string, tensor or array; None for any other value."""
+    kind = type(value)
+    if kind is int and value.bit_length() > 64:
+        return combined([hex(value)])
+    if kind in _NUMBERS:
+        return repr(value)
+    if kind in (str, bytes):
+        return combined([value])
+    if kind.__module__ == "numpy" and issubclass(kind, (np.number, np.bool_)):
+        return str(value)
+    if issubclass(kind, np.ndarray):
+        return _array_digest(value)
+    if issubclass(kind, torch.Tensor):
+        tensor = plain_tensor(value)
+        return combined([kind.__name__]) if tensor is None else tensor_digest(tensor, sampled=sampled)
+    return None
+
+
+def generator_digest(value: Any) -> str | None:
+    """Digest of the state of a torch, numpy or Python random generator; None for any other value."""
+    kind = type(value)
+    if kind is torch.Generator:
+        return tensor_digest(value.get_state())
+    if issubclass(kind, random.Random):
+        return combined([repr(random.Random.getstate(value))])
+    if kind is np.random.RandomState:
+        state = value.get_state(legacy=False)
+    elif kind is np.random.Generator and type(value.bit_generator) in _BIT_GENERATORS:
+        state = value.bit_generator.state
+    else:
+        return None
+    return combined(simple_digest(part) or "" for part in (*state.values(), *state["state"].values()))
+
+
+def container_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]] | None:
+    """The length of a built-in container and its (key, item) pairs: the first and last ones if there are over `limit`.
+
+    Returns None for any other value.
+    """
+    base: Any = next((kind for kind in (dict, *_SEQUENCES) if is_of(value, kind)), None)
+    if base is None:
+        return None
+    length, half = base.__len__(value), limit // 2
+    if base in (set, frozenset):  # the order of strings differs between processes
+        members = list(base.__iter__(value)) if length <= limit else []
+        return length, list(enumerate(sorted(simple_digest(member) or "" for member in members)))
+    if length > limit and base in (list, tuple):
+        ends = (base.__getitem__(value, part) for part in (slice(half), slice(-half, None)))
+        return length, list(enumerate(item for end in ends for item in end))
+    if length > limit and base is dict:
+        pairs = dict.items(value)
+        return length, [pair for end in (pairs, reversed(pairs)) for _, pair in zip(range(half), end, strict=False)]
+    items = list(dict.items(value)) if base is dict else list(enumerate(base.__iter__(value)))
+    return length, items if length <= limit else items[:half] + items[-half:]
