@@ -24,5 +24,6 @@ RECOVERY: Final = "HOLDFAST_RECOVERY"  # how lost state is made up for, see prot
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: as the script says
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
+VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "off": a script's recoveries are not verified by recomputing
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks write a trace there, and end after STEPS

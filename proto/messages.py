@@ -179,6 +179,8 @@ class Restored:
     inexact_since: int = 0
     """First step of it that was not exact; 0: all were."""
     restored_ns: int = 0
+    doubt: str = ""
+    """Why the following steps may not be exact. It counts as a note unless a recomputed step is verified."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +238,18 @@ class Goodbye:
 
 
 @dataclass(frozen=True, slots=True)
+class Fingerprint:
+    """What a rank of a script computed in a step. For a step that is snapshotted it travels in Holds."""
+
+    generation: int
+    step: int
+    parts: Mapping[str, int]
+    """Digests by the names in fingerprint.py."""
+    peers: tuple[int, ...] = ()
+    """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
+
+
+@dataclass(frozen=True, slots=True)
 class Holds:
     """What a rank whose steps have no barrier of ours holds, each time that it has kept a step or left it out."""
 
@@ -253,9 +267,13 @@ class Holds:
     """Newest step that it knows to be protected on all hosts, under that placement."""
     last: bool = False
     """All steps are done: it says this again after every Keep, until one is decided on the last of them."""
+    fingerprint: Fingerprint | None = None
+    """Of the step after `step`, which has just been committed."""
 
 
-RankMessage = Hello | Ready | Join | Address | WhereAre | Restored | Committed | Pace | Suspect | Goodbye | Holds
+RankMessage = (
+    Hello | Ready | Join | Address | WhereAre | Restored | Committed | Pace | Suspect | Goodbye | Holds | Fingerprint
+)
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------
@@ -369,6 +387,10 @@ class Keep:
     placement: int = 0
     due: int = NO_STEP
     """The first of `steps` from this one on is the saver's."""
+    inexact_since: int = 0
+    """First step of the run that was not exact; 0: none is known."""
+    replicas_differ: bool = False
+    """Ranks that share their snapshots have different states: each must keep all of its own."""
     ranks: tuple[int, ...] = local(())
 
 

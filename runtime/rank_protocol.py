@@ -24,6 +24,7 @@ from holdfast.proto.messages import (
     Addresses,
     Committed,
     Fence,
+    Fingerprint,
     Form,
     Goodbye,
     Hello,
@@ -68,7 +69,7 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed() | Pace():
+            case Committed() | Pace() | Fingerprint():
                 return
         self._holds[type(message)] = message
 
@@ -85,7 +86,10 @@ class RankProtocol:
             case Fence(generation, reason) if generation > self.target:
                 self.target, self.reason = generation, reason
                 return order
-            case Addresses(generation) | Keep(generation) if generation == self.current:
+            case Addresses(generation) if generation == self.current:
+                return order
+            case Keep(generation, inexact_since=since) if generation == self.current:
+                self._hello = replace(self._hello, inexact_since=since or self._hello.inexact_since)
                 return order
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]

@@ -10,6 +10,7 @@ back to a state from before.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -58,6 +59,10 @@ class Exactness:
     """What the last of them did."""
     earlier: bool = False
     """An earlier trainer of the script was not exact."""
+    differed: bool = False
+    """A recomputed step differed. Going back does not undo that: the state that was lost is in no snapshot."""
+    outcomes: Counter[str] = field(default_factory=Counter)
+    """How many recoveries had each outcome."""
 
     def heard(self, since: int) -> None:
         """A rank says what its state carries."""
@@ -74,7 +79,7 @@ class Exactness:
         """
         live = {rank for rank, source in decision.sources.items() if source.rung in ("live", "ready")}
         kept = [carried[rank] for rank in live]
-        if self.since > decision.step and not any(kept):
+        if self.since > decision.step and not any(kept) and not self.differed:
             self.since = 0  # everybody is back at a state from before
         for since in kept:
             self.heard(since)
@@ -93,11 +98,12 @@ class Exactness:
         """Of the script's next trainer: it may go on from what this one left."""
         return Exactness(earlier=self.earlier or bool(self.since))
 
-    def recovered(self, formation: Formation) -> None:
+    def recovered(self, formation: Formation, outcome: str = "", difference: str = "") -> None:
         """The first step after a recovery was committed; a generation that broke off before that does not count."""
-        if formation.told:
+        self.outcomes[outcome] += 1
+        if why_not := formation.told or difference:
             self.count += 1
-            self.last = formation.told
+            self.last = why_not
 
     def status(self) -> dict[str, object]:
         """For `holdfast status`."""
@@ -106,6 +112,8 @@ class Exactness:
             "inexact_since": self.since,
             "inexact_recoveries": self.count,
             "last": self.last,
+            "verified_recoveries": self.outcomes["verified"],
+            "unverified_recoveries": self.outcomes["restored"],
         }
 
     def last_line(self) -> str:

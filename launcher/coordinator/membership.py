@@ -29,6 +29,7 @@ from holdfast.proto.messages import (
     Address,
     Announce,
     Fence,
+    Fingerprint,
     Form,
     Hello,
     Holds,
@@ -41,7 +42,7 @@ from holdfast.proto.messages import (
     WhereAre,
 )
 from holdfast.proto.plan import Partition, Stage
-from holdfast.proto.recovery.decide import Impossible, Resume
+from holdfast.proto.recovery.decide import Impossible, Resume, decide_before
 from holdfast.proto.recovery.ladder import stages
 
 from .actions import Action, Record
@@ -50,10 +51,11 @@ from .fanout import AddressBook, links
 from .join_checks import mismatch, why_lost, why_not
 from .partitioner import Division, Partitioner
 from .ranks import RankRecord
-from .recovery import Recovery, formed_event
+from .recovery import Recovery, Resumed, formed_event, span_ms
 from .retention import Retention
 from .status import rank_rows
 from .trainers import catch_up, left_behind
+from .verification import Difference, Verifier
 
 SUSPECT_GRACE_NS = 500_000_000
 """How long a broken connection without a known death waits for the agent to name the dead."""
@@ -94,6 +96,8 @@ class Membership:
         self._suspected: tuple[int, int, str] | None = None  # deadline, generation, reason
         self.recoveries = 0
         self.exactness = Exactness()
+        self._verifier = Verifier()
+        self._resumed: Resumed | None = None  # not reported yet
         self.placement = 0  # number of the placement of parity; 0: none
         self.together = False  # the ranks are of a script with a loop of its own: if one is lost, all start anew
         self._retention: Retention | None = None  # which of their snapshots they need
@@ -234,9 +238,11 @@ class Membership:
         """A member's state is the resume step's."""
         before = self.exactness.since
         self.exactness.heard(restored.inexact_since)
-        recovery = self._recovery
+        recovery = self._recovery or (self._resumed.recovery if self._resumed is not None else None)
         if restored.generation == self.generation and recovery is not None:
             recovery.heard(rank, restored)
+        elif restored.doubt:
+            self.exactness.heard(restored.step + 1)
         since = self.exactness.since  # a checkpoint or a loader may bring it, and no recovery would record that
         return [Record({"event": "inexact", "since": since})] if since != before else []
 
@@ -253,6 +259,22 @@ class Membership:
             return []
         return self._recovered(self._recovery, step, committed_ns)
 
+    def on_fingerprint(self, now_ns: int, rank: int, fingerprint: Fingerprint) -> list[Action]:
+        """A member of a script reports what it computed in a step."""
+        if fingerprint.generation != self.generation or self.state is not State.RUNNING:
+            return []
+        difference = self._verifier.heard(rank, fingerprint)
+        if self._resumed is not None:
+            return [] if self._verifier.pending else self._report(now_ns)
+        return self._differs(difference) if difference is not None and self._recovery is None else []
+
+    def _differs(self, difference: Difference) -> list[Action]:
+        """A step differs after its recovery was reported."""
+        self.exactness.heard(difference.step)
+        self.exactness.differed = True
+        event = {"event": "inexact", "since": self.exactness.since, "differs": difference.fields()}
+        return [Record(event), Announce(f"NOT exact: {difference}")]
+
     def on_holds(self, rank: int, holds: Holds) -> list[Action]:
         """A member without a barrier of ours says what it holds."""
         if holds.generation != self.generation or self.state is not State.RUNNING:
@@ -260,7 +282,11 @@ class Membership:
         if self._retention is None:  # the coordinator before this one may have decided on older ones
             self._retention = Retention(self.generation, len(self.members), self.placement)
         keep = self._retention.heard(rank, holds)
-        return [replace(keep, ranks=tuple(sorted(self.members)))] if keep is not None else []
+        if keep is None:
+            return []
+        self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
+        keep = replace(keep, inexact_since=self.exactness.since, replicas_differ=self._verifier.replicas_differ)
+        return [replace(keep, ranks=tuple(sorted(self.members)))]
 
     def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
         """A member's communication broke. The agents usually name the dead within milliseconds."""
@@ -314,6 +340,7 @@ class Membership:
 
     def _begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
         """Start forming the next generation."""
+        reported = self._report(now_ns)
         self.generation += 1
         self.state, self._began_ns = State.FORMING, now_ns
         self._joins = {}
@@ -322,6 +349,7 @@ class Membership:
         self.members, self._retention = {}, None
         connected = tuple(rank for rank, record in self.ranks.items() if record.connected and not record.finished)
         return [
+            *reported,
             Record({"event": "fence", "generation": self.generation, "reason": reason}),
             Fence(self.generation, reason, connected),
         ]
@@ -367,6 +395,10 @@ class Membership:
         if refused := why_not(decision, self._joins, finished, self.step, together=self.together):
             return self._give_up(now_ns, refused)
         ranks = tuple(sorted(self._joins))
+        if self.together:
+            newest, decision = decision.step, self._resume_to_verify(division, decision)
+            division = replace(division, decision=decision)
+            self._verifier.formed(ranks, decision.step, newest)
         self.state, self._trained = State.RUNNING, self.trainer
         self.members = {rank: self._joins[rank].incarnation for rank in ranks}
         members = tuple(
@@ -381,6 +413,8 @@ class Membership:
             self._recovery.formed(now_ns, decision.step, formation, self._how_many(len(ranks)))
         self.step, self.loss = decision.step, self.loss if decision.step == self.step else float("nan")
         record = formed_event(self.generation, self.members, division, formation, solo=bool(finished))
+        if self.together and decision.step and self._recovery is None:
+            record["outcome"] = "restored"  # from a checkpoint of another job: there is nothing to compare with
         joins, self._joins = self._joins, {}
         addresses = {rank: joined.address for rank, joined in joins.items() if joined.address}
         self._addresses = AddressBook(self.generation, addresses)
@@ -401,6 +435,20 @@ class Membership:
             by_hand=self._by_hand,
         )
         return [*actions, *self._send(now_ns, form)]
+
+    def _resume_to_verify(self, division: Division, newest: Resume) -> Resume:
+        """The snapshot before the newest, if only that leaves a recorded step to recompute; otherwise the newest."""
+        planned = self._recovery is None or self._recovery.planned
+        if planned or division.kept != division.partition or not self._verifier.wants_earlier(newest.step):
+            return newest
+        reachable = self._reachable(self._joins, division.kept.number)
+        earlier = decide_before(newest.step, list(self._joins.values()), division.kept.number, reachable)
+        return earlier if earlier is not None and self._verifier.accepts(earlier.step) else newest
+
+    def _reachable(self, joins: Mapping[int, Join], partition: int) -> dict[int, frozenset[int]]:
+        """Slot -> steps that can be had from other hosts."""
+        del joins, partition
+        return {}
 
     def _how_many(self, count: int) -> str:
         """How many ranks go on, in words; empty if the job has the size that it started with."""
@@ -443,16 +491,31 @@ class Membership:
     def _recovered_at_last(self, now_ns: int) -> list[Action]:
         """A recovery that resumed from the last step ends when all its members have left: no commit follows."""
         recovery = self._recovery
-        if recovery is None or not recovery.formed_ns:
+        if self._resumed is None and (recovery is None or not recovery.formed_ns):
             return []
-        left = all(self.ranks[rank].has_left(self.trainer) for rank in self.members)
-        return self._recovered(recovery, None, now_ns) if left else []
+        if not all(self.ranks[rank].has_left(self.trainer) for rank in self.members):
+            return []
+        return [*(self._recovered(recovery, None, now_ns) if recovery else []), *self._report(now_ns)]
 
     def _recovered(self, recovery: Recovery, step: int | None, committed_ns: int) -> list[Action]:
         self._recovery, self._by_hand = None, ()
+        self._resumed = Resumed(recovery, self.generation, step, committed_ns)
+        return [] if self._verifier.pending else self._report(committed_ns)
+
+    def _report(self, now_ns: int) -> list[Action]:
+        """Report the recovery that waits for its comparison, if there is one, with what is known by now."""
+        resumed, self._resumed = self._resumed, None
+        if resumed is None:
+            return []
+        recovery, verifier = resumed.recovery, self._verifier
+        if self.together:
+            self.exactness.heard(recovery.compared(verifier.verified, verifier.difference))
+            self.exactness.differed |= verifier.difference is not None
         self.recoveries += not recovery.planned
-        self.exactness.recovered(recovery.inexact)
-        event, line = recovery.ended(self.generation, step, committed_ns)
+        self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
+        event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
+        if self.together:
+            event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
         return [Record(event), Announce(line)]
 
     def status(self) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from holdfast.proto.messages import (
     Beat,
     Committed,
     Fence,
+    Fingerprint,
     Form,
     Goodbye,
     Hello,
@@ -447,7 +448,10 @@ def heed_rank(
         case Goodbye(_, step, ledger):
             return job.on_goodbye(now_ns, rank, incarnation, step, ledger)
         case Holds():
-            return job.on_holds(rank, message)
+            actions = job.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
+            return [*actions, *job.on_holds(rank, message)]
+        case Fingerprint():
+            return job.on_fingerprint(now_ns, rank, message)
     return []
 
 

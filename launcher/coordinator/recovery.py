@@ -17,6 +17,7 @@ from holdfast.proto.recovery.decide import Resume
 
 from .exactness import Formation, InexactRank
 from .partitioner import Division
+from .verification import Difference
 
 
 def span_ms(start_ns: int, end_ns: int) -> float:
@@ -42,6 +43,31 @@ class Recovery:
     """How many go on, if not all."""
     notes: dict[int, str] = field(default_factory=dict)
     """Rank -> how its state was made that is not exact."""
+    doubts: dict[int, str] = field(default_factory=dict)
+    """Rank -> why its steps may not be exact, unless they are verified."""
+    recomputed: list[int] | None = None
+    """Steps of a script that were recomputed with the same result; None where a Trainer owns the whole step."""
+    difference: Difference | None = None
+
+    @property
+    def outcome(self) -> str:
+        """One of "exact" (a Trainer's), "verified", "restored" and "differs"."""
+        if self.why_not_exact:
+            return "differs"
+        return "exact" if self.recomputed is None else "verified" if self.recomputed else "restored"
+
+    @property
+    def why_not_exact(self) -> str:
+        """Empty if no difference is known."""
+        return "; ".join(filter(None, (self.inexact.told, str(self.difference or ""))))
+
+    def _verdict(self) -> str:
+        if self.outcome == "restored":
+            return "restored: the protected state is back, and no step could be compared"
+        if self.outcome == "verified" and (steps := self.recomputed):
+            which = f"step {steps[0]} was" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]} were"
+            return f"verified: {which} recomputed with the same result"
+        return f"NOT exact: {self.why_not_exact}" if self.why_not_exact else "exact"
 
     @property
     def planned(self) -> bool:
@@ -69,12 +95,23 @@ class Recovery:
         for one in restored.sources:
             ranks, nbytes, pieces = self.sources.get(one.rung, (0, 0, 0))
             self.sources[one.rung] = ranks + 1, nbytes + one.nbytes, pieces + one.pieces
+        if restored.doubt:
+            self.doubts[rank] = restored.doubt
         if not restored.note:
             return
         self.notes[rank] = restored.note
         if rank not in self.inexact.ranks:  # its source was exact: it found only then that other data comes
             lossy = {**self.inexact.ranks, rank: InexactRank(restored.note, {"rung": "data", "stage": ""})}
             self.inexact = Formation(lossy, self.inexact.since or restored.inexact_since)
+
+    def compared(self, verified: list[int], difference: Difference | None) -> int:
+        """The comparison of a script's steps is over. Returns the first step that is not exact by it; 0 for none."""
+        self.recomputed, self.difference = list(verified), difference
+        if verified and difference is None:
+            return 0
+        for rank, doubt in self.doubts.items():
+            self.heard(rank, Restored(0, self.resume_step, note=doubt, inexact_since=self.resume_step + 1))
+        return difference.step if difference is not None else (self.resume_step + 1) * bool(self.doubts)
 
     def ended(self, generation: int, step: int | None, committed_ns: int) -> tuple[dict[str, object], str]:
         """The event record and the operator's line. `step`: the first one committed since; None: none was left."""
@@ -92,7 +129,8 @@ class Recovery:
             "resume_step": self.resume_step,
             "step_before": self.step_before,
             "first_step": step,
-            "exact": not self.inexact.told,
+            "exact": not self.why_not_exact,
+            "outcome": self.outcome,
             "sources": {
                 rung: {"ranks": ranks, "bytes": size, "pieces": pieces}
                 for rung, (ranks, size, pieces) in sorted(self.sources.items())
@@ -105,6 +143,10 @@ class Recovery:
                 str(rank): {**lossy.facts, "how": self.notes.get(rank, "")}
                 for rank, lossy in self.inexact.ranks.items()
             }
+        if self.recomputed is not None:
+            event["verified_steps"] = self.recomputed
+        if self.difference is not None:
+            event["differs"] = self.difference.fields()
         lost = "; ".join(map(_told, self.causes)) or "unknown"
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
@@ -113,9 +155,19 @@ class Recovery:
             f"{f'{self.ranks}; ' if self.ranks else ''}resumed from step {self.resume_step}"
             f"{' (a checkpoint on disk)' if 'disk' in self.sources else ''}, "
             f"{f'step {step} committed' if step is not None else 'which was the last'}; "
-            f"{f'NOT exact: {self.inexact.told}' if self.inexact.told else 'exact'}"
+            f"{self._verdict()}"
         )
         return event, line
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """A recovery whose first step is committed. A script's is reported when its recomputed steps are compared."""
+
+    recovery: Recovery
+    generation: int
+    step: int | None
+    committed_ns: int
 
 
 def _told(cause: Mapping[str, object]) -> str:

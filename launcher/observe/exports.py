@@ -78,6 +78,7 @@ class _Trace:
         for outage in self._model.outages:
             edges = [max(free, outage.time - sum(outage.spans[i:])) for i in range(len(SPANS) + 1)]
             facts = {"kind": outage.kind, "resume_step": outage.resume_step, "exact": outage.exact}
+            facts["outcome"] = outage.outcome
             yield self._slice(outage.cause, OUTAGES, edges[0], edges[-1], facts)
             for span, start, end in zip(SPANS, edges, edges[1:], strict=False):
                 yield self._slice(span, OUTAGES, start, end, {})

@@ -83,6 +83,13 @@ class Outage:
     spans: tuple[float, ...]
     sources: tuple[str, ...]
     exact: bool
+    outcome: str = ""
+    """As in the event record; empty in records of releases that had none."""
+
+    @property
+    def verdict(self) -> str:
+        """In a word or two: "exact", "verified", "restored" or "NOT exact"."""
+        return (self.outcome or "exact") if self.exact else "NOT exact"
 
     @property
     def planned(self) -> bool:
@@ -187,6 +194,8 @@ class RunModel:
         self._fenced = 0
         self.inexact: dict[int, int] = {}
         """Trainer -> its first step that was not exact."""
+        self.outcomes: set[str] = set()
+        """Of all recoveries, and of a start from a checkpoint."""
         self.stop_reason = ""
         self.from_start = False
         """Whether the event record has the job's beginning."""
@@ -258,6 +267,7 @@ class RunModel:
                 self._recovered(time, trainer, event)
             case "inexact":
                 self.inexact.setdefault(trainer, int(event["since"]))
+                self._differs(time, event)
             case "straggler":
                 slow = f"rank {event['rank']} on {event['host']} takes {event['slowdown']} times as long as expected"
                 self.log.append(LogLine(time, "straggler", slow))
@@ -271,6 +281,7 @@ class RunModel:
 
     def _formed(self, time: float, trainer: int, event: Fields) -> None:
         self.generation, step = int(event["generation"]), int(event["resume_step"])
+        self.outcomes.add(str(event.get("outcome", "")))
         if event.get("inexact_since"):
             self.inexact[trainer] = int(event["inexact_since"])
         elif step < self.inexact.get(trainer, 0):
@@ -298,7 +309,7 @@ class RunModel:
         causes = sorted(event["causes"], key=lambda cause: bool(cause.get("planned"))) or [{"reason": "unknown"}]
         more = f" and {len(causes) - 3} more" if len(causes) > 3 else ""
         outage = Outage(
-            time,
+            time - float(event.get("verify_ms", 0)) / 1e3,
             int(event["generation"]),
             trainer,
             int(event["resume_step"]),
@@ -307,10 +318,20 @@ class RunModel:
             tuple(float(event[f"{span}_ms"]) / 1e3 for span in SPANS),
             tuple(map(str, event["sources"])),
             bool(event["exact"]),
+            str(event.get("outcome", "")),
         )
         self.outages.append(outage)
+        self.outcomes.add(outage.outcome)
+        self._differs(time, event)
         if not outage.exact:
-            self.inexact.setdefault(trainer, outage.resume_step + 1)
+            only_found = "differs" in event and "inexact" not in event
+            self.inexact.setdefault(trainer, int(event["differs"]["step"]) if only_found else outage.resume_step + 1)
+
+    def _differs(self, time: float, event: Fields) -> None:
+        if found := event.get("differs"):
+            parts = ", ".join(map(str, found["parts"]))
+            text = f"step {found['step']}, rank {found['rank']}: {parts}; likely cause: {found['cause']}"
+            self.log.append(LogLine(time, "differs", text))
 
     def _protection(self, kind: str, time: float, event: Fields) -> None:
         match kind:

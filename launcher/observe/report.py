@@ -22,7 +22,7 @@ from holdfast.proto.errors import ConfigError
 
 from .model import KEPT, SPANS, Lane, RunModel
 from .records import EVENTS, replacing
-from .summary import counted, duration, number, summarize
+from .summary import counted, duration, number, summarize, verdicts
 
 LANES: Final = 64
 HOST_LANES: Final = 16
@@ -44,7 +44,7 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(folder), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
     )
-    templates.filters |= {"duration": duration, "number": number, "counted": counted}
+    templates.filters |= {"duration": duration, "number": number, "counted": counted, "verdicts": verdicts}
     page = templates.get_template("report.html").render(
         runs=[_tables(model, now) for model in models],
         figures=[_figures(model) for model in models],

@@ -245,7 +245,7 @@ def _recoveries(model: RunModel, summary: RunSummary, width: int, height: int) -
             line(("↻ ", BLUE) if one.planned else ("✗ ", RED), one.cause),
             line((duration(one.seconds), "bold")),
             _span_bar(one, per_s),
-            line(("exact", GREEN) if one.exact else ("NOT exact", RED)),
+            line((one.verdict, GREY if one.verdict == "restored" else GREEN if one.exact else RED)),
         )
     times = "".join(f"  {name} {duration(value)}" for name, value in summary.spans_s.get("total", {}).items())
     legend = Text(" ").join(line((f"■ {span}", style)) for span, style in zip(SPANS, SPAN_STYLES, strict=True))

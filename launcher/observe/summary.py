@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
@@ -11,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from .goodput import USEFUL, time_spent
-from .model import SPANS, RunModel
+from .model import SPANS, Outage, RunModel
 
 LIVE: Final = ("starting", "running", "recovering")
 NONE: Final = "\N{EN DASH}"
@@ -40,13 +41,17 @@ class RunSummary:
     inexact_since: int | None
     checkpoints: int
     gaps: list[str]
+    verification: str = ""
+    """The weakest outcome of a script's recoveries, "restored" or "verified"; empty if it had none."""
 
     @property
     def exactness(self) -> str:
         """In words."""
         if self.exact is None:
             return "exactness unknown"
-        return "exact" if self.exact else f"NOT exact since step {self.inexact_since:,}"
+        if not self.exact:
+            return f"NOT exact since step {self.inexact_since:,}"
+        return {"restored": "restored, not compared", "verified": "verified"}.get(self.verification, "exact")
 
 
 def summarize(model: RunModel, now: float) -> RunSummary:
@@ -84,7 +89,13 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         inexact_since=since,
         checkpoints=model.checkpoint_count,
         gaps=_gaps(model, outcome),
+        verification=next((one for one in ("restored", "verified") if one in model.outcomes), ""),
     )
+
+
+def verdicts(outages: Iterable[Outage]) -> str:
+    """How many ended in which way: "3 verified, 1 restored"."""
+    return ", ".join(f"{count:,} {verdict}" for verdict, count in Counter(one.verdict for one in outages).items())
 
 
 def _events_lag(model: RunModel) -> bool:

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class RankMessage(_message.Message):
     READY_FIELD_NUMBER: _ClassVar[int]
     WHERE_ARE_FIELD_NUMBER: _ClassVar[int]
     PACE_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
     address: Address
@@ -30,7 +31,8 @@ class RankMessage(_message.Message):
     ready: Ready
     where_are: WhereAre
     pace: Pace
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ...) -> None: ...
+    fingerprint: Fingerprint
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
 
 class HostSaid(_message.Message):
     __slots__ = ("said",)
@@ -281,20 +283,22 @@ class Fetched(_message.Message):
     def __init__(self, rung: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Restored(_message.Message):
-    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns")
+    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
     INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
     RESTORED_NS_FIELD_NUMBER: _ClassVar[int]
+    DOUBT_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     sources: _containers.RepeatedCompositeFieldContainer[Fetched]
     note: str
     inexact_since: int
     restored_ns: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ...) -> None: ...
+    doubt: str
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns")
@@ -357,8 +361,27 @@ class Goodbye(_message.Message):
     ledger: int
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., ledger: _Optional[int] = ...) -> None: ...
 
+class Fingerprint(_message.Message):
+    __slots__ = ("generation", "step", "parts", "peers")
+    class PartsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    step: int
+    parts: _containers.ScalarMap[str, int]
+    peers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class Holds(_message.Message):
-    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last")
+    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -367,6 +390,7 @@ class Holds(_message.Message):
     DUE_FIELD_NUMBER: _ClassVar[int]
     PROTECTED_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -375,7 +399,8 @@ class Holds(_message.Message):
     due: int
     protected: int
     last: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ...) -> None: ...
+    fingerprint: Fingerprint
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
 
 class RankOrder(_message.Message):
     __slots__ = ("fence", "form", "addresses", "keep")
@@ -474,7 +499,7 @@ class Addresses(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., values: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
 class Keep(_message.Message):
-    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due")
+    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -482,6 +507,8 @@ class Keep(_message.Message):
     PROTECTED_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     DUE_FIELD_NUMBER: _ClassVar[int]
+    INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_DIFFER_FIELD_NUMBER: _ClassVar[int]
     generation: int
     decided: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -489,7 +516,9 @@ class Keep(_message.Message):
     protected: int
     placement: int
     due: int
-    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ...) -> None: ...
+    inexact_since: int
+    replicas_differ: bool
+    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
     __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired")
@@ -949,16 +978,20 @@ class StageRow(_message.Message):
     def __init__(self, layers: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ..., microbatches: _Optional[_Iterable[int]] = ..., load: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class Exactness(_message.Message):
-    __slots__ = ("exact", "inexact_since", "inexact_recoveries", "last")
+    __slots__ = ("exact", "inexact_since", "inexact_recoveries", "last", "verified_recoveries", "unverified_recoveries")
     EXACT_FIELD_NUMBER: _ClassVar[int]
     INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
     INEXACT_RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_RECOVERIES_FIELD_NUMBER: _ClassVar[int]
+    UNVERIFIED_RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     exact: bool
     inexact_since: int
     inexact_recoveries: int
     last: str
-    def __init__(self, exact: _Optional[bool] = ..., inexact_since: _Optional[int] = ..., inexact_recoveries: _Optional[int] = ..., last: _Optional[str] = ...) -> None: ...
+    verified_recoveries: int
+    unverified_recoveries: int
+    def __init__(self, exact: _Optional[bool] = ..., inexact_since: _Optional[int] = ..., inexact_recoveries: _Optional[int] = ..., last: _Optional[str] = ..., verified_recoveries: _Optional[int] = ..., unverified_recoveries: _Optional[int] = ...) -> None: ...
 
 class RankRow(_message.Message):
     __slots__ = ("rank", "incarnation", "pid", "host", "alive", "connected", "finished", "joined")

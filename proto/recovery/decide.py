@@ -22,7 +22,7 @@ either kept by all or redone by all. Nothing here reads a clock or a socket. Inv
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 
 from ..ids import NO_STEP
@@ -124,3 +124,14 @@ def decide_resume(
             return Resume(step, sources=choose_sources(reports, step, reachable, solo=solo))
     newest = max(steps)
     return Impossible(newest, ranks_without_source(reports, newest, reachable, solo=solo))
+
+
+def decide_before(step: int, reports: Sequence[Join], partition: int, reachable: Reachable) -> Resume | None:
+    """The newest snapshot before `step` that every rank can reach under that partition; None if there is none."""
+
+    def older(held: Reachable) -> dict[int, frozenset[int]]:
+        return {slot: frozenset(one for one in steps if one < step) for slot, steps in held.items()}
+
+    reports = [replace(one, live_step=NO_STEP, held=older(one.under(partition)), disk=frozenset()) for one in reports]
+    decision = decide_resume(reports, older(reachable))
+    return decision if isinstance(decision, Resume) and not decision.fresh else None

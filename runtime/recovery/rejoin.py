@@ -29,6 +29,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
 from holdfast.proto.messages import (
     Committed,
+    Fingerprint,
     Form,
     Holds,
     Join,
@@ -248,8 +249,8 @@ class Session:
             self.generation, self._asks = self._member.next_trainer(self.trainer), True
         self._seat.training, self._member.interrupt, self._member.on_keep = self, self._interrupt, self._on_keep
 
-    def holds(self, holds: Holds) -> None:
-        """Tell what this rank holds, where no barrier does. Never waits."""
+    def holds(self, holds: Holds | Fingerprint) -> None:
+        """Tell what this rank holds or has computed, where no barrier does. Never waits."""
         if self._member is not None:
             self._member.say(holds)
 
@@ -273,6 +274,14 @@ class Session:
         log.warning("%s", note)
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
+
+    def doubt(self, step: int, why: str) -> None:
+        """As inexact(), unless the steps that are recomputed after `step` turn out to be the same."""
+        if self._member is None:
+            log.warning("%s", why)
+        else:
+            log.info("%s", why)
+            self._member.restored(Restored(self.generation, step, doubt=why))
 
     def done(self, over: bool = True) -> None:
         """All steps are done: what the script does now may take as long as it likes. `over` False: others follow."""

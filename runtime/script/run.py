@@ -26,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, HeldBefore, Join, Participant, Restored, Source
+from holdfast.proto.messages import Form, HeldBefore, Join, Keep, Participant, Restored, Source
 
 from .. import rng
 from ..comm.group import Group
@@ -51,6 +51,7 @@ FEW_MODULES: Final = 100
 ALONE: Final = "nothing keeps the state of this process: start the script with `holdfast run`"
 UNCOMMITTED: Final = 100
 """Updates after which a loop that has not committed any step is taken for one that never will."""
+Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
 
 
@@ -76,7 +77,7 @@ class Protected:
         self._at_first: dict[str, Any] = {}  # `memory` as the loop began
         self._uncommitted = 0
         self._ranks_before = 0  # world size of the state that was loaded
-        self._inexact_since = 0  # first step after the job changed its size; 0: it never did
+        self._inexact_since = 0  # first step that is known to differ from an unbroken run's; 0: none
         self._within: int | None = None
         """The epoch that the loop over epochs() is in."""
         self._last = 0
@@ -109,13 +110,18 @@ class Protected:
             self._memory = Memory(state, self._snapshots, session)
             self._checkpoints = Checkpoints(state, session)
             self._hook(list(objects.values()))
-            session.on_keep(self._snapshots.kept)
+            session.on_keep(self._kept)
             if others is not None:
                 others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
             session.begin()
             self._join(built)
         except ConfigError as error:
             session.refuse(error)
+
+    def _kept(self, keep: Keep) -> None:
+        """The coordinator's answer to a snapshot (any thread). What it found goes into checkpoints with the state."""
+        self._inexact_since = self._inexact_since or keep.inexact_since
+        self._snapshots.kept(keep)
 
     def _hook(self, objects: list[Any]) -> None:
         """Hear of updates and wrappers, and keep torch from doing in a process' first steps what it does not later."""
@@ -157,7 +163,7 @@ class Protected:
     def _until(self, loader: Iterable[Any], until: int) -> Iterator[tuple[int, Any]]:
         batches = self.reads(lambda: Batches(loader))
         for step in self.steps(until):
-            yield step, self._session.guarded(lambda: next(batches))
+            yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
 
     def epochs(self, until: int) -> Iterator[int]:
         """The number of each epoch that is not over, up to `until` in all; batches(loader) gives what is left of it.
@@ -188,7 +194,7 @@ class Protected:
         self._begins()
         while (batch := self._session.guarded(batches.within)) is not END:
             for step in self._one():
-                yield step, batch
+                yield step, self.note_batch(batch)
         if self._first:
             self.say(f"epoch {self._within} has no batch left: of its loop's variables only run.memory is there")
         if self._within + 1 < self._last:
@@ -212,8 +218,13 @@ class Protected:
                 self._position["own"] = None  # of another share of the data
             self._session.guarded(lambda: batches.load_state_dict(self._position))
             if batches.exact:
-                self.inexact(f"other data may come after step {self.step}: {batches.exact}")
+                self._session.doubt(self.step, f"other data may come after step {self.step}: {batches.exact}")
         return batches
+
+    def note_batch(self, batch: Batch) -> Batch:
+        """Include a batch of the current step in the step's fingerprint, and return it."""
+        self._snapshots.reporter.note_batch(batch)
+        return batch
 
     def inexact(self, why: str) -> None:
         """Have the log and the event record say that what follows the restored step may differ from an unbroken run."""

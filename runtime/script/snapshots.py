@@ -27,6 +27,7 @@ from ..buffers import CopyJob
 from ..device import Device
 from ..recovery.rejoin import Session
 from ..snapshot import Snapshots
+from .reporter import Reporter
 from .state import ScriptState
 
 log = logging.getLogger(__name__)
@@ -64,16 +65,23 @@ class ScriptSnapshots(Snapshots):
         self._state = owner
         self._watched: CopyJob | None = None
         self._spared: CopyJob | None = None  # the waiting job, if a spare buffer has taken it
-        self._told = tell
+        self.reporter = Reporter(owner, session, device, tell)
+        self._superseded: list[int] = []  # halves with steps that this generation recomputes
         self._keep = Keep()
         self._late = False  # a decision did not come soon: none is waited for until one has come
 
     def begin(self, step: int, *, must: bool = False) -> None:
         """Copy the state after `step` once a half is free for it, unless it changes before. Never waits."""
-        if not self.enabled or (step % self.every and not must):
+        if not self.enabled:
             return
-        self._told(self._holds(step - 1))
-        self._watched = job = replace(self._job(step), changed=self._state.watch().changed)
+        if step % self.every and not must:
+            self.reporter.updated(step)
+            return
+        if self._keep.replicas_differ:
+            self._state.keep_separately()
+        job = self._job(step)
+        self.reporter.snapshotted(self._holds(step - 1), job.entries)
+        self._watched = job = replace(job, changed=self._state.watch().changed)
         with self._gate:
             self._put_off(job)
             self._go_on()
@@ -95,6 +103,8 @@ class ScriptSnapshots(Snapshots):
             self._gate.notify_all()
 
     def _go_on(self) -> None:
+        if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
+            self._leave_out()  # shares of different states would restore none of them
         steps = {half: step for half, step in enumerate(self.steps()) if half != self._former}
         half = free_half(steps, self._keep) if self._waiting is not None else None
         if self._waiting is not None and half is not None:
@@ -119,7 +129,7 @@ class ScriptSnapshots(Snapshots):
                 before, waiting = self._keep, self._waiting
             if waiting is None:
                 self.whole()
-            self._told(self._holds(step if waiting is None else waiting.step - 1, last=True))
+            self.reporter.holds(self._holds(step if waiting is None else waiting.step - 1, last=True))
             with self._gate:
                 while self._keep is before and (left_s := until - time.monotonic()) > 0:
                     self._gate.wait(left_s)
@@ -134,6 +144,10 @@ class ScriptSnapshots(Snapshots):
         """The state is about to change: wait for the copy of it, or leave it out if that does not begin soon."""
         until = time.monotonic() + SOON_S
         with self._gate:
+            # If a recomputed step differs, some ranks must not hold its first version and others its second.
+            while self._superseded:
+                if self._steps[half := self._superseded.pop()] == NO_STEP and self.whole(0):
+                    self._discard(half)
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
                 self._gate.wait(POLL_S)  # parity and the saver tell by pages in memory, and wake nobody
                 self._late = self._waiting is not None and time.monotonic() > until
@@ -162,6 +176,7 @@ class ScriptSnapshots(Snapshots):
             self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, before)), None)
         self._prepare(step)
         with self._gate:
+            self._superseded = [half for half, held in self._steps.items() if held > step]
             self._steps = {half: held if held <= step else NO_STEP for half, held in self._steps.items()}
             self._keep = Keep(decided=step, steps=frozenset({step}))
 

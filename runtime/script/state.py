@@ -104,6 +104,7 @@ class ScriptState:
         self._moving: set[str] = set()
         self._early: set[str] = set()
         self._thawed = False
+        self._separate = False  # whether the replicas were seen to differ
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         self._list()
@@ -222,7 +223,8 @@ class ScriptState:
             if not wrapper.parameters_to_ignore and not getattr(wrapper, "_comm_hooks", ()):
                 ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
                 replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
-        if self._named.buffers or self._moving or self._thawed or not all(map(is_torchs, self._trainers.values())):
+        differ = self._named.buffers or self._moving or self._thawed or self._separate
+        if differ or not all(map(is_torchs, self._trainers.values())):
             return alone
         found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self._parameters.values()}
         return found.pop() if len(found) == 1 else alone
@@ -260,6 +262,22 @@ class ScriptState:
             if (buffer := place.get()) is not None
         ]
         return self._entries + buffers
+
+    @property
+    def listed(self) -> list[Entry]:
+        """The weights and optimizer state as of the last entries(): the same list while they are the same tensors."""
+        return self._entries
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """Of all optimizers."""
+        return [group for optimizer in self._trainers.values() for group in optimizer.param_groups]
+
+    def keep_separately(self) -> None:
+        """The replicas differ, as they do between two averagings of local SGD: stop sharing their snapshots."""
+        if not self._separate:
+            self._separate = True
+            self._settle()
 
     def _listed(self) -> bool:
         """Whether the list of entries is of what is there now."""
@@ -354,6 +372,7 @@ class ScriptState:
             "grown": counts if (counts := self._group_counts()) != self._first_groups else [],
             "config": self._named.config,
             "early": sorted(self._early),
+            "separate": self._separate,
         }
 
     def _ranks(self) -> dict[str, list[int]]:
@@ -408,6 +427,8 @@ class ScriptState:
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
         if early := metadata.get("early"):
             self.copy_early(early)
+        if metadata.get("separate"):
+            self.keep_separately()
         self.step, self.born = step, origin["generation"]
 
     def set_attributes(self) -> list[str]:

@@ -1,0 +1,133 @@
+"""Verifies a script's recovery: compares the steps that are recomputed with what the lost processes computed. Pure.
+
+Ranks send a fingerprint of each step. After a restart, a step that was recorded before is compared when it arrives
+again. If the newest snapshot would leave no such step, the job resumes from the snapshot before it.
+
+A rank sends the fingerprint of step s+1 in the message that allows the snapshot before s to be overwritten. So the
+record normally reaches one step further than the oldest snapshot. It is lost with the coordinator; the recovery is then
+reported as restored, not as verified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.proto.fingerprint import COMPARED_STEPS, OPTIMIZER_STATE, WEIGHTS, likely_cause
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Fingerprint
+
+RECORDED_STEPS: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """The first step after a restart that is not what an unbroken run computes."""
+
+    step: int
+    rank: int
+    parts: tuple[str, ...]
+    cause: str
+
+    def __str__(self) -> str:
+        return (
+            f"step {self.step} differs from its first computation (rank {self.rank}: {', '.join(self.parts)}); "
+            f"likely cause: {self.cause}. `holdfast check` can name it"
+        )
+
+    def fields(self) -> dict[str, object]:
+        """For the event record."""
+        return {"step": self.step, "rank": self.rank, "parts": list(self.parts), "cause": self.cause}
+
+
+class Verifier:
+    """The fingerprints of a job's newest steps, and their comparison in the current generation."""
+
+    def __init__(self) -> None:
+        self.difference: Difference | None = None
+        """The first one of this generation."""
+        self.verified: list[int] = []
+        """Steps that every rank has recomputed with the same result in this generation."""
+        self.safe_step = NO_STEP
+        """The ranks have been promised that no failure takes them back before this step."""
+        self.replicas_differ = False
+        """Whether ranks that share their snapshots have had different states."""
+        self._record: dict[int, dict[int, Fingerprint]] = {}
+        self._mixed: set[int] = set()  # steps whose snapshot would combine shares of different states
+        self._ranks = 0
+        self._awaited: dict[int, int] = {}  # step -> ranks that have not recomputed it yet
+        self._redone = NO_STEP  # the newest step that was recomputed only to verify it
+
+    @property
+    def pending(self) -> bool:
+        """Whether the outcome of this generation's recovery is still open."""
+        return bool(self._awaited) and self.difference is None
+
+    def wants_earlier(self, newest: int) -> bool:
+        """Whether to resume before `newest`. A step is given up only once, so that frequent failures allow progress."""
+        return self._is_recorded(newest) and newest > self._redone and not self._comparable(newest)
+
+    def accepts(self, earlier: int) -> bool:
+        """Whether resuming from `earlier` keeps the promises made to the ranks, and leads to a comparison."""
+        return earlier >= max(1, self.safe_step) and earlier not in self._mixed and bool(self._comparable(earlier))
+
+    def formed(self, ranks: Collection[int], step: int, newest: int) -> None:
+        """A generation of these ranks resumes from `step`; `newest` is the step that it could have resumed from."""
+        if len(ranks) != self._ranks or not step:
+            self._record, self._mixed = {}, self._mixed & {step}
+        self._ranks, self.verified, self.difference = len(ranks), [], None
+        self._redone = newest if step < newest else self._redone
+        self._awaited = dict.fromkeys(self._comparable(step)[:COMPARED_STEPS], len(ranks))
+        if step in self._mixed:
+            cause = "the replicas differed when this step's snapshot was made, of which each had kept only a share"
+            self.difference = Difference(step, 0, (WEIGHTS,), cause)
+
+    def heard(self, rank: int, new: Fingerprint) -> Difference | None:
+        """Record a fingerprint of the current generation. Returns the difference, if this is the first to show one."""
+        recorded = self._record.setdefault(new.step, {})
+        old, recorded[rank] = recorded.get(rank), new
+        if len(self._record) > RECORDED_STEPS:
+            del self._record[min(self._record)]
+        self._compare_replicas(new, recorded)
+        if old is None or old.generation == new.generation or self.difference is not None:
+            return None
+        if parts := sorted(part for part, digest in new.parts.items() if old.parts.get(part, digest) != digest):
+            self.difference = Difference(new.step, rank, tuple(parts), likely_cause(parts))
+            self._forget_before(new.generation)
+            return self.difference
+        if new.step in self._awaited:
+            self._awaited[new.step] -= 1
+            if not self._awaited[new.step]:
+                del self._awaited[new.step]
+                self.verified += [new.step] if self._shows_update(new.step) else []
+        return None
+
+    def _is_recorded(self, step: int) -> bool:
+        return len(self._record.get(step, ())) == self._ranks > 0
+
+    def _comparable(self, resume_step: int) -> list[int]:
+        return [step for step in sorted(self._record) if step > resume_step and self._is_recorded(step)]
+
+    def _shows_update(self, step: int) -> bool:
+        """Equal fingerprints prove nothing if the samples missed the update, as they may for a sparse embedding."""
+        before = self._record.get(max((one for one in self._record if one < step), default=NO_STEP), {})
+        return any(
+            rank not in before or before[rank].parts.get(WEIGHTS) != now.parts.get(WEIGHTS)
+            for rank, now in self._record.get(step, {}).items()
+        )
+
+    def _forget_before(self, generation: int) -> None:
+        """The job now follows another history, with which earlier fingerprints cannot be compared."""
+        for recorded in self._record.values():
+            for rank in [rank for rank, one in recorded.items() if one.generation < generation]:
+                del recorded[rank]
+
+    def _compare_replicas(self, new: Fingerprint, recorded: dict[int, Fingerprint]) -> None:
+        for peer in new.peers:
+            other = recorded.get(peer)
+            if other is None or other.generation != new.generation:
+                continue
+            if any(new.parts.get(part) != other.parts.get(part) for part in (WEIGHTS, OPTIMIZER_STATE)):
+                self.replicas_differ = True
+                self._mixed = {new.step, *(step for step in self._mixed if step in self._record)}

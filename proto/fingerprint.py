@@ -1,0 +1,33 @@
+"""The parts of a step's fingerprint, and what a difference in them suggests. Pure.
+
+Ranks take fingerprints (runtime/script/fingerprints.py) and the coordinator compares them (verification.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+BATCH: Final = "batch"
+WEIGHTS: Final = "weights"
+BUFFERS: Final = "buffers"
+OPTIMIZER_STATE: Final = "optimizer state"
+OPTIMIZER_SETTINGS: Final = "optimizer settings"
+GENERATORS: Final = "random generators"
+COMPARED_STEPS: Final = 4
+"""So many updates after each snapshot get a fingerprint, and a recovery is reported after at most so many."""
+
+_CAUSES: Final = {
+    BATCH: "the loader gave other data, so its position or one of its random generators is not protected",
+    OPTIMIZER_SETTINGS: "a scheduler, or a counter that sets the learning rate, is not protected",
+    GENERATORS: "the step drew other random numbers, for example to refill a buffer that is not protected",
+}
+"""From the start of a step to its end: an earlier difference explains the later ones."""
+
+
+def likely_cause(parts: Collection[str]) -> str:
+    """Why a recomputed step may differ in these parts of its fingerprint."""
+    for part, cause in _CAUSES.items():
+        if part in parts:
+            return cause
+    return "the step depends on state that is not protected, or on a nondeterministic operation"
