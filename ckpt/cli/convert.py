@@ -2,7 +2,7 @@
 
     convert   into our format, or what --to says           the universal form: resume anywhere
     reshard   --to is required: a framework's own files    its ordinary loader reads them
-    export    a Hugging Face folder; weights only          transformers, vLLM and others load it
+    export    a Hugging Face or PEFT folder; weights only  transformers, vLLM and others load it
 
 Losses are listed and refused unless --allow-lossy. The optimizer is what export leaves out by its name.
 """
@@ -13,6 +13,7 @@ import argparse
 from pathlib import Path
 from typing import Any, Final
 
+from ..formats.configs import adapter_config, is_peft_model
 from ..universal.read import Reader
 from ..universal.tools.plan import Wanted
 from ..universal.view import View
@@ -27,12 +28,15 @@ targets of --to:
   deepspeed:zero1|zero2|zero3,dp=N  DeepSpeed's native files for N data-parallel ranks; ,tp=M: times M tensor-parallel
   deepspeed-universal               DeepSpeed's universal folder, for load_universal
   dcp:dp=N   fsdp2:dp=N             PyTorch distributed checkpoint
-  hf[:dtype=BF16]                   Hugging Face folder: weights only
+  hf[:dtype=BF16]                   Hugging Face folder: weights and companion files
+  peft[:dtype=BF16]                 PEFT adapter folder
+  trainer   accelerate   lightning  what that framework resumes from
   torch                             one file of torch.save"""
 
 EXAMPLES: Final = {
     "convert": f"""\
   holdfast ckpt convert checkpoints/global_step100 step-100
+  holdfast ckpt convert step-100 output/checkpoint-100 --to trainer
   holdfast ckpt convert big-run out --max-memory 256M --jobs 4 --resume
   holdfast ckpt convert hf-model out --to dcp:dp=8 --layout llama-torchtitan --set heads=32 --set kv_heads=8
   holdfast ckpt convert run/step-00000100 model.pt --to torch --allow-lossy
@@ -63,6 +67,11 @@ def add(parser: Parser) -> None:
         parser.add_argument(
             "--to", required=parser.verb == "reshard", default="holdfast", metavar="TARGET", help="see below"
         )
+        parser.add_argument(
+            "--param-names",
+            metavar="FILE",
+            help="parameter names in the optimizer's order, for states that the checkpoint only numbers",
+        )
     add_layout(parser)
     add_writing(parser)
 
@@ -72,6 +81,8 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
     # Our own format keeps the layer numbers, without which a Trainer cannot resume.
     with open_reader(arguments, arguments.source, model_names=spec != transfer.OURS) as reader:
+        if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
+            spec = "peft"
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
         job = transfer.Transfer(target=Path(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)

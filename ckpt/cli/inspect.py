@@ -9,7 +9,8 @@ import argparse
 from collections import Counter
 from typing import Any, Final
 
-from ..universal.account import notes_of
+from ..universal.account import framework_of, notes_of
+from ..universal.inventory import fates
 from ..universal.manifest import facts_of
 from ..universal.model import Checkpoint, TensorState
 from ..universal.tools.verify import digested
@@ -56,6 +57,7 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
         kinds[tensor.state, tensor.dtype] += tensor.nbytes
         counts[tensor.state, tensor.dtype] += 1
     steps = Counter(checkpoint.steps.values())
+    copies = [span.file for span in checkpoint.opaque.values()]
     value: dict[str, Any] = {
         "format": checkpoint.format,
         "id": checkpoint.id,
@@ -63,7 +65,7 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
         "digests": digested(checkpoint),
         "parameters": parameters(checkpoint),
         "bytes": checkpoint.nbytes,
-        "files": len({*checkpoint.by_file(), *checkpoint.files, *checkpoint.own_files}),
+        "files": len({*checkpoint.by_file(), *checkpoint.files, *checkpoint.own_files, *copies}),
         "states": [
             {"state": state, "dtype": dtype, "tensors": counts[state, dtype], "bytes": nbytes}
             for (state, dtype), nbytes in sorted(kinds.items())
@@ -75,10 +77,19 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
         "source": checkpoint.metadata.get("source", {}),
         "metadata": sorted(checkpoint.metadata),
         "opaque": {name: span.nbytes for name, span in checkpoint.opaque.items()},
+        "file_fates": fates(checkpoint),
+        "skipped": dict(checkpoint.skipped),
+        "progress": _progress(checkpoint),
     }
     if tensors:
         value["tensors"] = [_tensor(tensor) for tensor in checkpoint.states.values()]
     return value
+
+
+def _progress(checkpoint: Checkpoint) -> dict[str, Any]:
+    """The step and the metrics that a framework recorded."""
+    topic = checkpoint.metadata.get("trainer") if framework_of(checkpoint) else None
+    return {key: item for key, item in topic.items() if key != "last_logged"} if isinstance(topic, dict) else {}
 
 
 def _tensor(tensor: TensorState) -> dict[str, Any]:
@@ -114,7 +125,10 @@ def lines(checkpoint: Checkpoint, value: dict[str, Any], *, tensors: bool) -> li
     if checkpoint.completeness:
         out += ["", "kept: " + ", ".join(f"{topic} {kept}" for topic, kept in sorted(checkpoint.completeness.items()))]
     if checkpoint.opaque:
-        out.append("opaque: " + ", ".join(f"{name} ({human(n)})" for name, n in value["opaque"].items()))
+        out.append("other files: " + ", ".join(f"{name} ({human(n)})" for name, n in value["opaque"].items()))
+    out += [f"left out: {name} ({why})" for name, why in checkpoint.skipped.items()]
+    if value["progress"]:
+        out.append("trainer: " + " ".join(f"{key}={item}" for key, item in value["progress"].items()))
     out += [f"note: {note}" for note in notes_of(checkpoint)]
     if tensors:
         rows = [

@@ -8,10 +8,16 @@ The readers of foreign formats are imported only if the path is not ours. Opens 
 from __future__ import annotations
 
 import argparse
+import contextlib
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ..universal.errors import UsageError
+from holdfast.proto.inputs.text import read_text
+from holdfast.proto.inputs.values import parse_path
+
+from ..universal.errors import CheckpointError, UsageError
+from ..universal.inventory import with_files, with_neighbours
 from ..universal.latest import ITERATION, POINTER, committed, read_latest, read_pointer
 from ..universal.model import Checkpoint, safe_path
 from ..universal.model_names import under_model_names
@@ -54,6 +60,52 @@ def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
     return open_any(path)
 
 
+def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
+    """Add the files under `path` that no reader lists: those put there after a manifest, or beside a pointer."""
+    if not path.is_dir():
+        return checkpoint
+    if checkpoint.home is not None:
+        # An adopted file has its folder as root, but the other files there are no part of it.
+        whole = checkpoint.root.resolve().is_relative_to(path.resolve())
+        if not (whole or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
+            return checkpoint
+        checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint.root)))
+    elif not checkpoint.foreign:
+        checkpoint = with_files(checkpoint)
+    if checkpoint.root.resolve().parent == path.resolve():
+        checkpoint = with_neighbours(checkpoint, path, copy=checkpoint.foreign)
+    return _described(checkpoint) if checkpoint.foreign else checkpoint
+
+
+def _parsed_by_reader(root: Path) -> tuple[str, ...]:
+    """The indexes and configs of an adopted folder, whose content is in its manifest."""
+    with contextlib.suppress(CheckpointError):
+        return open_path(root, adopted=False).parsed
+    return ()
+
+
+def _described(checkpoint: Checkpoint) -> Checkpoint:
+    """Read the configs and the metrics that transformers saves beside the files of DeepSpeed or DCP."""
+    from ..formats.configs import ADAPTER_CONFIG, MODEL_CONFIG, read_json
+    from ..formats.frameworks.progress import trainer_progress
+
+    def value_of(name: str, key: str) -> dict[str, object]:
+        with contextlib.suppress(CheckpointError):  # a file of that name with another meaning is only copied
+            value = read_json(checkpoint.root, checkpoint.opaque[name].file) if name in checkpoint.opaque else None
+            return value if isinstance(value, dict) and key in value else {}
+        return {}
+
+    if not checkpoint.format.startswith(("deepspeed", "dcp")):
+        return checkpoint
+    progress = trainer_progress(value_of("trainer_state.json", "global_step"))
+    found = {
+        "model_config": checkpoint.metadata.get("model_config") or value_of(MODEL_CONFIG, "model_type"),
+        "adapter_config": checkpoint.metadata.get("adapter_config") or value_of(ADAPTER_CONFIG, "peft_type"),
+        "trainer": progress and {**progress, **(checkpoint.metadata.get("trainer") or {})},
+    }
+    return replace(checkpoint, metadata={**checkpoint.metadata, **{key: item for key, item in found.items() if item}})
+
+
 def _pointed_to(folder: Path) -> Path | None:
     """What a folder's `latest` names: a checkpoint of ours, or one of DeepSpeed's tags; or Megatron's newest."""
     pointer = folder / POINTER
@@ -75,7 +127,13 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
     from ..universal.read import Reader
 
     verify = not getattr(arguments, "no_verify", False)
-    checkpoint = open_path(path)
+    checkpoint = _with_every_file(open_path(path), Path(path))
+    if names := getattr(arguments, "param_names", None):
+        from ..formats.frameworks.optimizers import with_parameter_names
+
+        checkpoint = with_parameter_names(
+            checkpoint, read_text(parse_path(names, what="--param-names"), what="--param-names").split()
+        )
     reader = Reader(under_model_names(checkpoint) if model_names else checkpoint, verify=verify)
     layouts: list[str] = getattr(arguments, "layout", [])
     if not layouts:

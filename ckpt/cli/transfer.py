@@ -17,7 +17,19 @@ from pathlib import Path
 from typing import Any
 
 from ..dtypes import ITEM_BYTES
-from ..universal.account import TARGETS, UNREAD, notes_of
+from ..formats.configs import adapter_config, is_adapter, is_peft_model
+from ..formats.registry import kind_for, parse_target, write_as
+from ..universal.account import (
+    TARGETS,
+    UNREAD,
+    copied,
+    framework_of,
+    ignored_files,
+    keeps_of,
+    lost_files,
+    notes_of,
+    some,
+)
 from ..universal.convert import float_dtype
 from ..universal.copies import agree
 from ..universal.disk import Disk, Unsynced
@@ -50,19 +62,25 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     """Do it, or with --dry-run say what would be done."""
     kind = job.spec.partition(":")[0].partition(",")[0]
     told = _told(kind, job, arguments)
+    if kind in ("hf", "peft"):
+        reader = _as_adapter(reader, kind, told, console)
     native = job.spec.partition(",")[0]
-    dtype = float_dtype(told["dtype"]) if kind == "hf" and told.get("dtype") else ""  # others keep the masters, too
-    wanted = replace(job.wanted, kind=native if native in TARGETS else kind, masters=told.get("masters"), dtype=dtype)
+    # Other targets keep the masters, too.
+    dtype = float_dtype(told["dtype"]) if kind in ("hf", "peft") and told.get("dtype") else ""
+    layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
+    wanted = replace(job.wanted, kind=layout, masters=told.get("masters"), dtype=dtype)
     wanted = replace(wanted, losses=tuple(dict.fromkeys(_losses(reader))))
     for jobs in range(arguments.jobs, 0, -1):  # as many as fit into memory; at least one
         found = estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
+        found = _with_files(found, reader, wanted)
         if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
             break
+    files = copied(reader.checkpoint, keeps_of(layout))
     if arguments.dry_run:
-        value = {"dry_run": True, "path": str(job.target), "jobs": jobs, **found.as_json()}
-        console.result(value, _plan_lines(found, job, jobs))
+        value = {"dry_run": True, "path": str(job.target), "jobs": jobs, **found.as_json(), "copied": files}
+        console.result(value, [*_plan_lines(found, job, jobs), *([f"  copies  {some(files)}"] if files else [])])
         return 0
-    for note in notes_of(reader.checkpoint):
+    for note in (*notes_of(reader.checkpoint), *_resume_notes(reader.checkpoint, layout)):
         console.note(note)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     written = {}
@@ -72,14 +90,57 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
             agree(reader, allow_lossy=arguments.allow_lossy)
             written["bytes_written"] = write_ours(reader, job, arguments, jobs, disk)
         else:
-            from ..formats.registry import write_as
-
             write_as(job.spec, reader, job.target, allow_lossy=arguments.allow_lossy, disk=disk, **job.more)
-    value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written}
+    value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written, "copied": files}
     lost = [f"left out: {line}" for line in (*found.losses, *found.unasked)]
     text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
-    console.result(value, [*lost, text])
+    copies = [f"copied: {some(files)}"] if files else []
+    console.result(value, [*lost, *copies, text])
     return 0
+
+
+def _as_adapter(reader: Reader, kind: str, told: Mapping[str, Any], console: Console) -> Reader:
+    """For "peft", the adapter alone. Raises UsageError if PEFT could not load the result."""
+    checkpoint = reader.checkpoint
+    config, whole = adapter_config(checkpoint), is_peft_model(checkpoint)
+    missing = "the checkpoint does not record adapter_config.json (rank, alpha, target modules)"
+    advice = "load the weights of `--to hf` into the PeftModel with load_state_dict(), then call save_pretrained()"
+    if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in told:
+        raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="leave it out")
+    if kind == "peft" and config is None and not is_adapter(checkpoint):
+        raise UsageError(f"cannot write a PEFT adapter: {missing}", **({"next": advice} if whole else {}))
+    if kind == "peft" and whole:
+        from ..formats.frameworks.adapters import AdapterView
+
+        return AdapterView(reader)
+    if whole and config is None:
+        console.note(f"the output is the whole PeftModel and no adapter folder, because {missing}; {advice}")
+    return reader
+
+
+def _with_files(found: Estimate, reader: Reader, wanted: Wanted) -> Estimate:
+    """The estimate with the source's other files: the bytes of those that are copied, a line for the rest."""
+    checkpoint, keeps = reader.checkpoint, keeps_of(wanted.kind, wanted.masters)
+    nbytes = sum(checkpoint.opaque[name].nbytes for name in copied(checkpoint, keeps))
+    base = getattr(reader, "unasked", ())
+    return replace(
+        found,
+        bytes_read=found.bytes_read + nbytes,
+        bytes_written=found.bytes_written + nbytes,
+        losses=(*found.losses, *lost_files(checkpoint, keeps), *(() if wanted.weights_only else base)),
+        unasked=(*found.unasked, *ignored_files(checkpoint), *(base if wanted.weights_only else ())),
+    )
+
+
+def _resume_notes(checkpoint: Checkpoint, kind: str) -> list[str]:
+    """What to know before a framework resumes from an optimizer that it did not save."""
+    framework = keeps_of(kind).framework
+    if not framework or framework == framework_of(checkpoint) or checkpoint.completeness.get("optimizer") == "absent":
+        return []
+    return [
+        f"the source was not saved by {framework}: the optimizer that resumes must have the same groups with the "
+        "parameters in the same order (see `inspect --json`), and the source's loop state is not translated"
+    ]
 
 
 def _losses(reader: Reader) -> list[str]:
@@ -97,8 +158,6 @@ def _told(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, 
     for name in ("resume", "archive", "tile"):
         if getattr(arguments, name):
             raise UsageError(f"--{name} is for targets of our own format; leave it out", target=kind)
-    from ..formats.registry import parse_target
-
     return {**parse_target(job.spec).options, **job.more}
 
 
@@ -128,7 +187,7 @@ def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, job
         _copy_all(reader, writer, source.states.values(), jobs)
         written = writer.bytes_written
         for name in source.opaque:
-            writer.put_opaque(name, reader.opaque(name))
+            writer.put_opaque(name, reader.opaque_blocks(name))
         writer.commit(details_of(source, job.parents))
     return written
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
+from ..universal.account import FRAMEWORK
 from ..universal.errors import CorruptError
 from ..universal.geometry import validate
 from ..universal.hyper import Small, spelt
@@ -45,6 +46,8 @@ class Builder:
     members: dict[int, dict[str, None]] = field(default_factory=dict)
     repeated: dict[tuple[str, str], list[Slab]] = field(default_factory=dict)
     """Slabs of what other slabs hold already, and which should have the same bytes."""
+    parsed: list[str] = field(default_factory=list)
+    """Files that were read, whether or not they hold a tensor."""
 
     def add(
         self, name: str, state: str, dtype: str, shape: tuple[int, ...], slab: Slab | None, *, role: Role = "param"
@@ -102,8 +105,9 @@ class Builder:
             found = [self.split_client(item, f"{path}.{i}", tuples=tuples) for i, item in enumerate(value)]
             return {"$tuple": found} if tuples and isinstance(value, tuple) else found
         if isinstance(value, Instance):
-            parts = {"args": value.args, "state": value.state, **({"items": value.items} if value.items else {})}
-            return {"$object": str(value.cls), **{key: self.split_client(part, path) for key, part in parts.items()}}
+            parts = {"args": list(value.args), "state": value.state, **({"items": value.items} if value.items else {})}
+            inner = {key: self.split_client(part, path, tuples=tuples) for key, part in parts.items()}
+            return {"$object": str(value.cls), **inner}
         return plain(value)
 
     def _opaque(self, name: str, tensor: Stored) -> str:
@@ -138,6 +142,7 @@ class Builder:
             metadata=lifted(metadata),
             completeness=completeness,
             copies={key: tuple(slabs) for key, slabs in self.repeated.items()},
+            parsed=tuple(self.parsed),
         )
         validate(found)
         return found
@@ -166,6 +171,8 @@ def lifted(metadata: Mapping[str, Any]) -> dict[str, Any]:
         else:
             left[topic] = value
     own = {key: value for key, value in client.items() if key != TOPICS}
+    if FRAMEWORK in found and "lr_scheduler" in own and found.get("scheduler") is None:  # where DCP has it
+        found["scheduler"] = own.pop("lr_scheduler")
     return {**found, "client": {**own, **({TOPICS: left} if left else {})}}
 
 

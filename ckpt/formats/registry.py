@@ -18,9 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ..collecting import uncollected
+from ..universal.account import framework_of, keeps_of, unevenness
 from ..universal.causes import naming_causes
 from ..universal.disk import local_path
 from ..universal.errors import CorruptError, LossyError, UsageError
+from ..universal.inventory import with_files, with_neighbours
 from ..universal.latest import POINTER, read_latest
 from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, open_checkpoint
@@ -46,7 +48,8 @@ FORMATS: Final[tuple[tuple[str, Detect, Open], ...]] = (
     ("deepspeed universal", _late("deepspeed.universal", "detect"), _late("deepspeed.universal", "open")),
     ("deepspeed", _late("deepspeed.read", "detect"), _late("deepspeed.read", "open")),
     ("dcp", _late("dcp.read", "detect"), _late("dcp.read", "open")),
-    ("torch", _late("torch_files.state_dict", "detect"), _late("torch_files.state_dict", "open")),
+    ("torch", _late("torch_files.state_dict", "detect"), _late("frameworks.lightning", "open")),
+    ("framework folder", _late("frameworks.folders", "detect"), _late("frameworks.folders", "open")),
     ("safetensors", _late("safetensors", "detect"), _late("safetensors", "open")),
 )
 """In the order in which they are asked. Ours first: a folder of ours holds safetensors too."""
@@ -60,6 +63,8 @@ def detect(path: Path | str) -> str | None:
 @uncollected()
 def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
     """The checkpoint at `path`, whatever its format; of a folder in which a job of ours saved, the latest.
+
+    Files of a framework's folder that its reader does not use are listed in `opaque` or `skipped`.
 
     `wanted` says which parts of which tensors will be read. Where that saves time (DCP, whose parts are archives each)
     others are left out of their tensors: to read one is an IncompleteError then.
@@ -75,12 +80,16 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
     for name, knows, opens in FORMATS:
         if knows(path):
             try:
-                return opens(path, wanted) if name == "dcp" else opens(path)
+                found = opens(path, wanted) if name == "dcp" else opens(path)
             except (TypeError, AttributeError, LookupError, ValueError, OverflowError) as error:
                 # A list where all writers put a dictionary: readers check what they count on, this is for the rest.
                 raise CorruptError(
                     f"a structure that no writer of {name} leaves: {type(error).__name__}: {error}", path=str(path)
                 ) from error
+            if name == "holdfast" or not path.is_dir():
+                return found
+            found = with_files(found)
+            return with_neighbours(found, path, copy=False) if found.root.parent == path else found
     if (path / POINTER).is_file():  # where a job of ours saved; last, since other formats have such a file too
         return open_any(read_latest(path), wanted)
     raise UsageError("not a checkpoint of a format known here", path=str(path), known=[name for name, *_ in FORMATS])
@@ -121,8 +130,25 @@ TARGETS: Final[Mapping[str, Kind]] = {
     "dcp": Kind(_late("dcp.write", "write"), ("",), DCP_OPTIONS),
     "fsdp2": Kind(partial(_late("dcp.write", "write"), fsdp2=True), ("",), DCP_OPTIONS),
     "hf": Kind(_late("safetensors", "write"), ("",), {"dtype": str, "file_bytes": int, "masters": bool}),
+    "peft": Kind(_late("safetensors", "write"), ("",), {"dtype": str, "masters": bool}),
     "torch": Kind(_late("torch_files.state_dict", "write"), ("",), {"masters": bool}),
+    "lightning": Kind(_late("frameworks.lightning", "write"), ("",), {"masters": bool}),
+    **{
+        name: Kind(partial(_late("frameworks.folder_writer", "write"), framework=name), ("",), {"masters": bool})
+        for name in ("trainer", "accelerate")
+    },
 }
+
+
+def native_target(checkpoint: Checkpoint) -> str:
+    """The target that the checkpoint's own framework loads; "holdfast" if it has none of these frameworks."""
+    name = framework_of(checkpoint)
+    return name if name in TARGETS else "holdfast"
+
+
+def kind_for(kind: str, checkpoint: Checkpoint) -> str:
+    """The kind that is written: a torch file keeps the structure of its source, also if that is Lightning's."""
+    return "lightning" if kind == "torch" and framework_of(checkpoint) == "lightning" else kind
 
 
 def parse_target(text: str) -> Target:
@@ -155,24 +181,24 @@ def _value(name: str, text: str, kind: type) -> Any:
     raise UsageError("an option of the wrong kind", option=name, value=text, wanted=kind.__name__)
 
 
-def write_as(target: str, reader: Reader, path: Path | str, *, allow_lossy: bool = False, **more: Any) -> None:
+def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lossy: bool = False, **more: Any) -> None:
     """Write what `reader` reads to `path`, natively. Nothing is at `path` unless all of it is.
 
     `more` goes to the format's writer (such as `disk`). Our own format has its own Writer, in ckpt/universal.
     Raises LossyError if the source has copies that differ, or parameters of a group steps or states that differ and the
     target has no room for that, but for `allow_lossy`.
     """
-    from ..universal.account import keeps_of, unevenness  # which opening a checkpoint does not need
     from ..universal.copies import agree
     from .source import Presented
 
     agree(reader, allow_lossy=allow_lossy)
-    wanted = parse_target(target)
-    keeps = keeps_of(wanted.kind)
+    wanted = parse_target(target) if isinstance(target, str) else target
+    kind = kind_for(wanted.kind, reader.checkpoint)
+    keeps = keeps_of(kind)
     uneven = () if allow_lossy or keeps.apart else (*unevenness(reader.checkpoint),)
     if uneven:
         raise LossyError("; ".join(uneven), target=wanted.kind)
     options = {**wanted.options, **more}
     if wanted.variant:
         options["variant"] = wanted.variant
-    TARGETS[wanted.kind].write(Presented(reader, keeps), local_path(path), **options)
+    TARGETS[kind].write(Presented(reader, keeps), local_path(path), **options)

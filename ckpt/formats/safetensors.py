@@ -8,7 +8,7 @@ A header says everything, so reading opens no data. Written files are what trans
 they are. Invariants:
 
 * an index that names a missing file, or a file that lacks a tensor of the index, is refused; what a file has beyond the
-  index is read, too;
+  index is read, too. An index that omits a shard of its own series is refused;
 * of shards of several ranks none may be missing: their number is in their names;
 * a tied parameter is written once, under the name that owns it, as Hugging Face does it; others are in the header.
 """
@@ -17,19 +17,20 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ..universal.account import some, texts_of
+from ..universal.account import framework_parts, some, texts_of
 from ..universal.convert import FLOATS, float_dtype
 from ..universal.disk import Disk, explained
 from ..universal.errors import CorruptError, IncompleteError, UsageError
 from ..universal.geometry import box_of, full_box
-from ..universal.jsonio import parse, parse_saved
+from ..universal.jsonio import parse
 from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
 from ..universal.read import Reader
@@ -37,13 +38,14 @@ from ..universal.stheader import Header, HeaderEntry, build_header, read_header
 from ..universal.write.direct import DirectFile
 from ..universal.write.output import Folder
 from .building import Builder
-from .source import master_of, parameters, stream, value_of
+from .configs import ADAPTER_CONFIG, MODEL_CONFIG, adapter_config, is_adapter, model_config, read_json, with_dtype
+from .source import copy_files, master_of, parameters, stream, value_of
 
 INDEX: Final = "model.safetensors.index.json"
 SINGLE: Final = "model.safetensors"
-INDEX_BYTES_MAX: Final = 256 << 20
+ADAPTER: Final = "adapter_model.safetensors"
 SHARD: Final = re.compile(r"shard-(\d{5})-model-(\d{5})-of-(\d{5})\.safetensors")
-NUMBERED: Final = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.safetensors")
+NUMBERED: Final = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.(safetensors|bin)")
 SHARDING: Final = "DCP_SHARDING_INFO"
 ABOUT_FILES: Final = ("format", "DCP_VERSION")
 """What headers say of themselves, besides."""
@@ -59,35 +61,32 @@ def detect(path: Path) -> bool:
 
 def _files(folder: Path) -> list[str]:
     with explained(folder, "listing a folder"):
-        return sorted(entry.name for entry in folder.iterdir() if entry.name.endswith(".safetensors"))
+        return sorted(entry.name for entry in folder.iterdir() if re.fullmatch(r"(?!\._).*\.safetensors", entry.name))
 
 
 def open(path: Path) -> Checkpoint:
     """Tensors by their names, as state "weight"."""
     root, names = (path.parent, [path.name]) if path.is_file() else (path, _files(path))
-    index = root / INDEX
     builder = Builder()
-    if path.is_dir() and index.is_file():
-        headers = _indexed(builder, root, index)
+    if path.is_dir() and os.path.lexists(root / INDEX):
+        headers = _indexed(builder, root)
     elif any(SHARD.fullmatch(name) for name in names):
         headers = _sharded(builder, root, [name for name in names if SHARD.fullmatch(name)])
     else:
         if path.is_dir():
-            _check_numbered(names)
+            _check_numbered(names, names)
         headers = _every(builder, root, names)
+    builder.parsed += headers
     unread = [name for name in names if name not in headers]
-    said = [f"not read, since the model is whole without: {some(unread)}"] if unread else []
-    if beside := sorted(one.name for name in ("generation_config.json", "tokenizer*") for one in path.glob(name)):
-        said.append(f"no part of a checkpoint, copy them where they are needed: {some(beside)}")
-    notes = {"notes": said} if said else {}
-    config = root / "config.json"
+    notes = {"notes": [f"not read as part of the model: {some(unread)}"]} if unread else {}
     metadata: dict[str, Any] = {"source": {"framework": "safetensors", "version": "", "mesh": {}, **notes}}
     client = _texts(builder, headers)
     if client:
         metadata["client"] = client
-    if config.is_file():
-        with explained(config, "reading a model's config"):
-            metadata["model_config"] = parse_saved(config.read_bytes(), "config.json")
+    topic, config = ("adapter_config", ADAPTER_CONFIG) if names == [ADAPTER] else ("model_config", MODEL_CONFIG)
+    if (root / config).is_file():
+        metadata[topic] = read_json(root, config)
+        builder.parsed.append(config)
     kept = dict.fromkeys(("rng", "data", "scheduler", "optimizer"), "absent")
     return builder.checkpoint(root, "safetensors", metadata=metadata, completeness=kept)  # type: ignore[arg-type]
 
@@ -95,16 +94,28 @@ def open(path: Path) -> Checkpoint:
 Headers = dict[str, Header]
 
 
-def _texts(builder: Builder, headers: Headers) -> dict[str, str]:
+def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> dict[str, str]:
+    """Add one model of a framework's folder, from a file or from INDEX. Returns the texts in its headers."""
+    if file == INDEX:
+        headers = _indexed(builder, root)
+    else:
+        headers = {file: read_header(root / file)}
+        for entry in headers[file].entries:
+            _whole(builder, file, replace(entry, name=prefix + entry.name))
+    builder.parsed += headers
+    return _texts(builder, headers, prefix)
+
+
+def _texts(builder: Builder, headers: Headers, prefix: str = "") -> dict[str, str]:
     """What people put into the headers; a tied name and its tensor's, as safetensors' save_model does, is a tie."""
     client: dict[str, str] = {}
     names = {name for name, _ in builder.facts}
     for file, header in headers.items():
         for key, text in header.metadata.items():
-            if text in names and key not in names:
-                builder.aliases[key] = text
+            if prefix + text in names and prefix + key not in names:
+                builder.aliases[prefix + key] = prefix + text
             elif key not in (*ABOUT_FILES, SHARDING):
-                client[key if client.get(key, text) == text else f"{file}: {key}"] = text
+                client[prefix + key if client.get(key, text) == text else f"{file}: {key}"] = text
     return client
 
 
@@ -134,20 +145,31 @@ def _whole(builder: Builder, file: str, entry: HeaderEntry) -> None:
     builder.add(entry.name, "weight", entry.dtype, entry.shape, slab)
 
 
-def _indexed(builder: Builder, root: Path, index: Path) -> Headers:
-    """All tensors of the files that the index names, as transformers takes them; of two it says which one counts."""
-    with explained(index, "reading an index"):
-        if index.stat().st_size > INDEX_BYTES_MAX:
-            raise CorruptError("an index larger than any", file=INDEX)
-        value = parse_saved(index.read_bytes(), INDEX)
+def read_index(root: Path, index: str) -> dict[str, str]:
+    """The file of each tensor according to an index. Raises IncompleteError if the files are not all there."""
+    value = read_json(root, index)
     places = value.get("weight_map") if isinstance(value, dict) else None
     if not isinstance(places, dict) or not all(isinstance(f, str) and safe_path(f) for f in places.values()):
-        raise CorruptError("an index without a weight_map of files beside it", file=INDEX)
+        raise CorruptError("an index without a weight_map of files beside it", file=index)
     files = sorted(set(places.values()))
     missing = [file for file in files if not (root / file).is_file()]
     if missing:
         raise IncompleteError(f"{len(missing)} of {len(files)} files are missing", missing=missing[:8])
-    headers = {file: read_header(root / file) for file in files}
+    for name in sorted(_check_numbered(files, os.listdir(root)) - set(files)):
+        if not name.endswith(".safetensors") or read_header(root / name).entries:
+            raise IncompleteError(
+                f"the index does not name the shard {name}, so loaders would miss its tensors",
+                file=index,
+                next="restore the index; safetensors shards can also be converted after removing it",
+            )
+    return places
+
+
+def _indexed(builder: Builder, root: Path) -> Headers:
+    """All tensors of the files that the index names, as transformers takes them; of two it says which one counts."""
+    places = read_index(root, INDEX)
+    builder.parsed.append(INDEX)
+    headers = {file: read_header(root / file) for file in sorted(set(places.values()))}
     found = {entry.name: file for file, header in headers.items() for entry in header.entries} | places
     for file, header in headers.items():
         entries = {entry.name: entry for entry in header.entries}
@@ -158,15 +180,19 @@ def _indexed(builder: Builder, root: Path, index: Path) -> Headers:
     return headers
 
 
-def _check_numbered(names: list[str]) -> None:
-    """Files numbered "X-of-Y" without an index: all Y must be there."""
+def _check_numbered(names: list[str], present: Collection[str]) -> set[str]:
+    """All files of each "X-of-Y" series among `names`. Raises IncompleteError unless they are `present`."""
+    found: set[str] = set()
     for name in names:
-        if match := NUMBERED.fullmatch(name):
+        if name not in found and (match := NUMBERED.fullmatch(name)):
             count = int(match[3])
-            wanted = [f"{match[1]}-{i:05d}-of-{count:05d}.safetensors" for i in range(1, min(count, 100_000) + 1)]
-            missing = sorted(set(wanted) - set(names))
+            first = 0 if f"{match[1]}-00000-of-{match[3]}.{match[4]}" in present else 1
+            wanted = {f"{match[1]}-{i:05d}-of-{match[3]}.{match[4]}" for i in range(first, count + first)}
+            missing = sorted(wanted - {*present, *names})
             if missing:
                 raise IncompleteError(f"{len(missing)} of {count} files are missing", missing=missing[:8])
+            found |= wanted
+    return found
 
 
 def _sharded(builder: Builder, root: Path, names: list[str]) -> Headers:
@@ -207,40 +233,84 @@ def write(
     masters: bool = False,
     disk: Disk | None = None,
 ) -> None:
-    """A Hugging Face folder: model.safetensors, or several files and their index.
+    """A Hugging Face folder: model.safetensors, several files and their index, or a PEFT adapter.
 
     `dtype` converts floating-point parameters (not buffers) to it; the CLI asks before that loses something.
     `masters`: fp32 copies as the weights.
     """
-    checkpoint = reader.checkpoint
-    dtype = float_dtype(dtype) if dtype else ""
-    tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
-    if not tensors:
-        raise UsageError("a checkpoint without weights", format=checkpoint.format)
-    tensors = [replace(t, dtype=dtype) if dtype and t.role != "buffer" and t.dtype in FLOATS else t for t in tensors]
-    parts = binned(tensors, file_bytes)
-    names = (
-        [SINGLE]
-        if len(parts) == 1
-        else [f"model-{i + 1:05d}-of-{len(parts):05d}.safetensors" for i in range(len(parts))]
-    )
-    about = {**texts_of(checkpoint), **checkpoint.aliases, "format": "pt"}
+    if not parameters(reader.checkpoint):
+        raise UsageError("a checkpoint without weights", format=reader.checkpoint.format)
     with Folder(target, disk=disk) as folder:
-        for name, part in zip(names, parts, strict=True):
-            write_file(reader, folder.path / name, part, about, folder.disk)
-        if len(parts) > 1:
-            places = {t.name: name for name, part in zip(names, parts, strict=True) for t in part}
-            total = sum(t.nbytes for t in tensors)
-            index = {"metadata": {"total_size": total}, "weight_map": dict(sorted(places.items()))}
-            folder.text(INDEX, json.dumps(index, indent=2) + "\n")
-        config = checkpoint.metadata.get("model_config")
-        if config is not None:
-            folder.text("config.json", json.dumps(config, indent=2) + "\n")
+        write_model(reader, folder, dtype=float_dtype(dtype) if dtype else "", file_bytes=file_bytes, masters=masters)
 
 
-def write_file(reader: Reader, path: Path, tensors: list[TensorState], about: Mapping[str, str], disk: Disk) -> None:
-    """One safetensors file, durable on return; `tensors` have the dtypes that they are written as."""
-    header = build_header([(t.name, t.dtype, t.shape, t.nbytes) for t in tensors], about)
+def write_model(
+    reader: Reader, folder: Folder, *, dtype: str = "", file_bytes: int, masters: bool, adapter_files: bool = True
+) -> None:
+    """Write the weights, their config and the copied files into `folder`.
+
+    The further models of an Accelerate checkpoint go to model_1.safetensors and so on. Without `adapter_files`, an
+    adapter is written as model.safetensors.
+    """
+    checkpoint = reader.checkpoint
+    tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
+    tensors = [replace(t, dtype=dtype) if dtype and t.role != "buffer" and t.dtype in FLOATS else t for t in tensors]
+    further = [str(model.get("prefix")) for model in framework_parts(checkpoint, "models")[1:]]
+
+    def about(prefix: str) -> dict[str, str]:
+        ties = {a: owner for a, owner in checkpoint.aliases.items() if _model_of(a, further) == prefix}
+        ties = {alias.removeprefix(prefix): owner.removeprefix(prefix) for alias, owner in ties.items()}
+        return {**({} if prefix else texts_of(checkpoint)), **ties, "format": "pt"}
+
+    for index, prefix in enumerate(further, 1):
+        own = [tensor for tensor in tensors if _model_of(tensor.name, further) == prefix]
+        write_file(reader, folder.path / f"model_{index}.safetensors", own, about(prefix), folder.disk, prefix=prefix)
+    tensors = [tensor for tensor in tensors if not _model_of(tensor.name, further)]
+    adapter = is_adapter(checkpoint)
+    if adapter and adapter_files:
+        write_file(reader, folder.path / ADAPTER, tensors, about(""), folder.disk)
+    else:
+        _write_shards(reader, folder, binned(tensors, file_bytes), about(""))
+    configs = {
+        MODEL_CONFIG: model_config(checkpoint) if adapter else _config_for(checkpoint, tensors, dtype),
+        ADAPTER_CONFIG: adapter_config(checkpoint) if adapter else None,
+    }
+    written = [name for name, config in configs.items() if config is not None]
+    for name in written:
+        folder.text(name, json.dumps(configs[name], indent=2) + "\n")
+    copy_files(reader, folder, rewritten=written)
+
+
+def _model_of(name: str, prefixes: list[str]) -> str:
+    return next((prefix for prefix in prefixes if name.startswith(prefix)), "")
+
+
+def _config_for(checkpoint: Checkpoint, tensors: list[TensorState], asked: str) -> Any:
+    """The model's config, naming the type of the weights that are written if they have only one."""
+    config = model_config(checkpoint)
+    dtypes = {tensor.dtype for tensor in tensors if tensor.dtype in FLOATS and tensor.role != "buffer"}
+    quantized = isinstance(config, dict) and "quantization_config" in config
+    if len(dtypes) != 1 or (quantized and not asked):
+        return config
+    return with_dtype(config, dtypes.pop(), add=bool(asked))
+
+
+def _write_shards(reader: Reader, folder: Folder, parts: list[list[TensorState]], about: Mapping[str, str]) -> None:
+    names = [f"model-{i + 1:05d}-of-{len(parts):05d}.safetensors" for i in range(len(parts))]
+    for name, part in zip(names, parts, strict=True):
+        write_file(reader, folder.path / (name if len(parts) > 1 else SINGLE), part, about, folder.disk)
+    if len(parts) > 1:
+        places = {tensor.name: name for name, part in zip(names, parts, strict=True) for tensor in part}
+        total = sum(tensor.nbytes for part in parts for tensor in part)
+        index = {"metadata": {"total_size": total}, "weight_map": dict(sorted(places.items()))}
+        folder.text(INDEX, json.dumps(index, indent=2) + "\n")
+
+
+def write_file(
+    reader: Reader, path: Path, tensors: list[TensorState], about: Mapping[str, str], disk: Disk, *, prefix: str = ""
+) -> None:
+    """One safetensors file, durable on return. `tensors` are written in their dtypes, and without `prefix`."""
+    header = build_header([(t.name.removeprefix(prefix), t.dtype, t.shape, t.nbytes) for t in tensors], about)
     with explained(path, "writing weights"), disk.writing(path) as fd:
         disk.allocate(fd, len(header) + sum(tensor.nbytes for tensor in tensors))
         disk.pwrite(fd, memoryview(header), 0)

@@ -10,18 +10,21 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from ..dtypes import ITEM_BYTES
-from ..universal.account import Keeps, evened
-from ..universal.convert import FLOATS
-from ..universal.errors import IncompleteError
+from ..universal.account import FRAMEWORK, Keeps, copied, evened, framework_of, framework_parts, is_unnamed
+from ..universal.convert import FLOATS, overflows
+from ..universal.disk import explained
+from ..universal.errors import IncompleteError, LossyError, UsageError
 from ..universal.geometry import pieces_of, volume
 from ..universal.model import Box, Checkpoint, Region, Role, TensorState
 from ..universal.read import Reader
 from ..universal.view import View, is_optimizer
+from ..universal.write.output import Folder
 
 PIECE_BYTES: Final = 4 << 20
 MASTER: Final = "fp32"
@@ -32,7 +35,7 @@ BUFFER: Final = "buffer"
 def stream(
     reader: Reader, name: str, state: str, start: int = 0, stop: int | None = None, *, dtype: str = ""
 ) -> Iterator[memoryview]:
-    """Bytes of elements [start, stop) of a tensor, row-major, as `dtype`."""
+    """Bytes of elements [start, stop) of a tensor, row-major, as `dtype`. LossyError if a value overflows it."""
     tensor = reader.checkpoint.tensor(name, state)
     dtype = dtype or tensor.dtype
     item = ITEM_BYTES[dtype]
@@ -43,6 +46,13 @@ def stream(
         end = min(at + step, stop)
         piece = buffer[: (end - at) * item]
         reader.read(tensor.name, state, (at, end), piece, dtype=dtype)
+        if largest := overflows(partial(reader.read, tensor.name, state, (at, end)), tensor.dtype, piece, dtype):
+            raise LossyError(
+                f"values overflow the range of {dtype} and would become infinite",
+                name=tensor.name,
+                value=largest,
+                next="choose a type with a wider range, such as bf16 in place of fp16",
+            )
         yield piece
 
 
@@ -65,7 +75,25 @@ def zeros(nbytes: int) -> Iterator[bytes]:
 
 def parameters(checkpoint: Checkpoint) -> list[str]:
     """Names of parameters and buffers, each once, in the order of the checkpoint; no optimizer-only names."""
-    return list(dict.fromkeys(name for (name, _), tensor in checkpoint.states.items() if tensor.role != "opaque"))
+    names = dict.fromkeys(name for (name, _), tensor in checkpoint.states.items() if tensor.role != "opaque")
+    return [name for name in names if not is_unnamed(name)]
+
+
+def copy_files(reader: Reader, folder: Folder, *, rewritten: Collection[str] = ()) -> None:
+    """Copy the checkpoint's opaque files into a target, except those that the writer has `rewritten` itself.
+
+    Raises:
+        UsageError: The writer has already used one of the names.
+    """
+    for name in reader.checkpoint.opaque:
+        if name in rewritten:
+            continue
+        if (folder.path / name).exists():
+            raise UsageError("a file of the source has a name that the target needs", name=name, next="rename it")
+        if "/" in name:
+            folder.folder(name.rpartition("/")[0])
+        with explained(folder.path / name, "copying a file"):
+            folder.disk.write_blocks(folder.path / name, reader.opaque_blocks(name))
 
 
 def value_of(checkpoint: Checkpoint, name: str) -> TensorState:
@@ -92,12 +120,20 @@ class Presented(View):
     def __init__(self, reader: Reader, keeps: Keeps) -> None:
         source = reader.checkpoint if keeps.apart else evened(reader.checkpoint)
         trained = {name for group in source.groups for name in group.params}
+        unnamed = keeps.unnamed and keeps.optimizer
         states = {
             key: replace(tensor, role=_role(tensor, trained), slabs=())
             for key, tensor in source.states.items()
-            if tensor.state != "rng"
+            if tensor.state != "rng" and (unnamed or not is_unnamed(tensor.name))
         }
-        super().__init__(replace(source, states=states), [reader])
+        steps = {name: step for name, step in source.steps.items() if unnamed or not is_unnamed(name)}
+        opaque = {name: source.opaque[name] for name in copied(source, keeps)}
+        metadata = dict(source.metadata)
+        if framework_of(source) and not unnamed:
+            entries = framework_parts(source, "optimizers")
+            entries = [{"key": entry.get("key")} if "numbered" in entry else entry for entry in entries]
+            metadata[FRAMEWORK] = {**metadata[FRAMEWORK], "optimizers": entries}
+        super().__init__(replace(source, states=states, steps=steps, opaque=opaque, metadata=metadata), [reader])
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
         reader = self.sources[0]

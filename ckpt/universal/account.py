@@ -7,11 +7,13 @@ left out, and listed: a new kind of thing can be forgotten by a writer, but not 
 
 * each tensor is kept, made again from one that is kept (a weight from its master copy), or counted in one line;
 * values of the job go along as they are, or are named;
+* each file of the source that is not converted is copied, or named;
 * a tensor has its type and bits in the target, or is said to have a wider type there.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -19,6 +21,7 @@ from typing import Any, Final
 
 from .convert import common
 from .errors import MappingError
+from .file_kinds import ALL_KINDS, NO_LOSS, FileKind, kinds_of
 from .model import Checkpoint, Role, TensorState
 from .view import is_optimizer
 
@@ -28,6 +31,13 @@ SLOTS: Final = "slots"
 """What each rank of ours kept for itself; of no use without its generators."""
 SHOWN: Final = 6
 """Names in one line."""
+FRAMEWORK: Final = "framework"
+"""Topic of the metadata: the framework that saved the checkpoint, and how it lays out its models and optimizers."""
+CONFIGS: Final = ("model_config", "adapter_config")
+UNNAMED: Final = "$optimizer"
+"""Prefix of the placeholder name of a parameter that an optimizer knows only by its number."""
+_ANY_FORMAT: Final = r"MANIFEST\.json|COMMIT|latest(_universal)?|\.metadata|[^/]*_(model|optim)_states\.pt"
+"""Names by which a folder's format is detected. A copy of such a file would make the target unreadable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +60,36 @@ class Keeps:
     objects: bool = True
     """Values of classes that are not plain data, as what they were; else they become text."""
     rest: bool = True
-    """Each rank's own: generators, position in the data, tensors that no value speaks of; opaque files."""
+    """Each rank's own: generators, position in the data, tensors that no value speaks of."""
+    files: frozenset[FileKind] = ALL_KINDS
+    """The kinds of files that are copied."""
+    reserved: str = ""
+    """A pattern of file names that the target uses itself."""
+    unnamed: bool = True
+    """Optimizer states whose parameter is not known."""
+    framework: str = ""
+    """The framework whose files these are. They have places for its own values even without `values`."""
     about: str = ""
 
 
-_NATIVE: Final = Keeps(ungrouped=False, objects=False, rest=False)
+_FOREIGN: Final = Keeps(objects=False, rest=False, unnamed=False, reserved=_ANY_FORMAT)
+_NATIVE: Final = replace(_FOREIGN, ungrouped=False)
 _DEEPSPEED: Final = replace(_NATIVE, apart=False)
-_MASTERS: Final = Keeps(weights=False, objects=False, rest=False, about="parameters are the float32 masters")
+_MASTERS: Final = replace(
+    _FOREIGN,
+    weights=False,
+    reserved=rf"{_ANY_FORMAT}|metadata\.json|[^/]*\.distcp",
+    about="parameters are the float32 masters",
+)
+_FOLDER: Final = replace(
+    _NATIVE,
+    masters=False,
+    values=False,
+    unnamed=True,
+    reserved=rf"{_ANY_FORMAT}|(adapter_)?model(_\d+|-\d+-of-\d+)?\.safetensors(\.index\.json)?",
+)
+_WEIGHTS: Final = replace(_FOLDER, optimizer=False, files=frozenset(["companion"]), about="weights and buffers")
+_FILE: Final = replace(_NATIVE, masters=False, files=frozenset(), about="model, optimizer and values in one file")
 TARGETS: Final[Mapping[str, Keeps]] = {
     "holdfast": Keeps(),
     "deepspeed": _DEEPSPEED,
@@ -64,8 +97,12 @@ TARGETS: Final[Mapping[str, Keeps]] = {
     "deepspeed-universal": _DEEPSPEED,
     "dcp": _MASTERS,
     "fsdp2": _MASTERS,
-    "torch": replace(_NATIVE, masters=False, about="model, optimizer and values in one file"),
-    "hf": Keeps(optimizer=False, masters=False, values=False, rest=False, about="weights and buffers"),
+    "torch": _FILE,
+    "hf": _WEIGHTS,
+    "peft": _WEIGHTS,
+    "trainer": replace(_FOLDER, framework="trainer"),
+    "accelerate": replace(_FOLDER, framework="accelerate"),
+    "lightning": replace(_FILE, unnamed=True, framework="lightning"),
 }
 
 
@@ -80,7 +117,7 @@ def keeps_of(kind: str, masters: bool | None = None) -> Keeps:
 def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
     """The tensors that are written, as they are written."""
     checkpoint = checkpoint if keeps.apart else evened(checkpoint)
-    spoken = {name for _, name in tensors_in(values_of(checkpoint))} if keeps.values else set()
+    spoken = {name for _, name in tensors_in(_stored_values(checkpoint, keeps))}
     grouped = {name for group in checkpoint.groups for name in group.params}
     return [tensor for tensor in checkpoint.states.values() if _kept(tensor, keeps, checkpoint, spoken, grouped)]
 
@@ -88,6 +125,8 @@ def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
 def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set[str], grouped: set[str]) -> bool:
     if is_private(tensor):
         return keeps.rest or tensor.name in spoken
+    if is_unnamed(tensor.name):
+        return keeps.optimizer and keeps.unnamed
     if is_optimizer(tensor):
         return keeps.optimizer and (keeps.ungrouped or tensor.name in grouped)
     if tensor.state == "fp32" and not keeps.masters:
@@ -142,6 +181,47 @@ def is_private(tensor: TensorState) -> bool:
     return tensor.state == "rng" or tensor.role == "opaque"
 
 
+def is_unnamed(name: str) -> bool:
+    """Whether `name` is the placeholder of a parameter that an optimizer knows only by its number."""
+    return name.startswith(UNNAMED)
+
+
+def framework_of(checkpoint: Checkpoint) -> str:
+    """The framework that saved it: "trainer", "accelerate", "lightning", "peft", or "" for any other."""
+    topic = checkpoint.metadata.get(FRAMEWORK)
+    return str(topic.get("name", "")) if isinstance(topic, dict) else ""
+
+
+def framework_parts(checkpoint: Checkpoint, part: str) -> list[dict[str, Any]]:
+    """The framework's "models" or "optimizers", in its order."""
+    found = checkpoint.metadata[FRAMEWORK].get(part) if framework_of(checkpoint) else None
+    return [entry for entry in found if isinstance(entry, dict)] if isinstance(found, list) else []
+
+
+def optimizer_keys(checkpoint: Checkpoint) -> list[str]:
+    """The keys of the job's values that hold the non-tensor state of the framework's optimizers."""
+    return [str(entry.get("key")) for entry in framework_parts(checkpoint, "optimizers")]
+
+
+def copied(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
+    """The files that the target receives byte for byte."""
+    kinds = kinds_of(checkpoint.opaque)
+    return [name for name, kind in kinds.items() if kind in keeps.files and not re.fullmatch(keeps.reserved, name)]
+
+
+def _stored_values(checkpoint: Checkpoint, keeps: Keeps) -> dict[str, Any]:
+    """The values that the target has a place for."""
+    values = values_of(checkpoint)
+    if keeps.values:
+        return values
+    places = [*CONFIGS, FRAMEWORK, *(texts_of(checkpoint) if keeps.texts else ())]
+    if keeps.framework:
+        places += ["scheduler", *optimizer_keys(checkpoint)]
+    if keeps.framework and keeps.framework == framework_of(checkpoint):
+        places.append("trainer")
+    return {name: value for name, value in values.items() if name in places}
+
+
 def values_of(checkpoint: Checkpoint) -> dict[str, Any]:
     """The job's own values by their places: what it gave to its framework, and the topics that ours keeps."""
     client = checkpoint.metadata.get("client")
@@ -170,16 +250,34 @@ def tensors_in(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
             yield at, item["$tensor"]
 
 
-def objects_in(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
-    """(place, class) of each object in a value that is not plain data; not of those in others."""
-    for at, item in _parts(value, path, deep=False):
+def objects_in(value: Any, path: str = "", *, deep: bool = False) -> Iterator[tuple[str, str]]:
+    """(place, class) of each object in a value that is not plain data.
+
+    With `deep`, objects inside other objects are included, and those that is_data_object() accepts are not.
+    """
+    for at, item in _parts(value, path, deep=deep):
         name = item.get("$object", item.get("$global"))
-        if isinstance(name, str) and name not in PLAIN_OBJECTS:
+        if isinstance(name, str) and name not in PLAIN_OBJECTS and not (deep and is_data_object(item)):
             yield at, name
+
+
+def is_data_object(item: Mapping[str, Any]) -> bool:
+    """Whether an object of the metadata only holds data, so that a framework's pickle may name its class again."""
+    name = item.get("$object", item.get("$global"))
+    if name == "numpy.dtype":  # object and structured types can hold further pickles
+        args = item.get("args")
+        return isinstance(args, list) and bool(args) and re.fullmatch(r"[biufc]\d+", str(args[0])) is not None
+    return isinstance(name, str) and re.fullmatch(_DATA_OBJECTS, name) is not None
 
 
 PLAIN_OBJECTS: Final = frozenset(("collections.Counter",))
 """What every reader of plain data takes."""
+_DATA_OBJECTS: Final = (
+    r"argparse\.Namespace|types\.SimpleNamespace|datetime\.(timedelta|date|datetime)"
+    r"|numpy\.(ndarray|_?core\.multiarray\.(scalar|_reconstruct))"
+    r"|torch\.(device|bool|b?float\d+|u?int\d+)"
+    r"|(lightning\.fabric|lightning_fabric)\.utilities\.data\.AttributeDict"
+)
 TENSORS: Final = "torch._utils._rebuild"
 UNREAD: Final = "unread"
 """In the topic `source`, until it is written: lines on what a reader had no place for."""
@@ -215,7 +313,32 @@ def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     written = {tensor.key for tensor in kept(checkpoint, keeps)}
     gone = [tensor for tensor in checkpoint.states.values() if tensor.key not in written]
     uneven = () if keeps.apart else unevenness(checkpoint)
-    return [*_tensors(gone), *_optimizer(checkpoint, keeps, gone), *uneven, *_values(checkpoint, keeps)]
+    files = _left_files(checkpoint, keeps, unread=False)
+    return [*_tensors(gone, keeps), *_optimizer(checkpoint, keeps, gone), *uneven, *_values(checkpoint, keeps), *files]
+
+
+def lost_files(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
+    """Files whose loss needs consent even if only the weights were asked for: unread weights, unreadable files."""
+    skipped = [f"{name} ({why})" for name, why in checkpoint.skipped.items() if why not in NO_LOSS]
+    lines = [f"files that cannot be copied are left out: {', '.join(skipped)}"] if skipped else []
+    return [*_left_files(checkpoint, keeps, unread=True), *lines]
+
+
+def ignored_files(checkpoint: Checkpoint) -> list[str]:
+    """What lies under the source and is no part of the checkpoint; reported, but no loss."""
+    by_reason = {why: [name for name, its in checkpoint.skipped.items() if its == why] for why in NO_LOSS}
+    return [f"{why}: {some(names)}" for why, names in by_reason.items() if names]
+
+
+def _left_files(checkpoint: Checkpoint, keeps: Keeps, *, unread: bool) -> list[str]:
+    """A line on the files that are not copied: those that are no training state (`unread`), or those that are."""
+    taken = set(copied(checkpoint, keeps))
+    kinds = kinds_of(checkpoint.opaque)
+    gone = [name for name, kind in kinds.items() if name not in taken and (kind in ("tensors", "companion")) == unread]
+    folders = Counter(name.partition("/")[0] for name in gone if "/" in name)
+    names = [name for name in gone if folders[name.partition("/")[0]] <= SHOWN]
+    names += [f"{folder}/ ({count} files)" for folder, count in folders.items() if count > SHOWN]
+    return [f"files are left out: {', '.join(names)}"] if names else []
 
 
 def unevenness(checkpoint: Checkpoint) -> Iterator[str]:
@@ -249,7 +372,7 @@ def widened(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     return [f"the narrower types of {', '.join(names)}: their values are in a wider one"] if names else []
 
 
-def _tensors(gone: list[TensorState]) -> Iterator[str]:
+def _tensors(gone: list[TensorState], keeps: Keeps) -> Iterator[str]:
     """All of them but rounded weights: these go only where their master copies stay, from which they are made again."""
     rng = [tensor for tensor in gone if tensor.state == "rng"]
     private = [tensor.name for tensor in gone if is_private(tensor) and tensor.state != "rng"]
@@ -257,7 +380,9 @@ def _tensors(gone: list[TensorState]) -> Iterator[str]:
     states = Counter(tensor.state for tensor in gone if is_optimizer(tensor))
     if states:
         text = ", ".join(f"{state} ({count})" for state, count in sorted(states.items()))
-        yield f"optimizer states are left out: {text}"
+        unnamed = keeps.optimizer and any(is_unnamed(tensor.name) for tensor in gone)
+        why = " (the files do not say which parameter each belongs to; pass --param-names)" if unnamed else ""
+        yield f"optimizer states are left out: {text}{why}"
     if masters:
         yield f"float32 master copies are left out: {len(masters)}"
     if rng:
@@ -273,7 +398,14 @@ def _optimizer(checkpoint: Checkpoint, keeps: Keeps, gone: list[TensorState]) ->
     if checkpoint.groups and not keeps.optimizer:
         yield f"the optimizer's groups are left out: {len(checkpoint.groups)}"
     grouped = {name for group in checkpoint.groups for name in group.params}
-    steps = [name for name in checkpoint.steps if not keeps.optimizer or not (keeps.ungrouped or name in grouped)]
+    numbered = [entry for entry in framework_parts(checkpoint, "optimizers") if "numbered" in entry]
+    if numbered and not (keeps.optimizer and keeps.unnamed):
+        yield f"the groups of optimizers whose parameters are not known are left out: {len(numbered)}"
+    steps = [
+        name
+        for name in checkpoint.steps
+        if not (keeps.optimizer and (keeps.unnamed if is_unnamed(name) else keeps.ungrouped or name in grouped))
+    ]
     if steps:
         yield f"the optimizer's steps are left out: {some(steps)}"
 
@@ -281,24 +413,39 @@ def _optimizer(checkpoint: Checkpoint, keeps: Keeps, gone: list[TensorState]) ->
 def _values(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
     values = values_of(checkpoint)
     if not keeps.values:
-        if checkpoint.completeness.get("scheduler", "absent") != "absent" or "scheduler" in values:
+        scheduler = checkpoint.completeness.get("scheduler", "absent") != "absent" or "scheduler" in values
+        if scheduler and not keeps.framework:
             yield "the scheduler is left out"
-        known = ("scheduler", "model_config", *(texts_of(checkpoint) if keeps.texts else ()))
+        known = ("scheduler", *_stored_values(checkpoint, keeps))
         names = [name for name in values if name not in known]
         if names:
             yield f"values of the job are left out: {some(names)}"
-    elif not keeps.objects:
-        objects = objects_in(checkpoint.metadata.get("client"))
-        odd = [f"{place} ({name})" for place, name in objects if not name.startswith(TENSORS)]
-        if odd:
-            yield f"objects become text: {some(odd)}"
+    if not keeps.objects:
+        yield from _objects(checkpoint, keeps)
+    if (
+        keeps.framework
+        and keeps.framework != framework_of(checkpoint)
+        and "rng" in kinds_of(checkpoint.opaque).values()
+    ):
+        yield f"the RNG states are in another framework's files, which {keeps.framework} does not load"
     if not keeps.rest:
         if checkpoint.completeness.get("data", "absent") != "absent":
             yield "the position in the data is left out"
         if SLOTS in checkpoint.metadata:
             yield "what each rank kept for itself is left out"
-        if checkpoint.opaque:
-            yield f"files are left out: {some(checkpoint.opaque)}"
+
+
+def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
+    if keeps.framework:
+        values = _stored_values(checkpoint, keeps)
+        if "scheduler" in kinds_of(copied(checkpoint, keeps)).values():
+            values.pop("scheduler", None)
+        objects = objects_in(values, deep=True)
+    else:
+        objects = objects_in(checkpoint.metadata.get("client") if keeps.values else None)
+    odd = [f"{place} ({name})" for place, name in objects if not name.startswith(TENSORS)]
+    if odd:
+        yield f"objects become text: {some(odd)}"
 
 
 def strange(checkpoint: Checkpoint) -> list[str]:

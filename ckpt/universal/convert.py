@@ -7,7 +7,7 @@ Never called by a plain read: bytes come back as they were stored. 8-bit floats 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from ..dtypes import FROM_TORCH
@@ -63,10 +63,22 @@ def convert(data: Any, source: str, target: str) -> np.ndarray[Any, Any]:
         return values
     if source == "BF16":
         values = (values.astype("<u4") << 16).view("<f4")
-    if target != "BF16":
-        return values.astype(NUMPY[target])
     with np.errstate(over="ignore"):
-        return _to_bf16(values)
+        return _to_bf16(values) if target == "BF16" else values.astype(NUMPY[target])
+
+
+def overflows(original: Callable[[], Any], source: str, result: Any, target: str) -> float:
+    """The largest finite magnitude that became infinite in `result`, or 0.0. `original` reads the source's bytes."""
+    import numpy as np
+
+    if source not in FLOATS or target not in FLOATS or lossless(source, target):
+        return 0.0
+    converted = np.frombuffer(result, NUMPY[target])
+    infinite = (converted & 0x7FFF) == 0x7F80 if target == "BF16" else np.isinf(converted)
+    if not infinite.any():
+        return 0.0
+    before = np.abs(convert(original(), source, "F64")[infinite])
+    return float(before[np.isfinite(before)].max(initial=0.0))
 
 
 def _to_bf16(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:

@@ -16,7 +16,7 @@ import errno
 import functools
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -152,9 +152,17 @@ class Disk:
 
     def write_file(self, path: Path, data: bytes, *, sync: bool = True) -> None:
         """A whole file at once; with `sync`, durable on return."""
+        self.write_blocks(path, (data,), sync=sync)
+
+    def write_blocks(self, path: Path, blocks: Iterable[bytes], *, sync: bool = True) -> int:
+        """A file that need not fit into memory; returns its size. With `sync`, durable on return."""
+        size = 0
         with self.writing(path, sync=sync) as fd:
             os.ftruncate(fd, 0)
-            self.pwrite(fd, memoryview(data), 0)
+            for block in blocks:
+                self.pwrite(fd, memoryview(block), size)
+                size += len(block)
+        return size
 
 
 class Unsynced(Disk):

@@ -14,10 +14,13 @@ Exit codes are a contract with scripts. Fields say which tensor, state, file and
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from holdfast.proto import exits
 from holdfast.proto.errors import HoldfastError
+
+CUT_SHORT: Final = "the file looks like an incomplete download or copy: fetch it again, or `holdfast ckpt repair` it"
+"""Advice for a file that begins correctly and ends too early."""
 
 
 class CheckpointError(HoldfastError):

@@ -261,7 +261,7 @@ class Checkpoint:
     """Slabs beside those of `states`, of what these hold too: replicas that tensor-parallel ranks keep. Theirs is the
     say only if they agree: copies.py compares them."""
     opaque: Mapping[str, Span] = field(default_factory=dict)
-    """What could not be understood, kept as bytes and never executed."""
+    """Files that are copied byte for byte and never executed, by their path in the source: a tokenizer, RNG states."""
     id: str = ""
     """Tells two saves apart, even of the same step. Ours only."""
     home: Path | None = None
@@ -270,6 +270,10 @@ class Checkpoint:
     """Files below `root`, if the format lists them."""
     own_files: Mapping[str, FileFacts] = field(default_factory=dict)
     """Files below `home`, if that is not `root`."""
+    parsed: tuple[str, ...] = ()
+    """Files below `root` that the reader used although they hold no tensor, such as an index. Not in a manifest."""
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """Files of the source that are neither read nor copied, each with the reason. Not in a manifest."""
 
     def __post_init__(self) -> None:
         for key, tensor in self.states.items():

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, Self
 
+import xxhash
+
 from ..dtypes import ITEM_BYTES
 from ..pages import enlarge
 from ..threads import threads
@@ -118,14 +120,33 @@ class Reader:
             tasks += self._tasks(tensor, region, self._room(tensor, region, out))
         self._run(tasks)
 
+    def stream(self, name: str, state: str, block_bytes: int = BLOCK_BYTES) -> Iterator[tuple[int, int, memoryview]]:
+        """A whole tensor as (start, stop, bytes) of consecutive flat ranges."""
+        tensor = self.checkpoint.tensor(name, state)
+        step = max(1, block_bytes // ITEM_BYTES[tensor.dtype])
+        for start in range(0, tensor.elements, step):
+            stop = min(start + step, tensor.elements)
+            yield start, stop, self.read(name, state, (start, stop))
+
     def opaque(self, name: str) -> bytes:
         """The bytes of an opaque file."""
+        return b"".join(self.opaque_blocks(name))
+
+    def opaque_blocks(self, name: str) -> Iterator[bytes]:
+        """The bytes of an opaque file in blocks. Raises CorruptError after the last block if its digest differs."""
         span = self.checkpoint.opaque.get(name)
         if span is None:
             raise IncompleteError("no such opaque file", name=name)
-        data = bytearray(span.nbytes)
-        self._files.read_into(span.file, span.offset, data)
-        return bytes(data)
+        found = xxhash.xxh3_128()
+        for offset in range(span.offset, span.stop, BLOCK_BYTES):
+            data = bytearray(min(BLOCK_BYTES, span.stop - offset))
+            self._files.read_into(span.file, offset, data)
+            found.update(data)
+            yield bytes(data)
+        facts = self.checkpoint.files.get(span.file)
+        digested = facts is not None and facts.rest and facts.nbytes == span.nbytes
+        if self._verify and facts and digested and found.hexdigest() != facts.rest:
+            raise CorruptError("a digest differs", file=span.file, range=(0, span.nbytes))
 
     # ---- from regions to tasks ----------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
 from .disk import explained
-from .errors import CorruptError
+from .errors import CUT_SHORT, CorruptError
 from .jsonio import parse
 from .model import ELEMENTS_MAX, RANK_MAX
 
@@ -55,7 +55,10 @@ def read_header(path: Path) -> Header:
         size = os.fstat(file.fileno()).st_size
         length = int.from_bytes(file.read(8), "little")
         if size < 8 or length > min(size - 8, HEADER_BYTES_MAX):
-            raise CorruptError("a header longer than its file or the limit", file=str(path), header_bytes=length)
+            advice = {"next": CUT_SHORT} if length <= HEADER_BYTES_MAX else {}
+            raise CorruptError(
+                "a header longer than its file or the limit", file=str(path), header_bytes=length, **advice
+            )
         return parse_header(file.read(length), size, str(path))
 
 
@@ -75,8 +78,9 @@ def parse_header(data: bytes, file_bytes: int, label: str) -> Header:
             raise CorruptError("tensors that overlap or leave a hole", file=label, tensor=entry.name)
         reached += entry.nbytes
     if reached != file_bytes:
+        advice = {"next": CUT_SHORT} if file_bytes < reached else {}
         raise CorruptError(
-            "a file whose size is not that of its tensors", file=label, bytes=file_bytes, expected=reached
+            "a file whose size is not that of its tensors", file=label, bytes=file_bytes, expected=reached, **advice
         )
     return Header(tuple(entries), metadata)
 

@@ -39,12 +39,12 @@ class View(Reader):
         part = (0, tensor.elements) if region is None or region == () else region
         return [partial(self.fill, tensor, part, out)] if out else []
 
-    def opaque(self, name: str) -> bytes:
+    def opaque_blocks(self, name: str) -> Iterator[bytes]:
         """The bytes of an opaque file: those of the first source that has it."""
         for source in self.sources:
             if name in source.checkpoint.opaque:
-                return source.opaque(name)
-        return super().opaque(name)
+                return source.opaque_blocks(name)
+        return super().opaque_blocks(name)
 
     def close(self) -> None:
         super().close()

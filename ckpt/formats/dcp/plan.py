@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ...dtypes import FROM_TORCH
 from ...universal.disk import explained
-from ...universal.errors import CorruptError, IncompleteError, UnsafeError
+from ...universal.errors import CUT_SHORT, CorruptError, IncompleteError, UnsafeError, UsageError
 from ...universal.model import Span, safe_path
 from ..pickles.inert import Global, Instance
 from ..pickles.unpickle import BYTES_MAX, loads
@@ -80,7 +80,11 @@ def _plan(value: Any) -> DcpMetadata:
         if not isinstance(file, str) or not safe_path(file) or not is_counts((start, length)):
             raise _wrong("a place outside of the checkpoint", name=str(name)[:100], at=str(file)[:100])
         if info.get("transform_descriptors"):
-            raise _wrong("stored through a transform (compression) that is not understood", name=str(name)[:100])
+            raise UsageError(
+                "DCP checkpoints that were saved with an extension, such as ZStandard, are not supported",
+                extension=str(plain(info.get("transform_descriptors")))[:100],
+                next="load it with torch.distributed.checkpoint and save it again without `_extensions`",
+            )
         if offset is not None and not is_counts(offset):
             raise _wrong("a chunk at an impossible place", name=str(name)[:100])
         plan.places[str(name), offset] = Span(file, start, length)
@@ -125,4 +129,5 @@ def _check_files(path: Path, plan: DcpMetadata) -> None:
         raise IncompleteError(f"{len(missing)} of {len(ends)} files are missing", missing=missing[:8])
     for file, end in ends.items():
         if (path / file).stat().st_size < end:
-            raise CorruptError("a file that is cut short", file=file, nbytes=(path / file).stat().st_size, needs=end)
+            nbytes = (path / file).stat().st_size
+            raise CorruptError("a file that is cut short", file=file, nbytes=nbytes, needs=end, next=CUT_SHORT)

@@ -15,6 +15,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -61,7 +62,7 @@ class DcpContents:
 
 def detect(path: Path) -> bool:
     """A folder with .metadata in it; or one of a Megatron run, whose newest checkpoint has it."""
-    return path.is_dir() and (_newest(path) / METADATA).is_file()
+    return path.is_dir() and os.path.lexists(_newest(path) / METADATA)
 
 
 def _newest(path: Path) -> Path:

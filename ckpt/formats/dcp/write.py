@@ -26,7 +26,7 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct, dumps, size
-from ..source import box_stream, master_of, parameters, value_of
+from ..source import box_stream, copy_files, master_of, parameters, value_of
 from ..torch_files.objects import beside, unplain
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Tensor, archive_into, scalar
@@ -82,6 +82,7 @@ def write(
         stored = [place for rank in range(dp) for place in _write_rank(folder, rank, items)]
         with explained(folder.path / METADATA, "writing a checkpoint's metadata"):
             folder.disk.write_file(folder.path / METADATA, _metadata(items, stored))
+        copy_files(reader, folder)
 
 
 def _items(reader: Reader, dp: int, dim: int, model: str, optim: str, *, flat: bool, masters: bool) -> Iterator[Item]:

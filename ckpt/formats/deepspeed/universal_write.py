@@ -21,7 +21,7 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct
-from ..source import MASTER
+from ..source import MASTER, copy_files
 from ..torch_files.objects import unplain
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import scalar, write_torch
@@ -82,6 +82,7 @@ def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = No
                 write_torch(inner / "fp32.pt", atom, disk=job.disk)
         _global_state(job, folder.folder(f"{tag}/{ZERO}"))
         folder.text(LATEST, tag)
+        copy_files(reader, folder)
 
 
 SUB_PARAMS: Final = Global("deepspeed.checkpoint.universal_checkpoint", "SubparamShape")

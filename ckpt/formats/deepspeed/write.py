@@ -26,7 +26,7 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct, Ordered, size
-from ..source import MASTER, value_of
+from ..source import MASTER, copy_files, value_of
 from ..torch_files.objects import beside, tensor_of, unplain
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Tensor, scalar, write_torch
@@ -120,6 +120,7 @@ def write(
             else:
                 write_zero12(job)
         folder.text("latest", tag)
+        copy_files(reader, folder)
 
 
 def parts_of(reader: Reader, tp: int) -> list[Reader]:

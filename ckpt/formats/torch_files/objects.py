@@ -14,7 +14,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
 
-from ...universal.account import topics_of
+from ...universal.account import is_data_object, topics_of
 from ...universal.model import TensorState
 from ...universal.read import Reader
 from ..building import TOPICS
@@ -30,6 +30,8 @@ WRITABLE: Final = frozenset(
         "deepspeed.runtime.fp16.loss_scaler.DynamicLossScaler",
     ]
 )
+_BY_NEW: Final = ("Namespace", "AttributeDict")
+"""Data classes that Python pickles by __new__; it calls the others."""
 
 
 def beside(reader: Reader, taken: Collection[str] = ()) -> dict[str, Any]:
@@ -52,24 +54,35 @@ def unused(name: str, taken: Collection[Any]) -> str:
     return name
 
 
-def unplain(value: Any, reader: Reader | None = None) -> Any:
-    """The value with its objects; tensors are taken from `reader`."""
+def unplain(value: Any, reader: Reader | None = None, *, data_objects: bool = False) -> Any:
+    """The value with its objects; tensors are taken from `reader`.
+
+    `data_objects` also restores what account.is_data_object() accepts, for a file that goes back to its framework.
+    """
+    inner = partial(unplain, reader=reader, data_objects=data_objects)
     if isinstance(value, list):
-        return [unplain(item, reader) for item in value]
+        return [inner(item) for item in value]
     if not isinstance(value, dict):
         return value
     if value.keys() == {"$bytes"} and isinstance(value["$bytes"], str):
         return bytes.fromhex(value["$bytes"])
     if value.keys() == {"$tuple"} and isinstance(value["$tuple"], list):
-        return tuple(unplain(item, reader) for item in value["$tuple"])
+        return tuple(inner(item) for item in value["$tuple"])
     if value.keys() == {"$tensor"} and isinstance(value["$tensor"], str) and reader is not None:
         return tensor_of(reader, reader.checkpoint.tensor(value["$tensor"], "opaque"))
     if value.get("$object") in WRITABLE:
-        args = tuple(unplain(item, reader) for item in value.get("args") or ())
-        state = unplain(value.get("state"), reader)
+        args, state = tuple(inner(item) for item in value.get("args") or ()), inner(value.get("state"))
         # A Counter is made by a call; objects with a state by __new__, as Python pickles them.
         return Construct(Global(*value["$object"].rsplit(".", 1)), args, state, new=state is not None)
-    return {_key(key): unplain(item, reader) for key, item in value.items()}
+    if data_objects and is_data_object(value):
+        cls = Global(*value.get("$object", value.get("$global")).rsplit(".", 1))
+        if "$object" not in value:
+            return cls
+        args, state = tuple(inner(value.get("args") or [])), inner(value.get("state"))
+        if value.get("items"):  # a subclass of dict
+            return Construct(cls, (dict(inner(value["items"])),))
+        return Construct(cls, args, state, new=cls.name in _BY_NEW)
+    return {_key(key): inner(item) for key, item in value.items()}
 
 
 def _key(key: str) -> Any:

@@ -63,7 +63,7 @@ def understand(builder: Builder, root: Path, value: Any, listed: Any = None) -> 
         return None
     named, guessed = told
     found = Understood(guessed)
-    _give(builder, root, states, named, found)
+    give(builder, root, states, named, found)
     for at, group in enumerate(groups):
         hyper = {key: item for key, item in group.items() if key != "param_names"}
         builder.group(at, hyper, [named[index] for index in group["params"]])
@@ -90,8 +90,8 @@ def owners_of(
     if written is not None:
         names = _resolved(written, shapes, aliases)
     else:
-        trained = {name: shape for name, (dtype, shape) in model.items() if _trained(name, dtype)}
-        names, guessed = matched(trained, [_shape(states, index) for index in order], len(groups))
+        trained = {name: shape for name, (dtype, shape) in model.items() if is_trainable(name, dtype)}
+        names, guessed = matched(trained, [state_shape(states, index) for index in order], len(groups))
     if names is None or len(names) != len(order):
         return None
     named = dict(zip(order, names, strict=True))
@@ -99,7 +99,8 @@ def owners_of(
     return (named, guessed) if all(_fits(item, shape, sure=written is not None) for item, shape in pairs) else None
 
 
-def _give(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str], found: Understood) -> None:
+def give(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str], found: Understood) -> None:
+    """Add each number's tensors and step to the parameter that `named` gives it; the rest goes to `found`."""
     for index, state in states.items():
         name = named.get(index)
         odd = {}
@@ -154,11 +155,12 @@ def matched(trained: Mapping[str, Shape], wanted: Sequence[Shape | None], groups
     return (list(trained), set(asked) != {None}) if groups == 1 and in_order else (None, False)
 
 
-def _trained(name: str, dtype: str) -> bool:
+def is_trainable(name: str, dtype: str) -> bool:
+    """Whether a tensor of a state dict can be a parameter."""
     return dtype in ("BF16", "F16", "F32", "F64", "C64") and name.rpartition(".")[2] not in BUFFERS
 
 
-def _shape(states: Mapping[Any, Any], index: Any) -> Shape | None:
+def state_shape(states: Mapping[Any, Any], index: Any) -> Shape | None:
     """That of the number's first tensor that is no scalar; a parameter that is a scalar has scalars only."""
     tensors = [item for key, item in states.get(index, {}).items() if isinstance(item, Stored) and key != "step"]
     return next((tensor.shape for tensor in tensors if tensor.shape), tensors[0].shape if tensors else None)

@@ -9,14 +9,15 @@ Invariants: tensors that share memory exactly are tied, and stay tied; what is n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
 from ...universal.disk import Disk
 from ...universal.errors import MappingError, UsageError
 from ...universal.hyper import restored
-from ...universal.model import Checkpoint, Kept, TensorState
+from ...universal.model import Checkpoint, Kept, ParamGroup, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..building import Builder
@@ -40,26 +41,35 @@ def detect(path: Path) -> bool:
 
 def open(path: Path) -> Checkpoint:
     """The file's tensors: parameters by name, optimizer states by parameter where they fit."""
+    return checkpoint_of(path, read_file(path))
+
+
+def read_file(path: Path) -> Any:
+    """The value in a file of torch.save."""
     if is_old(path):
         raise UsageError(
             "written as torch did before 1.6", file=path.name, next="torch.load it, and torch.save it again"
         )
-    value = read_torch(path.parent, path.name)
+    return read_torch(path.parent, path.name)
+
+
+def checkpoint_of(path: Path, value: Any) -> Checkpoint:
+    """The checkpoint of the `value` that was read from `path`."""
     if not isinstance(value, dict):
         if not _has_tensors(value):
             raise MappingError("not a dictionary of tensors", file=path.name, kind=type(value).__name__)
         value = {MODELS[0]: value}
     builder = Builder()
     keys = {"model": next((key for key in MODELS if _has_tensors(value.get(key))), "")}
-    rest = dict(value)
+    rest, nesting = dict(value), _nesting(value[keys["model"]] if keys["model"] else value)
     if keys["model"]:
-        left = _model(builder, value[keys["model"]])
+        left = add_model(builder, value[keys["model"]])
         rest = {key: item for key, item in rest.items() if key != keys["model"]} | (
             {keys["model"]: left} if left else {}
         )
     else:
         apart = {key: item for key, item in value.items() if key in SCHEDULERS or is_optimizer_state(item)}
-        rest = _model(builder, {key: item for key, item in value.items() if key not in apart}) | apart
+        rest = add_model(builder, {key: item for key, item in value.items() if key not in apart}) | apart
     kept: dict[str, Kept] = dict.fromkeys(("rng", "data", "scheduler", "optimizer"), "absent")
     notes: list[str] = []
     metadata: dict[str, Any] = {}
@@ -82,7 +92,7 @@ def open(path: Path) -> Checkpoint:
         kept["scheduler"] = "exact"
     metadata["client"] = builder.split_client(rest, tuples=True)
     source = {"framework": "torch", "version": "", "mesh": {}, "keys": {word: key for word, key in keys.items() if key}}
-    metadata["source"] = {**source, **({"notes": notes} if notes else {})}
+    metadata["source"] = {**source, **({"notes": notes} if notes else {}), **({"nesting": nesting} if nesting else {})}
     return builder.checkpoint(path.parent, "torch", metadata=metadata, completeness=kept)
 
 
@@ -99,8 +109,19 @@ def _inside(value: Any) -> Iterable[tuple[Any, Any]]:
     return value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, (list, tuple)) else ()
 
 
-def _model(builder: Builder, model: Any) -> dict[Any, Any]:
-    """Every tensor in it as a parameter, those of inner dictionaries by their path; gives what is no tensor."""
+def _nesting(model: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
+    """[keys that lead to it, "dict" or "list"] of each container of tensors inside a model, outer ones first."""
+    found: list[list[Any]] = []
+    for key, item in _inside(model) if not isinstance(model, Instance) else ():
+        skip = not path and (key in SCHEDULERS or is_optimizer_state(item))
+        if not skip and type(key) in (str, int) and _has_tensors(item):
+            only_tensors = isinstance(item, (list, tuple)) and all(isinstance(one, Stored) for one in item)
+            found += [[[*path, key], "list" if only_tensors else "dict"], *_nesting(item, (*path, key))]
+    return found
+
+
+def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
+    """Add every tensor as a parameter, those of inner dictionaries by their path; returns what is no tensor."""
     owners: dict[tuple[Any, ...], str] = {}
 
     def walk(items: Iterable[tuple[Any, Any]], path: str) -> dict[Any, Any]:
@@ -124,7 +145,7 @@ def _model(builder: Builder, model: Any) -> dict[Any, Any]:
                 left[key] = item
         return left
 
-    return walk(_inside(model), "")
+    return walk(_inside(model), prefix)
 
 
 # ---- writing ------------------------------------------------------------------------------------------------
@@ -142,14 +163,34 @@ def model_of(reader: Reader, *, masters: bool = False) -> Ordered:
     return model
 
 
-def optimizer_of(reader: Reader) -> dict[str, Any]:
-    """torch's optimizer.state_dict() in the order of the groups; empty if the checkpoint has no groups."""
+def _nested(model: Ordered, nesting: Any) -> Ordered:
+    """Put the tensors of a flat state dict back into the containers that _nesting() recorded."""
+    kinds = {tuple(path): kind for path, kind in nesting} if isinstance(nesting, list) else {}
+    prefixes = {".".join(map(str, path)) + ".": path for path in sorted(kinds, key=len, reverse=True)}
+    found = Ordered()
+    for name, tensor in model.items():
+        prefix = next((prefix for prefix in prefixes if name.startswith(prefix)), "")
+        place = found
+        for key in prefixes.get(prefix, ()):
+            place = place.setdefault(key, Ordered())
+        place[name.removeprefix(prefix)] = tensor
+    for path in (path for path in prefixes.values() if kinds[path] == "list"):
+        parent = reduce(lambda place, key: place.get(key, {}), path[:-1], found)
+        items = parent.get(path[-1], {})
+        if items and items.keys() == set(map(str, range(len(items)))):
+            parent[path[-1]] = [items[str(index)] for index in range(len(items))]
+    return found
+
+
+def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> dict[str, Any]:
+    """torch's optimizer.state_dict() of some groups, by default all of the checkpoint's."""
     checkpoint = reader.checkpoint
+    groups = checkpoint.groups if groups is None else groups
     states: dict[str, list[TensorState]] = {}
     for tensor in checkpoint.states.values():
         if tensor.role == "optim":
             states.setdefault(tensor.name, []).append(tensor)
-    numbers = {name: i for i, name in enumerate(name for group in checkpoint.groups for name in group.params)}
+    numbers = {name: i for i, name in enumerate(name for group in groups for name in group.params)}
     state: dict[int, Any] = {}
     for name, i in numbers.items():
         if name not in states and name not in checkpoint.steps:
@@ -159,8 +200,8 @@ def optimizer_of(reader: Reader) -> dict[str, Any]:
             entry["step"] = scalar(checkpoint.steps[name])
         entry.update({tensor.state: tensor_of(reader, tensor) for tensor in states.get(name, [])})
         state[i] = entry
-    groups = [{**hyper_of(group.hyper), "params": [numbers[n] for n in group.params]} for group in checkpoint.groups]
-    return {"state": state, "param_groups": groups}
+    listed = [{**hyper_of(group.hyper), "params": [numbers[n] for n in group.params]} for group in groups]
+    return {"state": state, "param_groups": listed}
 
 
 def hyper_of(hyper: Mapping[str, Any]) -> dict[str, Any]:
@@ -171,13 +212,17 @@ def hyper_of(hyper: Mapping[str, Any]) -> dict[str, Any]:
 def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | None = None) -> None:
     """{"model", "optimizer", "param_names", "scheduler"} and the job's own values; `masters`: fp32 copies as the model.
 
-    A source that was such a file, too, finds its own keys again.
+    A source that was such a file, too, finds its own keys and nesting again; a bare state dict stays bare.
     """
     checkpoint = reader.checkpoint
     if not checkpoint.states:
         raise UsageError("a checkpoint without tensors", format=checkpoint.format)
     keys = _keys(checkpoint)
-    value: dict[str, Any] = {keys["model"]: model_of(reader, masters=masters)}
+    source = checkpoint.metadata.get("source")
+    source = source if isinstance(source, dict) else {}
+    model = _nested(model_of(reader, masters=masters), source.get("nesting"))
+    bare = source.get("framework") == "torch" and "model" not in source.get("keys", MODELS)
+    value: dict[str, Any] = model if bare else {keys["model"]: model}
     if checkpoint.groups:
         value[keys["optimizer"]] = optimizer_of(reader)
         value["param_names"] = [list(group.params) for group in checkpoint.groups]
@@ -188,14 +233,14 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
     if isinstance(odd, dict) and isinstance(odd.get("state"), dict):
         numbers = {name: i for i, name in enumerate(name for group in checkpoint.groups for name in group.params)}
         odd["state"] = {numbers.get(name, name): state for name, state in odd["state"].items()}
-    left = _join(value, more)
+    left = join(value, more)
     if left:
         value[unused("client", value)] = left
     with Folder(target, disk=disk, single="file.pt") as folder:
         write_torch(folder.path / "file.pt", value, disk=folder.disk)
 
 
-def _join(ours: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
+def join(ours: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
     """Put `more` into `ours` wherever there is room; gives what found none."""
     left = {}
     for key, item in more.items():
@@ -204,7 +249,7 @@ def _join(ours: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
             ours[key] = item
             continue
         if isinstance(ours[key], dict) and isinstance(item, dict):
-            inner = _join(ours[key], item)
+            inner = join(ours[key], item)
         if inner != {}:
             left[key] = inner
     return left

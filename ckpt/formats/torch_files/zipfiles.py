@@ -18,7 +18,7 @@ import struct
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from ...universal.errors import CorruptError
+from ...universal.errors import CUT_SHORT, CorruptError
 
 MEMBERS_MAX: Final = 2_000_000
 DIRECTORY_BYTES_MAX: Final = 512 << 20
@@ -78,7 +78,8 @@ class Archive:
             raise self._corrupt("too short for a zip", nbytes=self.stop - self.start)
         magic, disk, disk0, here, count, nbytes, where, comment = END.unpack(self._read(at, END.size))
         if magic != b"PK\5\6" or comment:
-            raise self._corrupt("not a zip as torch.save writes it, or cut short")
+            advice = {"next": CUT_SHORT} if self._read(self.start, 4) == b"PK\3\4" and magic != b"PK\5\6" else {}
+            raise self._corrupt("not a zip as torch.save writes it, or cut short", **advice)
         if FULL32 in (nbytes, where) or FULL16 in (here, count):
             return self._end64(at)
         if disk or disk0 or here != count:

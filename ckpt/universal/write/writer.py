@@ -14,12 +14,14 @@ it the whole checkpoint. Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
-from ..chunks import Buffer, Codec, digest
+import xxhash
+
+from ..chunks import Buffer, Codec
 from ..disk import Disk, explained, local_path, refuse_existing
 from ..errors import UsageError
 from ..geometry import validate
@@ -127,13 +129,13 @@ class Writer:
         """Flat ranges of elements that are still wanted, ascending. With tiles: whole rows around them."""
         return self.stage.missing(name, state)
 
-    def put_opaque(self, name: str, data: bytes) -> None:
-        """Keep bytes that nobody understands, as state/opaque/NAME."""
+    def put_opaque(self, name: str, data: bytes | Iterable[bytes]) -> None:
+        """Store a file as it is, as state/opaque/NAME. `data` is its content, whole or in blocks."""
         if not safe_path(name) or name in self._opaque:
             raise UsageError("not a name for an opaque file, or one used twice", name=repr(name))
         path = f"state/opaque/{name}"
         self._write(path, data)
-        self._opaque[name] = Span(path, 0, len(data))
+        self._opaque[name] = Span(path, 0, self._extra[path].nbytes)
 
     def commit(self, details: Details | None = None) -> Checkpoint:
         """Make the checkpoint visible under its name. IncompleteError, naming ranges, if bytes are missing.
@@ -181,14 +183,20 @@ class Writer:
         self._stage = None
         return checkpoint
 
-    def _write(self, path: str, data: bytes) -> None:
-        stage = self._filled()
+    def _write(self, path: str, data: bytes | Iterable[bytes]) -> None:
+        stage, found = self._filled(), xxhash.xxh3_128()
+
+        def digested() -> Iterator[bytes]:
+            for block in (data,) if isinstance(data, bytes) else data:
+                found.update(block)
+                yield block
+
         full = stage.folder / path
         with explained(full, "writing a checkpoint"):
             for folder in reversed(Path(path).parents[:-1]):
                 self._disk.mkdir(stage.folder / folder)
-            self._disk.write_file(full, data, sync=False)  # commit() makes all of them durable
-        self._extra[path] = FileFacts(len(data), digest(data))
+            size = self._disk.write_blocks(full, digested(), sync=False)  # commit() makes all of them durable
+        self._extra[path] = FileFacts(size, found.hexdigest())
 
     def _sync(self, files: Iterable[str]) -> None:
         """The payload is durable already: its stage, or its hosts, saw to that."""

@@ -1,0 +1,80 @@
+"""The config.json and adapter_config.json of Hugging Face folders."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+from ..dtypes import TORCH_NAMES
+from ..universal.account import CONFIGS, FRAMEWORK, framework_of
+from ..universal.disk import explained
+from ..universal.errors import CorruptError
+from ..universal.jsonio import parse_saved
+from ..universal.model import Checkpoint
+
+MODEL_CONFIG: Final = "config.json"
+ADAPTER_CONFIG: Final = "adapter_config.json"
+ADAPTER_NAME: Final = "adapter_name"
+"""Added to the adapter's config by a job that saves a whole PeftModel, whose tensor names contain it."""
+JSON_BYTES_MAX: Final = 256 << 20
+_DTYPE_KEYS: Final = ("dtype", "torch_dtype")
+
+
+def read_json(root: Path, name: str) -> Any:
+    """The value of a JSON file that a framework or a user wrote."""
+    with explained(root / name, "reading a JSON file"):
+        if (root / name).stat().st_size > JSON_BYTES_MAX:
+            raise CorruptError(f"a JSON file larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
+        return parse_saved((root / name).read_bytes(), name)
+
+
+def adapter_config(checkpoint: Checkpoint) -> dict[str, Any] | None:
+    """The PEFT config. A Holdfast job stores it as its model's config."""
+    found = checkpoint.metadata.get("adapter_config")
+    configs = (checkpoint.metadata.get(topic) for topic in CONFIGS)
+    return found if isinstance(found, dict) else next((config for config in configs if _is_peft(config)), None)
+
+
+def model_config(checkpoint: Checkpoint) -> Any:
+    """The value of config.json, or None."""
+    found = checkpoint.metadata.get("model_config")
+    return None if _is_peft(found) else found
+
+
+def _is_peft(config: Any) -> bool:
+    return isinstance(config, dict) and "peft_type" in config
+
+
+def adapter_name(checkpoint: Checkpoint) -> str:
+    """The name under which the adapter was added to its model."""
+    return str((adapter_config(checkpoint) or {}).get(ADAPTER_NAME, "default"))
+
+
+def is_peft_model(checkpoint: Checkpoint) -> bool:
+    """Whether the tensors have the names of a whole PeftModel, which include the adapter's name."""
+    adapter = adapter_name(checkpoint)
+    if framework_of(checkpoint) and checkpoint.metadata[FRAMEWORK].get("adapter"):
+        return False
+    return any(name.startswith("base_model.") and adapter in name.split(".") for name, _ in checkpoint.states)
+
+
+def is_adapter(checkpoint: Checkpoint) -> bool:
+    """Whether the tensors are those of an adapter file."""
+    if framework_of(checkpoint) and checkpoint.metadata[FRAMEWORK].get("adapter"):
+        return True
+    return adapter_config(checkpoint) is not None and not is_peft_model(checkpoint)
+
+
+def with_dtype(config: Any, dtype: str, *, add: bool = False) -> Any:
+    """The config, and those of its submodels, naming `dtype` as the type of the weights. `add` supplies the key."""
+    if not isinstance(config, dict):
+        return config
+    found = {key: with_dtype(item, dtype) if _is_submodel(key, item) else item for key, item in config.items()}
+    keys = [key for key in _DTYPE_KEYS if isinstance(config.get(key), str)]
+    if add and not keys and "model_type" in config:
+        keys = [key for key in _DTYPE_KEYS if key in config] or ["dtype"]
+    return found | dict.fromkeys(keys, TORCH_NAMES[dtype])
+
+
+def _is_submodel(key: str, item: Any) -> bool:
+    return isinstance(item, dict) and key != "quantization_config" and (key.endswith("_config") or "model_type" in item)

@@ -1,0 +1,1 @@
+"""The checkpoints of transformers' Trainer, Accelerate, Lightning and PEFT, read and written without them."""

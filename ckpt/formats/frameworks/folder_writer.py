@@ -1,0 +1,42 @@
+"""Writes the folders that transformers' Trainer resumes from and that Accelerate's load_state() reads."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from ...universal.disk import Disk
+from ...universal.file_kinds import kinds_of
+from ...universal.read import Reader
+from ...universal.write.output import Folder
+from ..safetensors import FILE_BYTES_MAX, write_model
+from ..torch_files.objects import unplain
+from ..torch_files.write import write_torch
+from .folders import TRAINER_STATE
+from .optimizers import numbered, state_dicts
+
+
+def write(reader: Reader, target: Path, *, framework: str, masters: bool = False, disk: Disk | None = None) -> None:
+    """Write a folder for `framework`, "trainer" or "accelerate". With `masters`, the fp32 copies are the weights."""
+    checkpoint, trainer = reader.checkpoint, framework == "trainer"
+    suffix, other = (".pt", ".bin") if trainer else (".bin", ".pt")
+    optimizers = state_dicts(reader)
+    with Folder(target, disk=disk) as folder:
+        for index, optimizer in enumerate(optimizers):
+            write_torch(folder.path / (numbered("optimizer", index) + suffix), optimizer, disk=folder.disk)
+        # Accelerate loads one file for each model, however large.
+        file_bytes = FILE_BYTES_MAX if trainer else sys.maxsize
+        write_model(reader, folder, file_bytes=file_bytes, masters=masters, adapter_files=trainer)
+        schedulers = [name for name, kind in kinds_of(checkpoint.opaque).items() if kind == "scheduler"]
+        for name in schedulers:
+            renamed = folder.path / name.replace(other, suffix)
+            if not renamed.exists():
+                folder.disk.rename(folder.path / name, renamed)
+        if not schedulers and checkpoint.metadata.get("scheduler") is not None:
+            scheduler = unplain(checkpoint.metadata["scheduler"], reader, data_objects=True)
+            write_torch(folder.path / f"scheduler{suffix}", scheduler, disk=folder.disk)
+        if trainer and optimizers and TRAINER_STATE not in checkpoint.opaque:
+            progress = checkpoint.metadata.get("trainer") or {}
+            step = progress.get("step") or progress.get("global_steps") or max(checkpoint.steps.values(), default=0)
+            folder.text(TRAINER_STATE, json.dumps({"global_step": int(step)}) + "\n")

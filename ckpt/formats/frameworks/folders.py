@@ -1,0 +1,182 @@
+"""Reads the folders of transformers' Trainer, Accelerate's save_state(), PEFT, and pytorch_model.bin weights.
+
+Weights, optimizers and configs are converted. Scheduler, RNG and loop state are copied byte for byte, so that the
+framework gets back exactly what it saved. The first scheduler, the step and the metrics are also read into the
+metadata. The tensors of Accelerate's further models are named "model_1.NAME", "model_2.NAME", and so on.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from itertools import count, takewhile
+from pathlib import Path
+from typing import Any, Final
+
+from holdfast.proto.inputs.causes import cause_of
+
+from ...universal.account import FRAMEWORK, UNREAD, some
+from ...universal.disk import explained
+from ...universal.errors import CheckpointError, CorruptError, IncompleteError, UnsafeError
+from ...universal.file_kinds import kinds_of
+from ...universal.model import Checkpoint, Kept
+from .. import safetensors
+from ..building import Builder
+from ..configs import ADAPTER_CONFIG, MODEL_CONFIG, read_json
+from ..torch_files.objects import unused
+from ..torch_files.optimizer import is_optimizer_state
+from ..torch_files.read import is_old, read_torch
+from ..torch_files.state_dict import add_model, read_file
+from .optimizers import OptimizerCollector, numbered
+from .parameter_order import by_name, by_position
+from .progress import trainer_progress
+
+TRAINER_STATE: Final = "trainer_state.json"
+PICKLED: Final = "pytorch_model.bin"
+PICKLED_INDEX: Final = "pytorch_model.bin.index.json"
+_FIRST_MODEL: Final = (
+    safetensors.INDEX,
+    safetensors.SINGLE,
+    PICKLED_INDEX,
+    PICKLED,
+    safetensors.ADAPTER,
+    "adapter_model.bin",
+)
+"""In order of preference."""
+_ACCELERATE: Final = r"optimizer\.bin|random_states_\d+\.pkl|model_1\.safetensors|pytorch_model_1\.bin"
+
+
+def _listed(folder: Path) -> list[str]:
+    with explained(folder, "listing a folder"):
+        return sorted(os.listdir(folder))
+
+
+def _format(folder: Path, names: Collection[str]) -> str:
+    """One of "trainer", "accelerate", "peft", "transformers" (pickled weights only), or "" otherwise."""
+    first = next((name for name in _FIRST_MODEL if name in names), "")
+    if TRAINER_STATE in names or "optimizer.pt" in names:
+        return "trainer" if first else ""
+    if any(re.fullmatch(_ACCELERATE, name) for name in names):
+        # Save hooks, such as those of diffusers, put the models into subfolders.
+        hooked = "optimizer.bin" in names and any(kind == "tensors" for kind in _subfolder_kinds(folder))
+        return "accelerate" if first or hooked else ""
+    if first.startswith("adapter_"):
+        return "peft"
+    return "transformers" if first.startswith("pytorch_") and not safetensors.detect(folder) else ""
+
+
+def _subfolder_kinds(folder: Path) -> Collection[str]:
+    return kinds_of(str(path.relative_to(folder)) for path in folder.glob("*/*")).values()
+
+
+def detect(path: Path) -> bool:
+    """Whether it is a folder of one of these frameworks."""
+    return path.is_dir() and bool(_format(path, _listed(path)))
+
+
+def open(path: Path) -> Checkpoint:
+    """The checkpoint, as slabs over the original files."""
+    names, builder = _listed(path), Builder()
+    form = _format(path, names)
+    files = [name for name in _FIRST_MODEL if name in names][:1]
+    further = _series(names, "model{}.safetensors", "pytorch_model{}.bin", start=1) if form == "accelerate" else []
+    client, unread, models = _add_models(builder, path, files + further)
+    metadata: dict[str, Any] = {}
+    adapter = bool(files) and files[0].startswith("adapter_")
+    for topic, name in (("model_config", MODEL_CONFIG), ("adapter_config", ADAPTER_CONFIG if adapter else "")):
+        if name in names:
+            metadata[topic] = read_json(path, name)
+            builder.parsed.append(name)
+    if TRAINER_STATE in names:
+        metadata["trainer"] = trainer_progress(read_json(path, TRAINER_STATE))
+    config = metadata.get("model_config")
+    in_order = not any("safetensors" in name for name in files + further)
+    model_type = str(config.get("model_type", "")) if isinstance(config, dict) else ""
+    compare = by_position([name for name, _ in builder.facts]) if in_order else by_name(model_type)
+    optimizers = OptimizerCollector(builder, path, compare, by_decay=form == "trainer")
+    _add_optimizers(optimizers, path, _series(names, "optimizer{}.pt", "optimizer{}.bin"))
+    small, damaged = _training_state(path, names)
+    for name in _series(names, "scheduler{}.pt", "scheduler{}.bin")[:1]:
+        if isinstance(small.get(name), dict):
+            metadata["scheduler"] = builder.split_client(small[name], "scheduler", tuples=True)
+    if client or optimizers.rest:
+        metadata["client"] = {**client, **builder.split_client(optimizers.rest, tuples=True)}
+    if form != "transformers":
+        metadata[FRAMEWORK] = {"name": form, "adapter": adapter, "models": models, "optimizers": optimizers.entries}
+    notes = optimizers.notes + [f"{name} cannot be read and is copied as it is: {why}" for name, why in damaged.items()]
+    if adapter and ADAPTER_CONFIG not in names:
+        notes.append(f"{ADAPTER_CONFIG} is missing; PEFT cannot load the adapter without it")
+    about = {"notes": notes, "damaged": damaged, UNREAD: unread}
+    metadata["source"] = {"framework": form, "version": "", "mesh": {}, **{k: v for k, v in about.items() if v}}
+    kinds = kinds_of(names).values()
+    completeness: dict[str, Kept] = {topic: "exact" if topic in kinds else "absent" for topic in ("scheduler", "rng")}
+    completeness |= {"data": "absent", "optimizer": optimizers.completeness}
+    return builder.checkpoint(path, form, metadata=metadata, completeness=completeness)
+
+
+def _series(names: Collection[str], *patterns: str, start: int = 0) -> list[str]:
+    """The files `x`, `x_1`, `x_2`, ... that match one of the patterns.
+
+    Raises:
+        IncompleteError: The series has a gap.
+    """
+    candidates = ([pattern.format(numbered("", index)) for pattern in patterns] for index in count(start))
+    found = list(takewhile(bool, (next((name for name in row if name in names), "") for row in candidates)))
+    for name in names:
+        for pattern in patterns:
+            match = re.fullmatch(pattern.replace(".", r"\.").format(r"_([1-9]\d{0,2})"), name)
+            if match and int(match[1]) > start + len(found) and (found or start):
+                missing = pattern.format(numbered("", start + len(found)))
+                raise IncompleteError(f"a file is missing, although {name} is there", file=missing)
+    return found
+
+
+def _add_models(builder: Builder, root: Path, files: list[str]) -> tuple[dict[str, str], list[str], list[Any]]:
+    """Add the weights. Returns the texts of safetensors headers, what was not read, and each model's entry."""
+    texts: dict[str, str] = {}
+    unread, models = [], []
+    for index, file in enumerate(files):
+        stem = unused(numbered("model", index), {name.partition(".")[0] for name, _ in builder.facts})
+        prefix = f"{stem}." if index else ""
+        models.append({"prefix": prefix})
+        if "safetensors" in file:
+            texts |= safetensors.add_weights(builder, root, file, prefix)
+            continue
+        shards = sorted(set(safetensors.read_index(root, file).values())) if file == PICKLED_INDEX else [file]
+        builder.parsed += [file, *shards]
+        for shard in shards:
+            if left := add_model(builder, read_file(root / shard), prefix):
+                unread.append(f"entries of {shard} that are no tensors: {some(map(str, left))}")
+    return texts, unread, models
+
+
+def _add_optimizers(optimizers: OptimizerCollector, root: Path, files: list[str]) -> None:
+    """Convert the files if all are optimizer state dicts. Otherwise they are copied, which keeps their numbering."""
+    try:
+        values = [None if is_old(root / file) else read_torch(root, file) for file in files]
+    except (CorruptError, UnsafeError) as error:
+        advice = error.fields.get("next", "restore the file")
+        error.fields["next"] = f"{advice}; to use only the weights, name the weights file in place of the folder"
+        raise
+    if not all(map(is_optimizer_state, values)):
+        optimizers.notes.append(f"not a standard optimizer state dict, so copied without conversion: {some(files)}")
+        return
+    for file, value in zip(files, values, strict=True):
+        optimizers.add(value or {}, file)
+        optimizers.builder.parsed.append(file)
+
+
+def _training_state(root: Path, names: Collection[str]) -> tuple[dict[str, Any], dict[str, str]]:
+    """The values of the scheduler and RNG files, and the reason for each such file that is damaged."""
+    values, damaged = {}, {}
+    for name, kind in kinds_of(names).items():
+        if kind not in ("scheduler", "rng") or not (root / name).is_file():
+            continue
+        try:
+            values[name] = None if is_old(root / name) else read_torch(root, name)
+        except UnsafeError:  # names code, which is never run here; the framework decides whether to load it
+            continue
+        except CheckpointError as error:
+            damaged[name] = cause_of(root / name) or error.message
+    return values, damaged

@@ -1,0 +1,180 @@
+"""Accounts for every file under a source folder: it is converted, copied, or left out with a reason.
+
+A reader opens the files that it understands. `with_files()` then puts every other file into `Checkpoint.opaque`, from
+where writers copy it, or into `Checkpoint.skipped`. Which target takes which file is decided in account.py.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Literal
+
+from .account import FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
+from .errors import UsageError
+from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
+from .model import Checkpoint, Slab, Span, safe_path
+
+Fate = Literal["converted", "copied", "left out"]
+FILES_MAX: Final = 100_000
+"""Files that no reader understands. A folder with more is a data set or a home folder, not a checkpoint."""
+_TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
+_POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt|zero_to_fp32\.py"
+_INDEXES: Final[Mapping[str, str]] = {
+    "holdfast": r"MANIFEST\.json|COMMIT|JOURNAL",
+    "deepspeed": r"[^/]*_(model|optim)_states\.pt|layer_[^/]*-model_states\.pt|zero/.*\.pt",
+    "dcp": r"\.metadata|__\d+_\d+\.distcp",
+    "megatron": r"\.metadata|metadata\.json|common\.pt|__\d+_\d+\.distcp",
+}
+"""By format: files that belong to it even if they hold no tensor."""
+_LIGHTNING: Final[Mapping[FileKind, tuple[str, ...]]] = {
+    "scheduler": ("lr_schedulers",),
+    "training": ("loops", "callbacks"),
+}
+
+
+def fates(checkpoint: Checkpoint) -> dict[str, Fate]:
+    """What a conversion to Holdfast's format does with each file, by its path relative to the checkpoint's root."""
+    found: dict[str, Fate] = dict.fromkeys((*checkpoint.files, *checkpoint.by_file(), *checkpoint.parsed), "converted")
+    found.update(dict.fromkeys((span.file for span in checkpoint.opaque.values()), "copied"))
+    found.update(dict.fromkeys(checkpoint.skipped, "left out"))
+    return dict(sorted(found.items()))
+
+
+def with_files(checkpoint: Checkpoint, *, ignore: Collection[str] = ()) -> Checkpoint:
+    """Add the files under the checkpoint's root that its reader did not use.
+
+    Args:
+        checkpoint: As a reader returned it.
+        ignore: Entries of the root that are not entered.
+
+    Raises:
+        UsageError: There are more than FILES_MAX such files.
+    """
+    known = {*fates(checkpoint), *ignore}
+    own = _INDEXES.get(checkpoint.format.partition(":")[0], "")
+    parsed, opaque, skipped = list(checkpoint.parsed), dict(checkpoint.opaque), dict(checkpoint.skipped)
+    for name, found in _walk(checkpoint.root, known, links=checkpoint.foreign):
+        if isinstance(found, str):
+            skipped[name] = found
+        elif re.fullmatch(own, name):
+            parsed.append(name)
+        elif name in opaque:
+            skipped[name] = "the checkpoint already stores a file of this name"
+        else:
+            opaque[name] = Span(name, 0, found)
+        if len(opaque) + len(skipped) > FILES_MAX:
+            raise UsageError(
+                f"more than {FILES_MAX} files lie beside the checkpoint",
+                folder=str(checkpoint.root),
+                next="name the weights file, or move the checkpoint into a folder of its own",
+            )
+    return replace(checkpoint, parsed=tuple(parsed), opaque=opaque, skipped=skipped)
+
+
+def with_neighbours(checkpoint: Checkpoint, folder: Path, *, copy: bool) -> Checkpoint:
+    """Account for the other entries of `folder`, whose pointer file names the checkpoint in a subfolder.
+
+    Other checkpoints of the run are left out. With `copy`, the remaining files are copied, such as the tokenizer that
+    transformers saves beside DeepSpeed's files, and `folder` becomes the root.
+    """
+    own = checkpoint.root.name
+    series = re.sub(r"\d+", r"\\d+", re.escape(own.removesuffix("_universal"))) + r"(_universal)?(\.holdfast)?"
+    entries = sorted(entry.name for entry in folder.iterdir() if entry.name != own)
+    entries = [name for name in entries if not re.fullmatch(_POINTERS, name)]
+    loose = [name for name in entries if copy and not re.fullmatch(series, name)]
+    skipped = {name: why for name, why in checkpoint.skipped.items() if not name.startswith("../")}
+    if not loose:
+        return replace(checkpoint, skipped=skipped | {f"../{name}": OTHER_CHECKPOINT for name in entries})
+    others = {name: OTHER_CHECKPOINT for name in entries if name not in loose}
+    pointers = tuple(entry.name for entry in folder.iterdir() if re.fullmatch(_POINTERS, entry.name))
+    moved = _from_parent(replace(checkpoint, skipped=skipped))
+    return with_files(replace(moved, parsed=moved.parsed + pointers, skipped={**moved.skipped, **others}), ignore=[own])
+
+
+def _from_parent(checkpoint: Checkpoint) -> Checkpoint:
+    """The same checkpoint with paths relative to the parent of its root."""
+    prefix = f"{checkpoint.root.name}/"
+
+    def span(old: Span) -> Span:
+        return replace(old, file=prefix + old.file)
+
+    def slabs(old: tuple[Slab, ...]) -> tuple[Slab, ...]:
+        return tuple(replace(slab, span=span(slab.span)) for slab in old)
+
+    return replace(
+        checkpoint,
+        root=checkpoint.root.parent,
+        states={key: replace(tensor, slabs=slabs(tensor.slabs)) for key, tensor in checkpoint.states.items()},
+        copies={key: slabs(copies) for key, copies in checkpoint.copies.items()},
+        opaque={name: span(old) for name, old in checkpoint.opaque.items()},
+        files={prefix + name: facts for name, facts in checkpoint.files.items()},
+        parsed=tuple(prefix + name for name in checkpoint.parsed),
+        skipped={prefix + name: why for name, why in checkpoint.skipped.items()},
+    )
+
+
+def _walk(root: Path, known: Collection[str], *, links: bool) -> Iterator[tuple[str, int | str]]:
+    """Each file under `root` that is not `known`, with its size or the reason why it cannot be copied."""
+    waiting, entered = [""], {os.path.realpath(root)}
+    while waiting:
+        prefix = waiting.pop()
+        try:
+            entries = sorted(os.listdir(root / prefix))
+        except OSError as error:
+            yield prefix or ".", f"the folder cannot be listed: {error.strerror}"
+            continue
+        for name in (prefix + entry for entry in entries if prefix + entry not in known):
+            path = root / name
+            if not path.is_dir():
+                yield name, _size(path, name, links=links)
+            elif re.fullmatch(_TOOLS, path.name):
+                yield f"{name}/", TOOL_FOLDER
+            elif path.is_symlink() and (not links or _encloses(os.path.realpath(path), entered)):
+                yield name, "a link to a folder that is not followed"
+            else:
+                entered.add(os.path.realpath(path))
+                waiting.append(f"{name}/")
+
+
+def _encloses(folder: str, entered: Collection[str]) -> bool:
+    """Whether following a link to `folder` would lead back into a folder that is already being listed."""
+    return any(Path(other).is_relative_to(folder) for other in entered)
+
+
+def _size(path: Path, name: str, *, links: bool) -> int | str:
+    if not safe_path(name):
+        return "its name cannot be stored"
+    if path.is_symlink() and not (links and path.exists()):
+        return "a link that is not followed" if path.exists() else "a link to a file that is missing"
+    try:
+        facts = path.stat()
+    except OSError as error:
+        return str(error.strerror)
+    if not stat.S_ISREG(facts.st_mode):
+        return "not a regular file"
+    return facts.st_size if os.access(path, os.R_OK) else "no permission to read it"
+
+
+def without(checkpoint: Checkpoint, kinds: Collection[str]) -> Checkpoint:
+    """Remove the copied files and the metadata of the given kinds. Weights and optimizer states are not touched."""
+    file_kinds = kinds_of(checkpoint.opaque)
+    opaque = {name: span for name, span in checkpoint.opaque.items() if file_kinds[name] not in kinds}
+    metadata = {key: value for key, value in checkpoint.metadata.items() if key != "scheduler" or key not in kinds}
+    keys = optimizer_keys(checkpoint) if "optimizer" in kinds else []
+    if framework_of(checkpoint) == "lightning":
+        keys += [key for kind, names in _LIGHTNING.items() if kind in kinds for key in names]
+    if isinstance(metadata.get("client"), dict):
+        metadata["client"] = {key: value for key, value in metadata["client"].items() if key not in keys}
+    if "optimizer" in kinds and framework_of(checkpoint):
+        metadata[FRAMEWORK] = {**metadata[FRAMEWORK], "optimizers": []}
+    completeness = dict(checkpoint.completeness)
+    completeness.update({topic: "absent" for topic in ("scheduler", "rng") if topic in kinds})
+    found = replace(checkpoint, opaque=opaque, metadata=metadata, completeness=completeness)
+    before, after = ({name for _, name in tensors_in(values_of(one))} for one in (checkpoint, found))
+    orphans = {(name, "opaque") for name in before - after}
+    return replace(found, states={key: tensor for key, tensor in checkpoint.states.items() if key not in orphans})
