@@ -34,7 +34,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
 .PHONY: help venv demo demo-neighbours test try test-long interop test-interop interop-smoke check format types proto links chaos bench \
-	bench-checkpoints gpu clean test-cluster
+	bench-checkpoints gpu clean cluster test-cluster
 .DEFAULT_GOAL := help
 
 help:  ## list these words
@@ -59,28 +59,54 @@ try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test
 	@test -e $(VENV)/.installed || $(MAKE) venv
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/pytest -q $(ARGS)
 
-# What finds the rare: run it before a large change is called done. A part that fails does not keep the others from
-# running, and is named at the end; `make long-soak` runs that one again.
+# Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
+# runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
+# does not keep the others from running.
 LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster
-LONG_planted = $(BIN)/python tests/planted.py
-LONG_seeds = HOLDFAST_LONG=20 $(BIN)/pytest -q -n 2 -o faulthandler_timeout=3600 --durations 10 tests/sim tests/property tests/unit
-LONG_models = HOLDFAST_LONG=20 OMP_NUM_THREADS=1 $(BIN)/pytest -q -n 2 tests/models
-LONG_jobs = HOLDFAST_LONG=20 $(BIN)/pytest -q --durations 10 tests/multiprocess/test_protect*.py tests/multiprocess/test_elastic*.py
-LONG_kills = $(BIN)/python benchmarks/campaign.py
-LONG_checkpoints = $(BIN)/python benchmarks/checkpoint_faults.py
-LONG_resumes = $(BIN)/python benchmarks/resume_matrix.py
-LONG_hosts = $(BIN)/python benchmarks/host_losses.py
-LONG_chaos = HOLDFAST_LONG=20 $(BIN)/pytest -q tests/multiprocess/test_chaos.py
-LONG_soak = $(BIN)/python benchmarks/soak.py
-LONG_goodput = $(BIN)/python benchmarks/goodput.py
-LONG_patience = $(BIN)/python benchmarks/patience.py --minutes 20
-LONG_interop = $(MAKE) test-interop
-LONG_cluster = HOLDFAST_LONG=20 $(MAKE) test-cluster
+SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
+# $(call SIZED,sample,full)
+SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
+# $(call WITHIN,minutes of the sample,minutes at full size). SIGINT lets the part end its jobs and remove its namespaces.
+WITHIN = timeout --verbose --foreground --signal INT --kill-after 2m $(call SIZED,$(1),$(2))m
+PYTEST_LONG = -m pytest -q --durations 10 -o faulthandler_timeout=3600
+CHAOS_TESTS = $(wildcard tests/multiprocess/test_*chaos.py)
+# The files of a folder that have more to run with HOLDFAST_LONG.
+GROWING = $(filter-out $(CHAOS_TESTS),$(shell grep -lE '\b(HOLDFAST_)?LONG\b' $(1)/test_*.py))
 
-test-long:  ## hours: campaigns of faults, all lost hosts, thousands of seeds, long fuzzing, all of interop (LONG='seeds soak')
-	@failed=; for part in $(LONG); do $(MAKE) long-$$part || failed="$$failed long-$$part"; done; \
-		test -z "$$failed" || { echo "failed; to run them again: make$$failed" >&2; exit 1; }
+LONG_planted = $(call WITHIN,8,60) $(BIN)/python tests/planted.py $(call SIZED,--sample 4)
+LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,15,180) $(BIN)/python $(PYTEST_LONG) -n 2 \
+	tests/sim tests/property $(call SIZED,$(call GROWING,tests/unit),tests/unit)
+LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
+LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,20,240) $(BIN)/python $(PYTEST_LONG) \
+	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
+LONG_kills = $(call WITHIN,5,30) $(BIN)/python benchmarks/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
+LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python benchmarks/checkpoint_faults.py \
+	$(call SIZED,--damage 100 --kill 20 --full 10 --hostile 60)
+LONG_resumes = $(call WITHIN,4,20) $(BIN)/python benchmarks/resume_matrix.py $(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1')
+LONG_hosts = $(call WITHIN,6,120) $(BIN)/python benchmarks/host_losses.py $(call SIZED,--codes 2+1$(,)2+2 --sample 5)
+LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 2) $(CHAOS_TESTS)
+LONG_soak = $(call WITHIN,8,60) $(BIN)/python benchmarks/soak.py $(call SIZED,--minutes 1.5 --layouts 2x2)
+LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
+LONG_patience = $(call WITHIN,6,40) $(BIN)/python benchmarks/patience.py --minutes $(call SIZED,0.5,20)
+LONG_interop = HOLDFAST_INTEROP=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
+	$(call SIZED,-n 2 --dist loadfile --sample 20 --ignore tests/interop/test_smoke.py) tests/interop
+LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
+	$(PYTEST_LONG) $(call SIZED,-n 2 --dist loadfile) tests/cluster
+, := ,
 
+test-long:  ## a sample of every long campaign, in about 40 minutes; SIZE=full takes hours (LONG='seeds soak')
+	@failed=; summary=; begun=$$(date +%s); \
+	for part in $(LONG); do \
+		start=$$(date +%s); result=passed; \
+		$(MAKE) --no-print-directory long-$$part SIZE=$(SIZE) || { result=FAILED; failed="$$failed long-$$part"; }; \
+		line=$$(printf '%-17s %s %5d s' long-$$part $$result $$(($$(date +%s) - start))); \
+		echo "$$line"; summary="$$summary\n$$line"; \
+	done; \
+	printf "$$summary\n%-24s %5d s\n" "total ($(SIZE))" $$(($$(date +%s) - begun)); \
+	test -z "$$failed" || { echo "to run the failed parts again: make SIZE=$(SIZE)$$failed" >&2; exit 1; }
+
+long-interop: interop
+long-cluster: cluster
 long-%: venv
 	$(or $(LONG_$*),$(error $* is no part of test-long; there are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
 
@@ -102,10 +128,12 @@ interop-smoke: venv  ## each framework's own checkpoint through our format and b
 
 # Slurm is unpacked from Debian's packages, not installed: no service, user or configuration appears on this machine.
 CLUSTER_PIP ?= ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0
-test-cluster: venv  ## the recipes of docs/CLUSTERS.md on a real Slurm, a real Ray and as pods; as root, on Debian
+cluster: venv
 	$(call UPON,$(VENV)/cluster)
 	$(if $(CLUSTER_PIP),$(VENV)/cluster/bin/pip install -q $(CLUSTER_PIP))
 	tests/cluster/unpack_slurm.sh $(VENV)/cluster/slurm
+
+test-cluster: cluster  ## the recipes of docs/CLUSTERS.md on a real Slurm, a real Ray and as pods; as root, on Debian
 	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
 check: venv  ## lint, formatting, and whether generated code is current

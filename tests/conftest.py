@@ -5,7 +5,7 @@ torch computes on narrow types depends on where threads split a tensor, so that 
 there (runtime/prove.py).
 
 Examples of a property test have no time limit of their own, which a busy machine would break, and are the same each
-time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones each time; `make test-long` does.
+time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones each time; `make long-seeds` does.
 """
 
 import gc
@@ -32,8 +32,24 @@ settings.register_profile("holdfast", deadline=None, derandomize=True)
 settings.load_profile("holdfast")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Multiply the examples of property tests."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """--sample, with which `make test-long` fits its time."""
+    text = "run every Nth parameter set of each test, counted from the last, where the costly variants usually are"
+    parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
+
+
+def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
+    variants: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        variants.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    chosen = {item for found in variants.values() for item in found[:: -config.getoption("sample")]}
+    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+    items[:] = [item for item in items if item in chosen]
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Apply --sample, and multiply the examples of property tests."""
+    _sample(config, items)
     factor = int(os.environ.get("HOLDFAST_LONG", "1"))
     for item in items if factor > 1 else []:
         test: Any = getattr(item, "obj", None)

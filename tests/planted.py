@@ -4,6 +4,7 @@
                                                                        └─▶ NOT FOUND: exit code 1
 
     python tests/planted.py [WORD ...]        only the bugs that have one of these words in their names
+    python tests/planted.py --sample 4        every fourth bug
 
 A bug that is not found asks for a cheap test, not for a kinder bug. Where somebody has changed the line that a bug is
 planted in, plant it anew. The working tree is never written to.
@@ -11,6 +12,7 @@ planted in, plant it anew. The working tree is never written to.
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import shutil
@@ -155,6 +157,12 @@ growth: a host that comes late to a rendezvous file does not join the running jo
 growth: a new rank of a script draws the numbers of the rank whose state it takes
     runtime/script/state.py ─▶ unit/test_script_state.py
     if origin["replica"] != self._rank: ─▶ if False:
+exit codes: a finished job whose last checkpoint failed exits with 0
+    launcher/agent/services.py ─▶ multiprocess/test_exit_codes.py
+    if not self._saved and trained > max(step, 0): ─▶ if False:
+full disk: room is made only for a checkpoint beyond those that are kept
+    ckpt/saver/room.py ─▶ unit/test_saver_room.py
+    keep_last=keep_last - 1 ─▶ keep_last=keep_last
 blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
     launcher/agent/watcher.py ─▶ unit/test_watcher.py
     marks.stopped_at_ns = -1 ─▶ pass
@@ -293,9 +301,13 @@ def _test(sources: Path, tests: list[str], report: Path) -> NoReturn:
         os._exit(code)
 
 
-def main(words: list[str]) -> int:
+def main() -> int:
     """Plant one after the other; the exit code."""
-    chosen = [bug for bug in bugs() if not words or any(word in bug.name for word in words)]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("words", nargs="*", metavar="WORD")
+    parser.add_argument("--sample", type=int, default=1, metavar="N")
+    arguments = parser.parse_args()
+    chosen = [bug for bug in bugs() if any(word in bug.name for word in arguments.words or [""])][:: arguments.sample]
     missed = 0
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         clean = copied(ROOT, Path(name, "clean"))
@@ -313,4 +325,4 @@ def main(words: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())
