@@ -30,6 +30,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "helpers"))
 
@@ -37,6 +38,7 @@ import universal as helpers
 from spoil import KINDS, bomb, mutated, small_disk, spoil, zipped
 
 from holdfast.ckpt.cli import main as ckpt
+from holdfast.ckpt.cli import transfer
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import CheckpointError, StorageError
 from holdfast.ckpt.universal.files import BLOCK_BYTES
@@ -44,7 +46,6 @@ from holdfast.ckpt.universal.manifest import commit_bytes
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import FileFault, verify
-from holdfast.ckpt.universal.write import writer as write
 from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
 
 SECTIONS = {"damage": 1000, "kill": 200, "full": 100, "hostile": 600}
@@ -178,12 +179,8 @@ def save(target: Path, disk: Disk, scale: int) -> int:
 
 def convert(source: Path, target: Path, disk: Disk) -> int:
     """`holdfast ckpt convert --resume`; payload bytes written now."""
-    kept = write.Disk
-    write.Disk = lambda: disk  # type: ignore[assignment, misc]
-    try:
+    with mock.patch.object(transfer, "Disk", lambda: disk):
         code, err, out = cli("convert", source, target, "--resume", "--jobs", "1", "--json")
-    finally:
-        write.Disk = kept  # type: ignore[misc]
     if code == 6:
         must(err.count("\n") == 1, f"more than one line: {err}")
         raise StorageError(err.strip())

@@ -1,6 +1,6 @@
 """protect() with DDP and with FSDP2 on three hosts, under every kind of fault of `holdfast chaos`.
 
-HOLDFAST_LONG=N gives one fault of each kind, and a further round of them for each ten of N. CHAOS_SEED picks their order.
+HOLDFAST_LONG=N gives one fault of each kind, and another round for each ten of N. CHAOS_SEED picks their order.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[1] / "helpers"), str(Path(__file__).resolve().parent)]
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 
 import jobs
 from test_protect import SCRIPTS, different, left_in

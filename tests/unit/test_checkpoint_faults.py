@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -45,3 +46,10 @@ def test_no_crafted_pickle_is_executed(tmp_path: Path) -> None:
         assert not canary.exists(), seed
     assert [error for error in refused if "\n" in str(error)] == []
     assert sum(isinstance(error, UnsafeError) for error in refused) > 40, "they are told by what they would call"
+
+
+def test_the_campaign_reaches_the_disk_of_a_save_and_of_a_conversion() -> None:
+    script = Path(__file__).resolve().parents[2] / "benchmarks" / "checkpoint_faults.py"
+    ended = subprocess.run([sys.executable, script, "--only", "kill", "--kill", "2"], capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "| kill | 2 | 0 | convert 1, save 1 |" in ended.stdout
