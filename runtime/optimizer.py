@@ -49,9 +49,13 @@ class OptimizerState:
             self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
         ]
 
+    def _of_parameters(self) -> list[tuple[torch.Tensor, Any]]:
+        """Some optimizers also keep values under keys that are not parameters."""
+        return [(key, kept) for key, kept in self.optimizer.state.items() if isinstance(key, torch.Tensor)]
+
     def unchanged(self) -> bool:
         """Whether entries() are of the same tensors as when this was called last. Cheap: called at every step."""
-        before, now = self._seen, list(chain.from_iterable(kept.values() for kept in self.optimizer.state.values()))
+        before, now = self._seen, list(chain.from_iterable(kept.values() for _, kept in self._of_parameters()))
         self._seen = now
         return _same(now, before) or _same(
             *([v for v in seen if isinstance(v, torch.Tensor)] for seen in (now, before))
@@ -103,7 +107,7 @@ class OptimizerState:
     def scalars(self) -> dict[str, dict[str, Any]]:
         """Name -> what is kept of it that is no tensor; only parameters that have such."""
         found: dict[str, dict[str, Any]] = {}
-        for parameter, kept in self.optimizer.state.items():
+        for parameter, kept in self._of_parameters():
             for key, value in kept.items():
                 if not isinstance(value, torch.Tensor):
                     for name in self._names.get(id(parameter), ()):

@@ -8,12 +8,12 @@
     on_run_start           what on_train_epoch_start did to that state is undone; the epoch goes on at the next batch
 
 Start the script with `holdfast run` instead of torchrun. Not kept: a mean that Lightning makes over a whole epoch of
-training (`self.log(on_epoch=True)`), which is of the steps since the failure; metrics that are not `persistent`; what a
-module adds in on_save_checkpoint().
+training (`self.log(on_epoch=True)`), which is of the steps since the failure; metrics that are not `persistent`.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import nan
 from typing import Any
 
@@ -23,24 +23,38 @@ from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.swa_utils import AveragedModel
 
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime import rng
+from holdfast.runtime.script.adapters import Implicit
 from holdfast.runtime.script.epochs import Epochs
+from holdfast.runtime.script.held import Extra, named_extra, with_held
 from holdfast.runtime.script.run import Protected, labelled
+from holdfast.runtime.script.values import Packer, Unpacker
 
 
-def fit(trainer: Trainer, module: LightningModule, *loaders: Any, every: int = 1, **options: Any) -> None:
-    """trainer.fit(module, *loaders, **options), with the same losses whatever fails.
+def fit(
+    trainer: Trainer, module: LightningModule, *loaders: Any, every: int = 1, extra: Extra = (), **options: Any
+) -> None:
+    """Run `trainer.fit(module, *loaders, **options)` so that it resumes from memory after a failure.
 
-    `every`: steps between snapshots; a failure redoes what is since.
+    The modules, optimizers and random generators that the callbacks hold are protected, and so is what the module and
+    the callbacks add in on_save_checkpoint(). Those hooks are called at every snapshot.
+
+    Args:
+        trainer: A lightning.Trainer.
+        module: The module to train.
+        loaders: Passed to `trainer.fit()`, like `options`.
+        every: Steps between snapshots. A failure redoes the steps since.
+        extra: Further objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
     """
-    trainer.callbacks.insert(0, _Keeper(trainer, every))
+    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra)))
     trainer.fit(module, *loaders, **options)
 
 
 class _Keeper(Callback):  # type: ignore[misc]
     """Tells holdfast where the Trainer is, and the Trainer where the job is."""
 
-    def __init__(self, trainer: Trainer, every: int) -> None:
-        self._trainer, self._every = trainer, every
+    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
+        self._trainer, self._every, self._extra = trainer, every, extra
         self._counts: dict[str, Any] | None = None
         self._waits, self._loss = True, 0.0
 
@@ -50,7 +64,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
-        self._run = run = Protected({**kept, "trainer": self}, every=self._every)
+        kept |= {"trainer": self, "checkpoint hooks": _CheckpointHooks(trainer)}
+        self._run = run = Protected(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
         self._epochs = run.reads(lambda: _follow(loop._combined_loader, run))
         self._committed = trainer.global_step
         self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
@@ -60,6 +75,11 @@ class _Keeper(Callback):  # type: ignore[misc]
         if pl_module.automatic_optimization:  # forward and backward run inside of optimizer.step()
             for hook in run.fences:
                 hook.remove()
+
+    def _owners(self) -> dict[str, Any]:
+        """Lightning's own callbacks have all their state in state_dict() and _averages()."""
+        callbacks = [one for one in self._trainer.callbacks if one is not self and not _is_lightnings(type(one))]
+        return {"module": self._trainer.lightning_module, **labelled(callbacks)}
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """The gradients are there."""
@@ -145,6 +165,68 @@ class _Keeper(Callback):  # type: ignore[misc]
         batches.total.reset_on_restart()
         batches.current.reset_on_restart()
         batches.is_last_batch = False
+
+
+def _is_lightnings(thing: Any) -> bool:
+    """Whether Lightning itself defines this class or function."""
+    return getattr(thing, "__module__", "").startswith("lightning.")
+
+
+class _CheckpointHooks(Implicit):
+    """What the user's on_save_checkpoint() hooks add to a checkpoint or replace in it."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self._callbacks = [one for one in trainer.callbacks if not _is_lightnings(one.on_save_checkpoint)]
+        self._active = bool(self._callbacks) or not _is_lightnings(trainer.lightning_module.on_save_checkpoint)
+
+    def _saved(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """A checkpoint of this rank before and after the hooks. It refers to the live tensors."""
+        trainer, module = self._trainer, self._trainer.lightning_module
+        before = {
+            "epoch": trainer.current_epoch,
+            "global_step": trainer.global_step,
+            "state_dict": module.state_dict(),
+            "callbacks": {one.state_key: one.state_dict() for one in self._callbacks},
+            "optimizer_states": [one.state_dict() for one in trainer.optimizers],
+            "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+            "hyper_parameters": dict(module.hparams),
+        }
+        after = {**before, "state_dict": dict(before["state_dict"])}
+        for callback in self._callbacks:
+            callback.on_save_checkpoint(trainer, module, after)
+        module.on_save_checkpoint(after)
+        return before, after
+
+    def state_dict(self) -> dict[str, Any]:
+        """The keys that the hooks add, at the top and in the module's state_dict."""
+        if not self._active:
+            return {}
+        try:
+            with rng.preserved(self._trainer.strategy.root_device):
+                before, after = self._saved()
+        except Exception as error:  # The hooks expect a complete checkpoint, and must not end the training.
+            return {"failed": f"what on_save_checkpoint() adds (it raised {error!r})"}
+        weights = {key: one for key, one in after.get("state_dict", {}).items() if key not in before["state_dict"]}
+        added = {key: one for key, one in after.items() if key not in before}
+        return {"added": Packer().pack(added), "weights": Packer().pack(weights)} if added or weights else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Call on_load_checkpoint() with the restored state and those keys."""
+        if "failed" in state:
+            self.missing = [state["failed"]]
+            return
+        trainer, module, unpacker = self._trainer, self._trainer.lightning_module, Unpacker()
+        checkpoint: dict[str, Any] = {"state_dict": {}}
+        with suppress(Exception):  # It may read attributes that only training creates.
+            checkpoint = self._saved()[1]
+        checkpoint |= unpacker.unpack(state["added"], dict(checkpoint), "the checkpoint")
+        weights = checkpoint.setdefault("state_dict", {})
+        weights |= unpacker.unpack(state["weights"], dict(weights), "the checkpoint's state_dict")
+        self.missing = unpacker.missing
+        module.on_load_checkpoint(checkpoint)
+        for callback in self._callbacks:
+            callback.on_load_checkpoint(trainer, module, checkpoint)
 
 
 def _follow(loaders: CombinedLoader, run: Protected) -> Epochs:

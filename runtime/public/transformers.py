@@ -15,12 +15,14 @@ from __future__ import annotations
 import json
 import math
 import os
+from types import SimpleNamespace
 from typing import Any, Final
 
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
-from holdfast.runtime.script.run import Protected
+from holdfast.runtime.script.held import Extra, named_extra, with_held
+from holdfast.runtime.script.run import Protected, labelled
 
 from .accelerate import follow
 
@@ -30,21 +32,31 @@ _COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
 
 
-def train(trainer: Trainer, *, every: int = 1, **options: Any) -> Any:
-    """trainer.train(**options), with the same losses whatever fails.
+def train(trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), **options: Any) -> Any:
+    """Run `trainer.train(**options)` so that it resumes from memory after a failure.
 
-    `every`: steps between snapshots; a failure redoes what is since.
-    After a failure callbacks hear on_train_begin again, and on_epoch_begin of all epochs so far.
+    The modules, optimizers, schedulers and random generators that the trainer and its callbacks hold are protected.
+    After a failure callbacks receive on_train_begin again, and on_epoch_begin for all epochs so far.
+
+    Args:
+        trainer: A transformers.Trainer, or an instance of a subclass.
+        objects: Further objects to protect, as for holdfast.protect().
+        every: Steps between snapshots. A failure redoes the steps since.
+        extra: Further objects as a list, or as a dictionary by name.
+        options: Passed to `trainer.train()`.
+
+    Returns:
+        What `trainer.train()` returns.
     """
-    trainer.add_callback(_Keeper(trainer, every))
+    trainer.add_callback(_Keeper(trainer, every, named_extra(objects, extra)))
     return trainer.train(**options)
 
 
 class _Keeper(TrainerCallback):  # type: ignore[misc]
     """Tells holdfast where the Trainer is, and the Trainer where the job is."""
 
-    def __init__(self, trainer: Trainer, every: int) -> None:
-        self._trainer, self._every = trainer, every
+    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
+        self._trainer, self._every, self._extra = trainer, every, extra
         self._log, self._logged = "", 0
         self._go_through = trainer._run_epoch
         trainer._run_epoch = self._run_epoch
@@ -59,11 +71,17 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept["scheduler"] = trainer.lr_scheduler
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
-        self._run = run = Protected(kept, every=self._every)
+        self._run = run = Protected(with_held(kept, self._extra, self._owners), every=self._every)
         self._epochs = run.reads(lambda: follow(trainer.callback_handler.train_dataloader, run.draw_on))
         self._committed = state.global_step
         if run.step:
             args.eval_on_start = args.ignore_data_skip = False
+
+    def _owners(self) -> dict[str, Any]:
+        trainer, accelerator = self._trainer, self._trainer.accelerator
+        callbacks = labelled(one for one in trainer.callback_handler.callbacks if one is not self)
+        prepared = {name: getattr(accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")}
+        return {"trainer": trainer, **callbacks, "accelerator": SimpleNamespace(**prepared)}
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """A batch is used."""

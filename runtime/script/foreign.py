@@ -170,7 +170,7 @@ class Foreign:
             step = max(set.intersection(*told), default=0)
             store.set("resume", str(step))
             if step:
-                _say(f"all ranks go on after step {step} (restored; only `holdfast run` verifies a recovery)")
+                _say(f"all ranks go on after step {step}")
             elif any(told):
                 _say("no step is whole in the memory of all hosts: the job begins anew")
             elif os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0" and any(name in os.environ for name in MARKS):

@@ -29,7 +29,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ..order import nested
 from ..ties import living
-from .state import bare
+from .adapters import bare
 
 COMMITS: Final = 3
 WIDE: Final = 32

@@ -35,6 +35,7 @@ from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
 from ..trace.tracer import Tracer
+from .adapters import layers_of
 from .batches import END, Batches, seed_persistent_workers_apart
 from .buckets import fix_buckets
 from .building import Built, claim
@@ -129,7 +130,9 @@ class Protected:
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
         register_module_module_registration_hook(self._wrapped)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
-        self.fences = [one.register_step_pre_hook(self.fence) for one in optimizers]
+        # A wrapper may have no hooks, or never call them.
+        layers = [layer for one in optimizers for layer in layers_of(one) if "_optimizer_step_pre_hooks" in vars(layer)]
+        self.fences = [layer.register_step_pre_hook(self.fence) for layer in layers]
         self._updated = not self.fences
 
     def _meet(self, disk: CheckpointRequest) -> Foreign | None:
@@ -241,7 +244,7 @@ class Protected:
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
-        self._unkept(self._state.set_attributes())
+        self._unkept([*self._state.set_attributes(), *self._state.unrestored()])
         self._state.unmark()
 
     def _unkept(self, names: list[str]) -> None:
@@ -485,8 +488,9 @@ def protect(
 
     Arguments:
       objects, named: the modules (bare, DDP, FSDP2), the optimizers, and all else that has state_dict() and
-        load_state_dict(): schedulers, scalers, samplers, averages. Names are for checkpoints; without one an object is
-        known by its class. Their state is overwritten where the job has got further.
+        load_state_dict(): schedulers, scalers, samplers, averages. Also random generators of torch, numpy and Python,
+        and tensors that change in place. Names are for checkpoints; without one an object is known by its class.
+        Their state is overwritten where the job has got further.
       every: steps between snapshots; a failure redoes what is since.
       checkpoint_dir, checkpoint_every: write universal checkpoints there from memory, every so many steps (1000), at
         the end and on SIGTERM; a script that starts goes on from the newest. Under any launcher, or none. Hosts must

@@ -42,6 +42,7 @@ from ..optimizer import OptimizerState, is_torchs
 from ..outside import Outside
 from ..owner import Entry, Tensors, needed
 from ..sharded import is_sharded, local_of, replicas_of, start_of
+from .adapters import HookStates, Implicit, OptimizerExtras, adapted, bare
 from .changes import Watch, fingerprint
 from .flags import Attributes, Flags, WaitingGradients
 from .names import Registered, is_a, named
@@ -92,6 +93,7 @@ class ScriptState:
         self._world_size = world_size
         self._near = near
         self._device = device
+        objects = {name: adapted(value) for name, value in objects.items()}
         self._modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         self._trainers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
         self._others = {n: v for n, v in objects.items() if n not in self._modules and n not in self._trainers}
@@ -108,6 +110,8 @@ class ScriptState:
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         self._list()
+        implicit: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self._trainers}
+        self._others = {**implicit, "DDP hooks": HookStates(self.replicated), **self._others}
         self.outside = Outside(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
@@ -294,9 +298,6 @@ class ScriptState:
     def _list(self) -> None:
         self._memory, self._trainable = self._addresses(), self._requires_grad()
         keeps = {name: kept for kept in self._kept for name in kept.trained}
-        for label, optimizer in self._trainers.items():
-            if other := [key for key in optimizer.state if not isinstance(key, torch.Tensor)]:
-                raise ConfigError(f"{label} keeps {other[0]!r}, which is of no parameter: it cannot be kept")
         self._entries: list[Entry] = []
         for name, parameter in self._parameters.items():
             weight = self._entry(name, "weight", parameter.detach(), early=name in self._moving)
@@ -357,7 +358,7 @@ class ScriptState:
             "step": self.step,
             "signature": self.plan_digest.hex(),
             "origin": {**self._origin, "generation": self.born, **self._ranks()},
-            "user": {name: value.state_dict() for name, value in self._others.items()},
+            "user": self._user_states(),
             "extra": {name: module.get_extra_state() for name, module in self._named.speaking.items()},
             "groups": [group for kept in self._kept for group in kept.groups()],
             "scalars": {name: values for kept in self._kept for name, values in kept.scalars().items()},
@@ -374,6 +375,10 @@ class ScriptState:
             "early": sorted(self._early),
             "separate": self._separate,
         }
+
+    def _user_states(self) -> dict[str, Any]:
+        states = {name: value.state_dict() for name, value in self._others.items()}
+        return {name: one for name, one in states.items() if not isinstance(self._others[name], Implicit) or one}
 
     def _ranks(self) -> dict[str, list[int]]:
         """For the saver, which otherwise waits for as many ranks as the job began with."""
@@ -409,10 +414,12 @@ class ScriptState:
         for name in self._named.speaking.keys() & metadata["extra"].keys():
             self._named.speaking[name].set_extra_state(metadata["extra"][name])
         for name, value in self._others.items():
+            if name not in metadata["user"] and isinstance(value, Implicit):
+                continue
             if name not in metadata["user"]:
                 raise ConfigError(f"the snapshot has no state of {name}: the script did not protect it then")
             # Loaded twice, an object would lose the parts that the script has taken from it in between.
-            if self._loaded is None or self._loaded.fingerprints[name] != fingerprint(value.state_dict()):
+            if self._loaded is None or self._loaded.fingerprints.get(name) != fingerprint(value.state_dict()):
                 value.load_state_dict(metadata["user"][name])
         origin = metadata["origin"]
         rng.restore(metadata["rng"], self._device)
@@ -434,6 +441,10 @@ class ScriptState:
     def set_attributes(self) -> list[str]:
         """Give modules the numbers that they had in the state that was loaded; the names of those that cannot be."""
         return self._attributes.restore(self._kept_attributes)
+
+    def unrestored(self) -> list[str]:
+        """State that was in the snapshot, and had no object in this process to be restored into."""
+        return [name for value in self._others.values() if isinstance(value, Implicit) for name in value.missing]
 
     def _set_flags(self, kept: list[str]) -> None:
         for flags, text in zip(self._flags, kept, strict=False):  # older checkpoints have none
@@ -463,7 +474,7 @@ class ScriptState:
         if (loaded := self._loaded) is None:
             return []
         self._set_flags(loaded.flags)
-        others = [name for name, now in self._fingerprints().items() if now != loaded.fingerprints[name]]
+        others = [name for name, now in self._fingerprints().items() if now != loaded.fingerprints.get(name)]
         return [*others, *sorted(loaded.tensors.changed())]
 
     def unmark(self) -> None:
@@ -502,12 +513,6 @@ def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
     there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
     if not all(id(one[1] if isinstance(one, tuple) else one) in there for one in given):
         type(optimizer).add_param_group(optimizer, {**group, "params": given})
-
-
-def bare(optimizer: Any) -> torch.optim.Optimizer:
-    """The optimizer itself, which Accelerate and others wrap."""
-    inner = getattr(optimizer, "optimizer", None)
-    return bare(inner) if isinstance(inner, torch.optim.Optimizer) else optimizer
 
 
 def _check(name: str, tensor: torch.Tensor) -> None:

@@ -1,0 +1,51 @@
+"""Real jobs: a recovery is called verified when the final weights are equal, and NOT exact when they are not."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HELPERS = Path(__file__).resolve().parents[1] / "helpers"
+sys.path.insert(0, str(HELPERS))
+
+import warm  # noqa: E402
+
+KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
+
+
+def run(folder, kind, *options):
+    """The final weights of both ranks, the recoveries and the output."""
+    folder.mkdir()
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--events", "events"]
+    command += [*options, str(HELPERS / "scripts" / "hidden_state.py"), "--kind", kind, "--steps", "20", "--out", "out"]
+    process = warm.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=folder
+    )
+    try:
+        output, _ = process.communicate(timeout=240)
+    finally:
+        process.terminate()
+    assert process.returncode == 0, output
+    events = map(json.loads, (folder / "events").read_text().splitlines())
+    weights = [path.read_text() for path in sorted((folder / "out").iterdir())]
+    return weights, [event for event in events if event["event"] == "recovery"], output
+
+
+@pytest.mark.parametrize("kind", ["PowerSGD", "local SGD"])
+def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verified(tmp_path, kind):
+    unbroken, _, _ = run(tmp_path / "unbroken", kind)
+    broken, recoveries, output = run(tmp_path / "broken", kind, "--faults", KILLS)
+    assert broken == unbroken, output
+    assert (unbroken[0] != unbroken[1]) == (kind == "local SGD")
+    assert [event["outcome"] for event in recoveries] == ["verified", "verified"], output
+    assert "exact" not in output
+
+
+@pytest.mark.parametrize("every", ["1", "5"])
+def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, every):
+    _, (first, _), output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, "--snapshot-every", every)
+    step = first["resume_step"] + 1
+    assert (first["outcome"], first["exact"], first["differs"]["step"]) == ("differs", False, step), output
+    assert f"done, NOT exact since step {step}" in output

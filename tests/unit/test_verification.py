@@ -1,0 +1,231 @@
+"""A script's recovery is verified only by a recomputed step, and a difference is reported with its step."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from holdfast.launcher.coordinator.actions import Record
+from holdfast.launcher.coordinator.membership import Membership
+from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored
+from holdfast.runtime.device import CpuDevice
+from holdfast.runtime.owner import Entry
+from holdfast.runtime.script.fingerprints import Fingerprinter, sample
+
+RANKS = (0, 1)
+
+
+class Job:
+    """Two ranks of a script, played against the coordinator."""
+
+    def __init__(self):
+        self.membership, self.actions, self.first = Membership(2), [], set()
+        self.join({}, live=0)
+
+    def join(self, steps, live=-1, disk=()):
+        """Returns the step that the ranks resume from."""
+        job, incarnation = self.membership, self.membership.generation
+        for rank in RANKS:
+            self.actions += job.on_rank_hello(1, Hello(rank, incarnation, 1, 0, 2, together=True))
+        for rank in RANKS:
+            joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
+            self.actions += job.on_join(1, rank, job.generation, joined)
+        self.first = set(RANKS)
+        return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
+
+    def restart(self, *steps, disk=()):
+        lost = RankExited(1, self.membership.ranks[1].incarnation, "SIGKILL")
+        self.actions += self.membership.on_rank_exited(1, lost)
+        return self.join(steps, disk=disk)
+
+    def step(self, step, ranks=RANKS, peers=False, **parts):
+        job = self.membership
+        for rank in ranks:
+            self.actions += job.on_committed(rank, job.generation, step, 1, 0.0, rank in self.first)
+            self.first.discard(rank)
+            digests = {"weights": step, "batch": step, **parts}
+            neighbours = (1 - rank,) if peers else ()
+            self.actions += job.on_fingerprint(1, rank, Fingerprint(job.generation, step, digests, neighbours))
+
+    def train(self, *steps):
+        for step in steps:
+            self.step(step)
+
+    def keep(self, step):
+        """The answer when all ranks hold `step`."""
+        holds = Holds(self.membership.generation, step, frozenset({step - 1, step}))
+        (keep,) = [keep for rank in RANKS for keep in self.membership.on_holds(rank, holds)]
+        return keep
+
+    def events(self, kind="recovery"):
+        return [one.event for one in self.actions if isinstance(one, Record) and one.event["event"] == kind]
+
+    @property
+    def line(self):
+        return [one.line for one in self.actions if isinstance(one, Announce)][-1]
+
+
+def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_recomputed_the_step():
+    job = Job()
+    job.train(4, 5, 6)
+    assert job.restart(5, 6) == 5
+    job.step(6, ranks=[0])
+    assert job.events() == []
+    job.step(6, ranks=[1])
+    (event,) = job.events()
+    assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
+    assert job.line.endswith("verified: step 6 was recomputed with the same result")
+    assert job.membership.status()["exactness"]["verified_recoveries"] == 1
+
+
+def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
+    job = Job()
+    job.train(4, 5, 6)
+    assert job.restart(4, 5) == 5
+
+
+def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part():
+    job = Job()
+    job.train(4, 5, 6, 7)
+    job.restart(4)
+    job.step(5)
+    job.step(6, ranks=[0])
+    job.step(6, ranks=[1], weights=0, batch=0)
+    (event,) = job.events()
+    assert (event["outcome"], event["exact"]) == ("differs", False)
+    assert [event["differs"][key] for key in ("step", "rank", "parts")] == [6, 1, ["batch", "weights"]]
+    assert "NOT exact: step 6 differs" in job.line
+    assert "the loader gave other data" in job.line
+    assert job.keep(6).inexact_since == 6, "so that checkpoints and the next coordinator know it"
+
+
+def test_reproducing_a_wrong_step_does_not_make_the_run_exact_again():
+    job = Job()
+    job.train(4, 5, 6)
+    job.restart(5, 6)
+    job.step(6, weights=0)
+    assert job.restart(5) == 5
+    job.step(6, weights=0)
+    assert job.membership.status()["exactness"]["inexact_since"] == 6
+
+
+def test_a_difference_after_the_report_is_reported_by_itself():
+    job = Job()
+    job.train(*range(4, 12))
+    job.restart(4)
+    job.train(5, 6, 7, 8, 9)
+    assert job.events()[0]["verified_steps"] == [5, 6, 7, 8]
+    job.step(10, weights=0)
+    assert [(event["since"], event["differs"]["step"]) for event in job.events("inexact")] == [(10, 10)]
+    assert job.line.startswith("NOT exact: step 10 differs")
+
+
+@pytest.mark.parametrize("why", ["one snapshot", "the older step is on disk", "safe_step was promised"])
+def test_without_a_comparison_the_outcome_is_restored_and_the_line_does_not_say_exact(why):
+    job = Job()
+    job.train(4, 5, 6)
+    if why == "safe_step was promised":
+        job.keep(6)
+    held = (5, 6) if why == "safe_step was promised" else (6,)
+    assert job.restart(*held, disk=[5] if "disk" in why else []) == 6
+    job.step(7)
+    assert [event["outcome"] for event in job.events()] == ["restored"]
+    assert "exact" not in job.line
+    assert "verified" not in job.line
+
+
+def test_a_step_is_given_up_only_once():
+    job = Job()
+    job.train(4, 5, 6)
+    assert job.restart(5, 6) == 5
+    job.step(6)
+    assert job.restart(5, 6) == 6
+
+
+def test_samples_that_missed_the_update_verify_nothing():
+    job = Job()
+    job.step(5, weights=1)
+    job.step(6, weights=1)
+    job.restart(5, 6)
+    job.step(6, weights=1)
+    assert job.events()[0]["outcome"] == "restored"
+
+
+def test_a_failure_during_the_comparison_loses_no_report():
+    job = Job()
+    job.train(4, 5, 6)
+    job.restart(5, 6)
+    job.step(6, ranks=[0])
+    job.restart(5)
+    job.step(6)
+    assert [event["outcome"] for event in job.events()] == ["restored", "verified"]
+
+
+@pytest.mark.parametrize(("held", "outcome"), [((5, 6), "verified"), ((6,), "differs")])
+def test_a_doubt_about_the_data_stands_unless_a_step_is_verified(held, outcome):
+    job = Job()
+    job.train(4, 5, 6)
+    step = job.restart(*held)
+    job.membership.on_restored(0, Restored(job.membership.generation, step, doubt="other data may come"))
+    job.step(step + 1)
+    assert job.events()[0]["outcome"] == outcome
+    assert job.membership.exactness.since == (0 if outcome == "verified" else 7)
+
+
+def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():
+    job = Job()
+    job.step(5, peers=True)
+    assert not job.keep(4).replicas_differ
+    job.step(6, ranks=[0], peers=True)
+    job.step(6, ranks=[1], peers=True, weights=0)
+    assert job.keep(5).replicas_differ
+    job.restart(6)
+    job.step(7)
+    assert job.events()[0]["outcome"] == "differs"
+
+
+# ---- fingerprints
+
+
+def fingerprint(entries, others=(), batch=None, groups=()):
+    fingerprinter = Fingerprinter(CpuDevice())
+    fingerprinter.note_batch(batch)
+    return fingerprinter.take(entries, others, groups)()
+
+
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        torch.arange(6000.0).view(10, 6, 10, 10).contiguous(memory_format=torch.channels_last),
+        torch.arange(6000.0).view(60, 100).t(),
+        torch.arange(6000.0).view(60, 100)[:, 10:20],
+        torch.arange(6000.0)[100:],
+        torch.tensor(3.0).expand(4, 4),
+        torch.tensor(3.0),
+        torch.empty(0, 3),
+    ],
+)
+def test_a_sample_is_a_view_of_the_tensors_own_elements(tensor):
+    view = sample(tensor, 64)
+    assert set(view.tolist()) <= set(tensor.flatten().tolist())
+    assert 0 < len(view) <= 128 or not tensor.numel()
+    assert view.untyped_storage().data_ptr() == tensor.untyped_storage().data_ptr()
+
+
+def test_a_fingerprint_depends_on_values_and_not_on_the_order_or_address_of_tensors():
+    entries = [Entry(name, state, torch.randn(300, 300)) for name in "ab" for state in ("weight", "exp_avg")]
+    entries.append(Entry("c", "weight", torch.randn(7).bfloat16()))
+    first = fingerprint(entries)
+    assert fingerprint([replace(entry, tensor=entry.tensor.clone()) for entry in reversed(entries)]) == first
+    entries[1].tensor.mul_(1 + 2**-20)
+    assert [part for part, digest in fingerprint(entries).items() if digest != first[part]] == ["optimizer state"]
+
+
+def test_parts_have_the_names_of_the_users_objects_and_leave_out_timings():
+    names = ("rng.torch", "user.ema.shadow[0]", "user.run.memory.sum", "user.trainer.metrics.seconds")
+    others = [Entry(name, "extra", torch.ones(2)) for name in names]
+    batch = {"x": torch.ones(2), "path": "a temporary file"}
+    first = fingerprint([], others, batch, [{"lr": 0.1, "params": []}])
+    assert sorted(first) == ["batch", "ema", "optimizer settings", "random generators", "run.memory"]
+    second = fingerprint([], others, batch | {"path": "another one"}, [{"lr": 0.2, "params": []}])
+    assert [part for part in first if first[part] != second[part]] == ["optimizer settings"]
