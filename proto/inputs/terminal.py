@@ -7,7 +7,7 @@ import io
 import os
 import re
 import sys
-from typing import Final
+from typing import Any, Final
 
 _ERRORS: Final = "holdfast-escape"
 _DRAWING: Final = dict(zip("↑↓↻─━│■▸●✗▁▂▃▄▅▆▇█▏▎▍▌▋▊▉…", "^v@-=|#>*x__.-=+*#   ####~", strict=True))
@@ -83,5 +83,7 @@ def prepare_streams() -> None:
             setattr(sys, name, open(os.devnull, "w", errors=_ERRORS))  # noqa: SIM115
         elif type(old) is io.TextIOWrapper:
             old.flush()
-            new = _Output(old.buffer, old.encoding, _ERRORS, None, old.line_buffering, old.write_through)
+            # The old buffer may believe that it can seek, if the descriptor was redirected after the interpreter began.
+            buffer: Any = open(old.fileno(), "wb", 0 if old.write_through else -1, closefd=False)  # noqa: SIM115
+            new = _Output(buffer, old.encoding, _ERRORS, None, old.line_buffering, old.write_through)
             setattr(sys, name, new)
