@@ -134,6 +134,8 @@ class Join:
     """Generation of the last Form that it got with this address: what it knows of `links` is of then."""
     by_hand: str = ""
     """What its loop has lately set in the optimizer's groups (runtime/adjust.py), for the others if it leaves."""
+    snapshot_every: int = 0
+    """Steps between the snapshots of a script with a loop of its own."""
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps wholly copied under that partition."""

@@ -34,8 +34,10 @@ def why_not(
     decision: Resume, joins: Mapping[int, Join], finished: Collection[int], reached: int, *, together: bool = False
 ) -> str:
     """Why a generation that could resume must not, or ''. `finished`: ranks that left; `reached`: the newest step;
-    `together`: all started anew, so those that have no state may begin."""
-    if decision.fresh and (reached > 0 or (not together and any(joined.incarnation for joined in joins.values()))):
+    `together`: all ranks have restarted, so a job that had not passed its first snapshot may start from step 0."""
+    unprotected = max(joined.snapshot_every for joined in joins.values())
+    replaced = not together and any(joined.incarnation for joined in joins.values())
+    if decision.fresh and (reached > unprotected or replaced):
         return f"no rank has any state left, and step {max(reached, 0)} was reached: nothing to resume from"
     until = max(joined.until for joined in joins.values())
     if finished and decision.step != until:

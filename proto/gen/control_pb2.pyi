@@ -89,7 +89,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., together: _Optional[bool] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "told_step", "units", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "told_step", "units", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every")
     class UnitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +133,7 @@ class Join(_message.Message):
     ADDRESS_SINCE_FIELD_NUMBER: _ClassVar[int]
     LAST_FORM_FIELD_NUMBER: _ClassVar[int]
     BY_HAND_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
     rank: int
     live_step: int
     peers: Ranks
@@ -162,7 +163,8 @@ class Join(_message.Message):
     address_since: int
     last_form: int
     by_hand: str
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., told_step: _Optional[int] = ..., units: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, UnitCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ...) -> None: ...
+    snapshot_every: int
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., told_step: _Optional[int] = ..., units: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, UnitCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ...) -> None: ...
 
 class Stage(_message.Message):
     __slots__ = ("units", "ranks", "microbatches")

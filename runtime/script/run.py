@@ -450,6 +450,7 @@ class Protected:
             compute=self._compute,
             image_bytes=snapshots.image_bytes(),
             parity=snapshots.held_parity(),
+            snapshot_every=snapshots.every if snapshots.enabled else 0,
         )
 
     def enter(self, formed: Form, group: Group | None) -> Restored:

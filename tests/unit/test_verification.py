@@ -7,7 +7,7 @@ import torch
 
 from holdfast.launcher.coordinator.actions import Record
 from holdfast.launcher.coordinator.membership import Membership
-from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored
+from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
 from holdfast.runtime.device import CpuDevice
 from holdfast.runtime.owner import Entry
 from holdfast.runtime.script.fingerprints import Fingerprinter, sample
@@ -18,7 +18,8 @@ RANKS = (0, 1)
 class Job:
     """Two ranks of a script, played against the coordinator."""
 
-    def __init__(self):
+    def __init__(self, every=1):
+        self.every = every
         self.membership, self.actions, self.first = Membership(2), [], set()
         self.join({}, live=0)
 
@@ -29,7 +30,7 @@ class Job:
             self.actions += job.on_rank_hello(1, Hello(rank, incarnation, 1, 0, 2, together=True))
         for rank in RANKS:
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
-            self.actions += job.on_join(1, rank, job.generation, joined)
+            self.actions += job.on_join(1, rank, job.generation, replace(joined, snapshot_every=self.every))
         self.first = set(RANKS)
         return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
 
@@ -140,6 +141,17 @@ def test_a_step_is_given_up_only_once():
     assert job.restart(5, 6) == 5
     job.step(6)
     assert job.restart(5, 6) == 6
+
+
+@pytest.mark.parametrize(
+    ("every", "reached", "restarts"), [(1, 1, True), (50, 48, True), (1, 8, False), (50, 56, False)]
+)
+def test_a_job_starts_again_from_step_0_only_if_it_had_not_passed_its_first_snapshot(every, reached, restarts):
+    job = Job(every)
+    job.step(reached)
+    job.restart()
+    assert any(isinstance(action, StopJob) for action in job.actions) != restarts
+    assert sum(isinstance(action, Form) for action in job.actions) == 1 + restarts
 
 
 def test_samples_that_missed_the_update_verify_nothing():
