@@ -143,7 +143,7 @@ def _wait(agents: list[Any], runs: list[Any]) -> int:
             ended, left = ray.wait(list(pending), num_returns=len(pending), timeout=ANSWER_S)
             codes.update(ray.get(ended))
             pending = {run: pending[run] for run in left if ray.wait([asked[run]], timeout=0)[0]}
-    if exits.DONE in codes:
+    if exits.DONE in codes and exits.FAILED not in codes:  # a spare does not know whether the last checkpoint failed
         return exits.DONE
     return exits.USAGE if exits.USAGE in codes else exits.AGAIN if codes == {exits.AGAIN} else exits.FAILED
 

@@ -11,6 +11,7 @@ Not here: what is written when (ckpt/saver), how it is read (recovery/disk.py).
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
@@ -22,9 +23,9 @@ from typing import Final
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.process import deaf_children
 from holdfast.ckpt.saver.choose import EVERY, KEEP, committed_steps
-from holdfast.ckpt.saver.page import PAGE_BYTES
+from holdfast.ckpt.saver.page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.sockets import readable
-from holdfast.proto import env
+from holdfast.proto import env, exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 
@@ -68,6 +69,7 @@ class SharedSaver:
         self.address: Final = address
         self.page: Final = f"/proc/{pid}/fd/{page}"
         self._process = os.pidfd_open(int(pid))
+        self._mapped = SaverPage(self.page)  # its path ends with the saver
         self._holding = [os.open(f"/proc/{pid}/fd/0", os.O_WRONLY)]
         self._released = os.open(f"/proc/{pid}/fd/0", os.O_RDONLY)
         self._lock = threading.Lock()
@@ -97,12 +99,24 @@ class SharedSaver:
             return SharedSaver(f"{process.pid} {page}")
 
     def leave(self, host_bytes: int = 0) -> None:
-        """This rank copies nothing more. The last one of the host returns when the saver has written `host_bytes`."""
+        """This rank copies nothing more. The last one of the host returns when the saver has written `host_bytes`.
+
+        If that checkpoint fails, this process will exit with 1.
+        """
         with self._lock:
             self._let_go()
-        if readable(self._released):
-            readable(self._process, END_S + allowance_s(host_bytes))
+        if not readable(self._released):
+            return
+        if not readable(self._process, END_S + allowance_s(host_bytes)) or self._mapped.failed:
+            _fail_at_exit()
+            print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
 
     def _let_go(self) -> None:
         while self._holding:
             os.close(self._holding.pop())
+
+
+def _fail_at_exit() -> None:
+    """Python's exit handlers cannot set the exit code, and os._exit() would skip the script's own. C's run last."""
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exits.FAILED), None)
