@@ -62,6 +62,11 @@ class Workload:
         """Of all hosts."""
         return self.hosts * self.ranks_per_host
 
+    @property
+    def away(self) -> float:
+        """Mean number of hosts that are being repaired."""
+        return (self.host_failures + self.rack_failures * self.rack_size) * self.repair_s / MONTH_S
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitCosts:
@@ -123,7 +128,7 @@ def _placed(work: Workload, code: Redundancy) -> tuple[Counter[int], float, floa
 @cache
 def _elastic_speed(work: Workload) -> float:
     """Mean speed with the hosts that are away for repair, as the planner divides equal layers over the others."""
-    away = (work.host_failures + work.rack_failures * work.rack_size) * work.repair_s / MONTH_S
+    away = work.away
     if not away:
         return 1.0
     replicas = max(1, min(work.ranks, PLANNED_RANKS) // work.stages)

@@ -170,7 +170,8 @@ def _deal(microbatches: int, ranks: Sequence[int], speeds: Mapping[int, float], 
     """How many microbatches each rank takes, so that the last one is done as early as can be."""
     speed = [speeds.get(rank, 1.0) for rank in ranks]
     # Whoever gets the next one is who would be done with it first; below the mean that is a division.
-    counts = [max(least, math.floor(microbatches * mine / sum(speed))) for mine in speed]
+    total = sum(speed)
+    counts = [max(least, math.floor(microbatches * mine / total)) for mine in speed]
     if sum(counts) > microbatches:
         counts = [least] * len(ranks)
     queue = [((n + 1) / mine, at) for at, (n, mine) in enumerate(zip(counts, speed, strict=True))]

@@ -23,7 +23,7 @@ from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import InputError, excerpt
 from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import parse_json
-from holdfast.proto.inputs.values import parse_duration
+from holdfast.proto.inputs.values import parse_duration, parse_number
 
 ORDERED: Final = tuple(member.lower() for member in FaultKind.__members__)
 """Faults that end a rank's process; its agent or the rank itself does them."""
@@ -92,7 +92,7 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
 
     `text` is a report of `holdfast chaos --json`, an event record, or CSV: seconds,kind,target[,seconds it lasts].
     """
-    is_json = text.lstrip().startswith(("{", "["))
+    is_json = text.lstrip().startswith(("{", "[")) or _is_record(text)
     try:
         rows = list(islice(_from_json(text, hold_s) if is_json else _from_csv(text, hold_s), limits.TRACE_ROWS + 1))
     except (KeyError, TypeError, ValueError, OverflowError):
@@ -126,13 +126,15 @@ def read_events(text: str) -> list[dict[str, Any]]:
 
     A torn line is not an error: the record of a job whose coordinator was killed has one, and it holds no event.
     """
-    found = []
+    return [event for _, event in _numbered_events(text)]
+
+
+def _numbered_events(text: str) -> Iterator[tuple[int, dict[str, Any]]]:
     for number, line in enumerate(text.split("\n"), 1):
         if event := _event(line):
-            found.append(event)
+            yield number, event
         elif line.strip("\0 \t") and not _is_torn(line):
             raise InputError(f"line {number} is not an event of holdfast run: {excerpt(line)}; correct or remove it")
-    return found
 
 
 def torn_lines(text: str) -> list[int]:
@@ -178,11 +180,24 @@ def _from_json(text: str, hold_s: float) -> Iterator[_Row]:
             for target in fault["targets"]:
                 yield float(one["at_s"]), str(fault["kind"]), int(target), float(fault["hold_s"])
         return
-    events = read_events(text)
-    began = next((event["time"] for event in events if event["event"] == "formed"), 0.0)
-    for event in events:
-        at_s = max(0.0, event["time"] - began)
+    events = list(_numbered_events(text))
+    began = next((_field(number, event, "time") for number, event in events if event["event"] == "formed"), 0.0)
+    for number, event in events:
+        if event["event"] not in ("rank_lost", "host_lost"):
+            continue
+        at_s = max(0.0, _field(number, event, "time") - began)
         if event["event"] == "rank_lost":
-            yield at_s, "kill", int(event["rank"]), hold_s
-        elif event["event"] == "host_lost":
-            yield at_s, "power-off" if "silent" in event["reason"] else "host-kill", int(event["host"]), hold_s
+            yield at_s, "kill", int(_field(number, event, "rank")), hold_s
+        elif isinstance(reason := event.get("reason"), str):
+            kind = "power-off" if "silent" in reason.lower() else "host-kill"
+            yield at_s, kind, int(_field(number, event, "host")), hold_s
+        else:
+            raise InputError(f"line {number}: host_lost needs a reason")
+
+
+def _field(number: int, event: dict[str, Any], name: str) -> float:
+    """A numeric field of the event in line `number`."""
+    try:
+        return parse_number(str(event.get(name)))
+    except InputError as error:
+        raise InputError(f"line {number}: {name}: {error}") from None

@@ -35,6 +35,8 @@ from .values import (
 RACK_SIZE_MAX: Final = 512
 STATE_BYTES_MAX: Final = 1 << 50
 STEP_MIN_S: Final = 1e-9
+PLANNING_MAX: Final = 1 << 27
+"""The time that --repair takes: layers squared, times planned ranks, times the spread of the hosts that are away."""
 CHOICES_MAX: Final = 20_000
 """Redundancies times snapshot intervals times checkpoint intervals."""
 EXAMPLES: Final = """examples:
@@ -105,6 +107,11 @@ def _workload(arguments: argparse.Namespace) -> Workload:
         raise ConfigError(f"racks need a --rack-size from 2 to the {work.hosts} hosts, not {work.rack_size}")
     if work.ranks % work.stages or work.stages > work.layers:
         raise ConfigError(f"--stages must divide the {work.ranks} ranks, and be at most the {work.layers} --layers")
+    if work.away and work.layers**2 * min(work.ranks, goodput.PLANNED_RANKS) * (1 + work.away**0.5) > PLANNING_MAX:
+        raise ConfigError(
+            f"--repair with {work.layers} layers and {work.away:.3g} hosts away on average is above the planner's "
+            "limit; give fewer --layers, or a shorter --repair"
+        )
     return work
 
 

@@ -325,7 +325,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int, processes: int
 def _domain(given: str) -> str:
     """The failure domain of this host: a label, or its row in a file."""
     if not given or "://" in given or not os.path.isfile(path := parse_path(given, "--failure-domain")):
-        if given.startswith(("/", "./", "../", "~/")) and given.lower().endswith((".txt", ".csv", ".tsv")):
+        if given.lower().endswith((".txt", ".csv", ".tsv")):
             raise ConfigError(f"--failure-domain: no such file: {given}; give a file that exists, or a label")
         return given
     name, text = socket.gethostname(), read_text(path, "--failure-domain")

@@ -26,7 +26,7 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import parse_json
-from holdfast.proto.inputs.values import path_argument
+from holdfast.proto.inputs.values import parse_path, path_argument
 
 from ..chaos.inject import FaultOutcome, aimed, inject, is_healthy
 from ..chaos.invariants import History, span_percentiles
@@ -75,12 +75,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument_group("when (one of)").add_mutually_exclusive_group().add_argument
     add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (5s)")
     add("--mtbf", type=parse_seconds, help="mean time between failures of a Poisson process")
-    add(
-        "--trace",
-        type=path_argument,
-        metavar="FILE",
-        help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]",
-    )
+    add("--trace", metavar="FILE", help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]")
     add = parser.add_argument_group("what").add_argument
     add("--seed", type=int, default=0, help="decides times, targets and kinds (0)")
     add("--kinds", default="kill", help=f"comma-separated, or 'all' (default kill): {', '.join(KINDS)}")
@@ -144,7 +139,7 @@ class Campaign:
             raise ConfigError(f"--hosts must be from --rack-size {arguments.rack_size} to {HOSTS_MOST}")
         refuse_unused(given, self._unused())
         refuse_overwriting(
-            {"--json": arguments.json}, [path for path in (arguments.trace, arguments.reference) if path]
+            {"--json": arguments.json}, [parse_path(path) for path in (arguments.trace, arguments.reference) if path]
         )
         if arguments.hosts > 1 and (reason := EmulatedHosts.available()):
             raise ConfigError(f"--hosts: {reason}")

@@ -33,11 +33,12 @@ ROOM: Final = 2.0
 RANKS_MAX: Final = 1 << 15
 SPEED_MAX: Final = 1e6
 """The smallest speed is the inverse of this."""
+MICROBATCHES_MAX: Final = 1 << 20
 PASSES_MAX: Final = 1 << 25
 """Layers times microbatches."""
 TABLE_MAX: Final = 1 << 25
 """Layers squared, times stages and distinct speeds: the planner's memory."""
-SEARCH_MAX: Final = 1 << 30
+SEARCH_MAX: Final = 1 << 29
 """Layers squared, times ranks, times distinct speeds: the planner's time."""
 
 EXAMPLES: Final = """\
@@ -223,6 +224,7 @@ def _full(arguments: argparse.Namespace, layers: int, speeds: int) -> tuple[Stag
     microbatches = arguments.microbatches if arguments.microbatches is not None else MICROBATCHES * replicas
     ranks = max(stages * replicas, arguments.ranks or 0)
     _within("the number of ranks", ranks, RANKS_MAX)
+    _within("the number of microbatches", microbatches, MICROBATCHES_MAX)
     _within("layers x microbatches", layers * microbatches, PASSES_MAX)
     _within("layers^2 x (stages + distinct speeds)", layers**2 * (min(stages, layers) + speeds), TABLE_MAX)
     _within("layers^2 x ranks x distinct speeds", layers**2 * ranks * speeds, SEARCH_MAX)

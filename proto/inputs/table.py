@@ -112,7 +112,8 @@ def _delimiter(line: str, required: int, delimiters: str) -> str:
     """The first delimiter that gives enough cells and leaves no other delimiter in the first of them."""
     for delimiter in delimiters:
         cells = _cells(line, delimiter)
-        if len(cells) >= required and not re.search(r"[\t;|]|,(?!\d)", cells[0]):
+        padding = delimiter.isspace() and "".join(cells[1:]).startswith((",", ";", "|"))  # as in "a , b"
+        if len(cells) >= required and not padding and not re.search(r"[\t;|]|,(?!\d)", cells[0]):
             return delimiter
     return ","
 

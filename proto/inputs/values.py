@@ -106,7 +106,7 @@ def parse_duration(text: str, *, zero: bool = False) -> float:
         advice = "; with colons write H:MM:SS" if ":" in text else _comma_advice(text)
         raise InputError(f"a time such as 5s, 500ms or 2m, not {excerpt(text)}{least or advice}")
     if math.isinf(value):
-        raise InputError(f"a time must be finite, not {excerpt(text)}; give a large one, such as 999d")
+        raise InputError(f"a finite time, not {excerpt(text)}; give a large one, such as 999d")
     return min(value, limits.DURATION_S)
 
 

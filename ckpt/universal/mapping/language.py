@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from importlib import resources
 from typing import Any, Final, Literal
 
-from holdfast.proto.inputs.limits import NESTING, InputError
+from holdfast.proto.inputs.limits import NESTING, InputError, excerpt
 from holdfast.proto.inputs.text import decode, too_deep
 from holdfast.proto.inputs.values import parse_path
 
@@ -30,6 +30,7 @@ from .pattern import Pattern, expand
 
 FILE_BYTES_MAX: Final = 1 << 20
 RULES_MAX: Final = 10_000
+VARIABLES_MAX: Final = 256
 _KEY_PART: Final = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
 _DEEP_KEY: Final = re.compile(rf"(?:^|[{{,\[])(?:{_KEY_PART}\.){{{NESTING}}}", re.MULTILINE)
 Otherwise = Literal["error", "keep", "drop"]
@@ -125,7 +126,9 @@ def _parse_toml(text: str, label: str) -> dict[str, Any]:
         if not _DEEP_KEY.search(text) and not too_deep(value := tomllib.loads(text)):
             return value
     except ValueError as error:
-        raise MappingError("not TOML", file=label, reason=str(error)[:200]) from error
+        at = re.search(r"at line (\d+)", str(error))
+        line = {"line": excerpt(text.split("\n")[int(at[1]) - 1])} if at else {}
+        raise MappingError("not TOML", file=label, reason=str(error)[:200], **line) from error
     except RecursionError:
         pass
     raise MappingError(f"not TOML that is nested at most {NESTING} levels deep", file=label)
@@ -139,6 +142,8 @@ def _known(value: Mapping[str, Any], known: tuple[str, ...], label: str) -> None
 
 
 def _check_variables(variables: Mapping[str, Any], label: str) -> None:
+    if len(variables) > VARIABLES_MAX:
+        raise MappingError("more variables than the limit", file=label, variables=len(variables), limit=VARIABLES_MAX)
     for name, value in variables.items():
         if isinstance(value, dict):
             _known(value, ("config", "shape", "default"), f"{label} variable {name}")

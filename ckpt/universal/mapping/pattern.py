@@ -21,6 +21,10 @@ from ..errors import MappingError
 
 ALTERNATIVES_MAX: Final = 256
 STARS_MAX: Final = 3
+GAPS_MAX: Final = 16
+TOUCHING_MAX: Final = 3
+"""Gaps that directly follow another gap. Each multiplies the ways to match a name."""
+LENGTH_MAX: Final = 4096
 _PART: Final = re.compile(r"\{([^{}]*)\}|(\*)")
 _NAME: Final = re.compile(r"[A-Za-z_]\w*\Z")
 
@@ -51,6 +55,10 @@ class Pattern:
         found.append((self.text[at:], False))
         if stars > STARS_MAX:
             raise MappingError("more stars than can be matched in time", pattern=self.text)
+        between = [text for text, gap in found[1:-1] if not gap]
+        if len(between) >= GAPS_MAX or between.count("") > TOUCHING_MAX:
+            limit = f"{GAPS_MAX}, of which {TOUCHING_MAX} may directly follow another"
+            raise MappingError("more placeholders than can be matched in time", pattern=self.text, limit=limit)
         if any(set("{}") & set(text) for text, gap in found if not gap):
             raise MappingError("a brace that is not closed", pattern=self.text)
         return tuple(found)
@@ -89,7 +97,7 @@ def expand(texts: str | list[str]) -> tuple[Pattern, ...]:
     """The patterns that one or several texts stand for, alternatives spelt out."""
     found: list[Pattern] = []
     for text in texts if isinstance(texts, list) else [texts]:
-        if not isinstance(text, str) or not text:
+        if not isinstance(text, str) or not 0 < len(text) <= LENGTH_MAX:
             raise MappingError("not a pattern of names", pattern=repr(text)[:60])
         choices: list[list[str]] = []
         at = 0
