@@ -81,18 +81,21 @@ LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,20,240) $(BIN)/python
 	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
 LONG_kills = $(call WITHIN,5,30) $(BIN)/python benchmarks/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
 LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python benchmarks/checkpoint_faults.py \
-	$(call SIZED,--damage 100 --kill 20 --full 10 --hostile 60)
-LONG_resumes = $(call WITHIN,4,20) $(BIN)/python benchmarks/resume_matrix.py $(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1')
-LONG_hosts = $(call WITHIN,6,120) $(BIN)/python benchmarks/host_losses.py $(call SIZED,--codes 2+1$(,)2+2 --sample 5)
+	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
+LONG_resumes = $(call WITHIN,4,20) $(BIN)/python benchmarks/resume_matrix.py \
+	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
+LONG_hosts = $(call WITHIN,6,120) $(BIN)/python benchmarks/host_losses.py $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 2) $(CHAOS_TESTS)
-LONG_soak = $(call WITHIN,8,60) $(BIN)/python benchmarks/soak.py $(call SIZED,--minutes 1.5 --layouts 2x2)
+LONG_soak = $(call WITHIN,8,60) $(BIN)/python benchmarks/soak.py $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(BIN)/python benchmarks/patience.py --minutes $(call SIZED,0.5,20)
-LONG_interop = HOLDFAST_INTEROP=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
-	$(call SIZED,-n 2 --dist loadfile --sample 20 --ignore tests/interop/test_smoke.py) tests/interop
+INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
+	-k 'not (test_smoke or other_world or other_ranks or master_copy or tied_models or its_universal or holds_deepspeeds)'
+LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
+	$(call SIZED,$(INTEROP_SAMPLE)) tests/interop
+CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_jobset or sigterm_to_the_driver'
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
-	$(PYTEST_LONG) $(call SIZED,-n 2 --dist loadfile) tests/cluster
-, := ,
+	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 
 test-long:  ## a sample of every long campaign, in about 40 minutes; SIZE=full takes hours (LONG='seeds soak')
 	@failed=; summary=; begun=$$(date +%s); \
