@@ -117,7 +117,7 @@ torch.save reader: a view begins at bytes of the storage's type, not of its own
     storage.offset + start * item, dtype ─▶ storage.offset + start * ITEM_BYTES[storage.dtype], dtype
 account of losses: steps of parameters without a group vanish in silence
     ckpt/universal/account.py ─▶ property/test_nothing_vanishes.py
-    if not keeps.optimizer or not (keeps.ungrouped or name in grouped)] ─▶ if not keeps.optimizer]
+    else keeps.ungrouped or name in grouped)) ─▶ else True))
 groups for DeepSpeed: parameters of 64 bits are rounded to 32 beside others
     ckpt/universal/convert.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
