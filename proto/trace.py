@@ -35,6 +35,7 @@ class TraceRecord:
     step: int
     trainer: int = 1
     """Which of the script's Trainers the step belongs to."""
+    snapshot_every: int = 1
     tensors: dict[str, str] = field(default_factory=dict)
     """Weights, buffers and optimizer state."""
     state: dict[str, str] = field(default_factory=dict)

@@ -54,7 +54,7 @@ class Worker:
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
-        self.tracer = Tracer.from_environment(engine, session.trainer)
+        self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
         self._migration: Migration | None = None
         """Until the moments of layers that have moved are in place."""

@@ -46,6 +46,11 @@ class LostVariable:
     lasting: bool
     """Whether it still differs after the next step, which a variable that each step overwrites does not."""
 
+    @property
+    def key(self) -> str:
+        """Its name in TraceRecord.variables."""
+        return f"{self.scope}:{self.name}"
+
 
 @dataclass(frozen=True, slots=True)
 class Determinism:
@@ -129,12 +134,12 @@ def compare_recovered(reference: Trace, killed: Trace, determinism: Determinism)
     # After training has diverged every variable differs, as a consequence.
     diverged = min(((one.trainer, one.step) for one in (tensors, state) if one is not None), default=None)
     before = [one for one in resumes.values() if one.step and (diverged is None or one.position < diverged)]
-    lost: dict[tuple[str, str], LostVariable] = {}
+    lost: dict[str, LostVariable] = {}
     for resume in sorted(before, key=lambda record: (record.position, record.rank)):
         for one in _lost_at(resume, pairs, reference, determinism.volatile_variables):
-            if (known := lost.get((one.scope, one.name))) is None or one.lasting > known.lasting:
-                lost[one.scope, one.name] = one
-    ranked = sorted(lost.values(), key=lambda one: (not one.lasting, not one.own, one.kind == "value"))
+            if (known := lost.get(one.key)) is None or one.lasting > known.lasting:
+                lost[one.key] = one
+    ranked = _ranked(lost.values(), reference)
     return Reproduction(
         tensors=tensors,
         state=state,
@@ -208,6 +213,16 @@ def _lost_at(resume: TraceRecord, pairs: Pairs, reference: Trace, volatile: Coll
         yield LostVariable(scope, name, was.kind, resume.rank, resume.step, *values, was.own, then != restarted)
 
 
+def _ranked(lost: Iterable[LostVariable], reference: Trace) -> list[LostVariable]:
+    """Most likely cause first: what stays different, belongs to the user's code, and changes during training."""
+
+    def unlikeliness(one: LostVariable) -> tuple[bool, ...]:
+        values = {record.variables.get(one.key) for record in reference if record.rank == one.rank}
+        return not one.lasting, not one.own, len(values) == 1, one.kind == "value"
+
+    return sorted(lost, key=unlikeliness)
+
+
 def _is_missing_attribute(key: str, variable: Variable, variables: Mapping[str, Variable]) -> bool:
     """Whether the object exists, but lacks this attribute."""
     owner = variables.get(key.rpartition(".")[0])
@@ -221,8 +236,7 @@ def _of_process(pairs: Pairs, resume: TraceRecord) -> Iterator[tuple[TraceRecord
 
 def _never_recovers(lost: LostVariable, pairs: Pairs) -> bool:
     """Whether it differs at every later step. A scratch copy of the weights is equal again once it is refilled."""
-    key = f"{lost.scope}:{lost.name}"
-    later = [(one.variables.get(key), other.variables.get(key)) for one, other in _after(pairs, lost)]
+    later = [(one.variables.get(lost.key), other.variables.get(lost.key)) for one, other in _after(pairs, lost)]
     return bool(later) and None not in later[-1] and all(one != other for one, other in later)
 
 

@@ -8,25 +8,30 @@ from typing import Any, Final
 
 from holdfast.proto.faults import FaultKind, ScriptedFault
 
-FIRST_KILL_STEP: Final = 4
-"""A recovery may go back a few steps, and one that starts from step 0 restores nothing."""
+STEPS_BEFORE: Final = 3
+"""Steps from the first snapshot to the first kill: a recovery may go back a few, and needs a snapshot to restore."""
 STEPS_AFTER: Final = 2
 """Steps after the last kill, in which its effect can show."""
-STEPS_MIN: Final = FIRST_KILL_STEP + STEPS_AFTER
 PERIODS: Final = (2, 3, 4, 5)
 
 
-def plan_kills(steps: int, count: int, ranks: int) -> tuple[ScriptedFault, ...]:
+def steps_needed(snapshot_every: int = 1) -> int:
+    """The length of the shortest job that has room for a kill."""
+    return snapshot_every + STEPS_BEFORE + STEPS_AFTER
+
+
+def plan_kills(steps: int, count: int, ranks: int, snapshot_every: int = 1) -> tuple[ScriptedFault, ...]:
     """Up to `count` kills, spread over a job of `steps` steps, on the ranks in turn.
 
     State that is renewed every few steps is lost only by a kill in the middle of its period. So each kill takes, near
     its evenly spaced position, the step with the most remainders that no other kill has.
     """
-    free = list(range(FIRST_KILL_STEP, steps - STEPS_AFTER + 1))
+    first = snapshot_every + STEPS_BEFORE
+    free = list(range(first, steps - STEPS_AFTER + 1))
     count, span = min(count, len(free)), len(free)
     chosen: list[int] = []
     for number in range(count, 0, -1):
-        ideal = FIRST_KILL_STEP - 1 + span * number // count
+        ideal = first - 1 + span * number // count
         near = sorted(free, key=lambda step: (abs(step - ideal), step))[: 2 * max(PERIODS) - 1]
         best = max(near, key=lambda step: _new_remainders(step, chosen))
         chosen.append(best)

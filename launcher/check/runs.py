@@ -6,12 +6,12 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import DEVNULL, STDOUT, Popen, TimeoutExpired
 from typing import Any, Final
 
 from holdfast.proto import env
@@ -30,7 +30,7 @@ ISOLATED: Final = (
     "--checkpoint-dir=none",
     "--redirects=0",
     "--tee=0",
-    *(f"--{name}=" for name in ("resume", "job-id", "metrics", "coordinator-bind", "rdzv-file", "rdzv-endpoint")),
+    *(f"--{name}=" for name in ("resume", "job-id", "metrics", "coordinator-bind", "rdzv-endpoint")),
     *(f"--preemption-{name}=" for name in ("file", "command")),
 )
 """Overrides of the user's options: the real job may be running, with its checkpoints, ports and rendezvous."""
@@ -71,12 +71,12 @@ class TracedJob:
         traces.mkdir(parents=True)
         environment = {**os.environ, env.TRACE: f"{self.steps}:{traces}", env.REPORT: "0"}
         with log.open("wb") as output:
-            process = subprocess.Popen(
+            process = Popen(
                 self.command(folder, kills),
                 env=environment,
-                stdin=subprocess.DEVNULL,
+                stdin=DEVNULL,
                 stdout=output,
-                stderr=subprocess.STDOUT,
+                stderr=STDOUT,
                 start_new_session=True,
             )
         try:
@@ -88,22 +88,22 @@ class TracedJob:
         events = [json.loads(line) for line in _complete_lines(folder / "events.jsonl") if line.endswith("}\n")]
         return TracedRun(code, bool(files), trace, events, _tail(log))
 
-    def _wait(self, process: subprocess.Popen[bytes], traces: Path) -> int | None:
+    def _wait(self, process: Popen[bytes], traces: Path) -> int | None:
         """A script that commits nothing is never ended by its trace, and might train for a month."""
         deadline = time.monotonic() + self.start_deadline_s
         while not any(path.stat().st_size for path in traces.iterdir()):
-            with contextlib.suppress(subprocess.TimeoutExpired):
+            with contextlib.suppress(TimeoutExpired):
                 return process.wait(POLL_S)
             if time.monotonic() > deadline:
                 return None
         return process.wait()
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
+def _stop(process: Popen[bytes]) -> None:
     """Ask the agent to end its job, and kill it after a while or at a second Ctrl-C: its ranks then end too."""
     try:
         process.send_signal(signal.SIGTERM)
-        with contextlib.suppress(subprocess.TimeoutExpired):
+        with contextlib.suppress(TimeoutExpired):
             process.wait(STOP_S)
     finally:
         process.kill()

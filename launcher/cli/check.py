@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import io
 import json
 import os
 import signal
@@ -24,7 +25,7 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
 
 from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
-from ..check.kills import STEPS_MIN, plan_kills, unfired
+from ..check.kills import plan_kills, steps_needed, unfired
 from ..check.runs import ISOLATED, TracedJob, TracedRun
 from ..check.verdict import CheckVerdict
 from . import run
@@ -50,7 +51,7 @@ def _parser() -> argparse.ArgumentParser:
     about = "Run the first steps of a job twice unbroken and once with kills, and compare its state after each step."
     parser = OneLineParser("holdfast check", about, EXAMPLES, abbreviations=False)
     add = parser.add_argument
-    add("--steps", type=at_least(STEPS_MIN), default=24, metavar="N", help="end each run after N steps (24)")
+    add("--steps", type=at_least(steps_needed()), default=24, metavar="N", help="end each run after N steps (24)")
     add("--kills", type=at_least(1), default=4, metavar="K", help="kill a rank at K different steps (4)")
     add("--json", action="store_true", help="print the result as JSON")
     add("--keep", type=path_argument, metavar="DIR", help="keep the runs' logs and event records in this new folder")
@@ -77,8 +78,10 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     at = len(words) - len(arguments.training_script_args) - 1
     at -= words[at] == "--"  # torchrun's parser drops one after the script
     at -= words[at - 1 : at] == ["--"]
-    run.parse([*words[:at], *ISOLATED, *words[at:]])  # refuses what each of the runs would
-    return words[:at], words[at:]
+    options = [*words[:at], *(["--rdzv-file="] if arguments.rdzv_file else [])]  # it excludes --standalone
+    with contextlib.redirect_stderr(io.StringIO()):  # warnings would be about the options that the check overrides
+        run.parse([*options, *ISOLATED, *words[at:]])
+    return options, words[at:]
 
 
 def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
@@ -87,13 +90,16 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
     reference = _unbroken(job, folder / "unbroken-1")
     records = commits(reference.trace)
     steps, ranks = max(record.step for record in records), len({record.rank for record in records})
-    if steps < STEPS_MIN:
-        raise ConfigError(f"the script ends after {steps} steps, too few to kill it: let it run at least {STEPS_MIN}")
+    every = records[0].snapshot_every
+    if steps < (needed := steps_needed(every)):
+        advice = f"give --steps {needed} or more" if steps == job.steps else f"let it run at least {needed}"
+        interval = f" with a snapshot every {every} steps" if every > 1 else ""
+        raise ConfigError(f"the job ends after {steps} steps, too few to kill and recover it{interval}: {advice}")
     _progress("run 2 of 3: unbroken again")
     determinism = compare_unbroken(reference.trace, _unbroken(job, folder / "unbroken-2").trace)
     if not determinism.holds:
         return CheckVerdict(ranks=ranks, determinism=determinism)
-    kills = plan_kills(steps, kill_count, ranks)
+    kills = plan_kills(steps, kill_count, ranks, every)
     _progress(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
     killed = job.run(folder / "killed", kills)
     missing = unfired(kills, killed.events)
@@ -110,10 +116,7 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
     if verdict.passed and missing:
         raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{_quoted(killed)}")
     if verdict.passed and not any(reproduction.resumed_from):
-        raise ConfigError(
-            f"every restart began at step 0, so no state was restored in {steps} steps: set --steps to at least "
-            "three times the interval between snapshots"
-        )
+        raise ConfigError("every restart began at step 0, so no state was restored: give more --steps")
     return verdict
 
 

@@ -103,11 +103,11 @@ class Protected:
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
             self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
-            self._tracer = Tracer.from_environment(state)
             self._compute = numerics_identity(None, device.device)
             tell = session.holds if others is None else others.holds
             self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
             self._snapshots.reserve()
+            self._tracer = Tracer.from_environment(state, self._snapshots)
             self._memory = Memory(state, self._snapshots, session)
             self._checkpoints = Checkpoints(state, session)
             self._hook(list(objects.values()))

@@ -22,10 +22,13 @@ from holdfast.proto import env
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ..owner import MODEL_STATES, StateOwner
+from ..snapshot import Snapshots
 from .values import combined, simple_digest, tensor_digest
 from .variables import script_variables
 
-BOOKKEEPING: Final = frozenset({"step", "signature", "origin", "outside", "early", "config", "by_hand", "lossy"})
+BOOKKEEPING: Final = frozenset(
+    {"step", "signature", "origin", "outside", "early", "separate", "config", "by_hand", "lossy"}
+)
 """Topics of the metadata that describe the job or its recoveries, and may change at a restart."""
 _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}
 
@@ -33,11 +36,11 @@ _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data"
 class Tracer:
     """The trace of one StateOwner. Main thread only."""
 
-    def __init__(self, owner: StateOwner, request: str, trainer: int) -> None:
+    def __init__(self, owner: StateOwner, request: str, snapshot_every: int, trainer: int) -> None:
         """`request` is the value of HOLDFAST_TRACE."""
         steps, _, folder = request.partition(":")
         self.last_step: Final = int(steps)
-        self._owner, self._trainer = owner, trainer
+        self._owner, self._snapshot_every, self._trainer = owner, snapshot_every, trainer
         self._rank, self._incarnation = int(os.environ.get("RANK", "0")), int(os.environ.get(env.INCARNATION, "0"))
         self._path = Path(folder) / f"{self._rank}.{self._incarnation}.jsonl"
         self._path.touch()  # tells a script that never commits from one that protects nothing
@@ -45,10 +48,10 @@ class Tracer:
         self._hook: RemovableHandle | None = None
 
     @staticmethod
-    def from_environment(owner: StateOwner, trainer: int = 1) -> Tracer | None:
+    def from_environment(owner: StateOwner, snapshots: Snapshots, trainer: int = 1) -> Tracer | None:
         """A Tracer if `holdfast check` has started this job."""
         request = os.environ.get(env.TRACE)
-        return Tracer(owner, request, trainer) if request else None
+        return Tracer(owner, request, snapshots.every if snapshots.enabled else 1, trainer) if request else None
 
     def await_forward(self) -> None:
         """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""
@@ -95,8 +98,9 @@ class Tracer:
 
     def _write(self, event: Literal["commit", "resume"], **digests: Any) -> None:
         who = {"rank": self._rank, "incarnation": self._incarnation, "trainer": self._trainer}
+        record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **who, **digests)
         with self._path.open("a", encoding="ascii") as file:
-            file.write(TraceRecord(event=event, step=self._owner.step, **who, **digests).encode())
+            file.write(record.encode())
 
 
 def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

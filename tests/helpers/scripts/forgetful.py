@@ -1,0 +1,152 @@
+"""A protect() script that keeps one kind of state outside of what it protects, for the tests of `holdfast check`.
+
+The kinds in HARMLESS lose nothing that training depends on. Every run would take a million steps.
+"""
+
+import argparse
+import collections
+import copy
+import os
+import random
+import time
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import holdfast
+
+LOST = {
+    "generator": "noise",
+    "counter": "updates",
+    "replay": "replay",
+    "normaliser": "normaliser.mean",
+    "simulator": "pendulum.angle",
+    "optimizer": "optimizer.largest",
+    "centre": "criterion.centre",
+    "ema": "average",
+    "scheduler": "scheduler",
+    "rollout": "rollout",
+}
+"""Kind -> the variable that holds it."""
+HARMLESS = ("nothing", "clock")
+BROKEN = ("unseeded", "raises", "cannot_restart")
+
+
+class Normaliser:
+    def __init__(self):
+        self.mean = 0.0
+
+    def __call__(self, rewards):
+        self.mean += 0.1 * (rewards.mean().item() - self.mean)
+        return rewards - self.mean
+
+
+class Pendulum:
+    __slots__ = ("angle", "speed")
+
+    def __init__(self):
+        self.angle, self.speed = np.full(8, 0.5), np.zeros(8)
+
+    def observe(self):
+        self.speed -= 0.1 * np.sin(self.angle)
+        self.angle += self.speed
+        return torch.tensor(self.angle, dtype=torch.float32)
+
+
+class ScaledSGD(torch.optim.SGD):
+    """Divides gradients by the largest norm so far, which is not in its state_dict()."""
+
+    largest = None
+
+    def step(self):
+        gradients = [parameter.grad for parameter in self.param_groups[0]["params"]]
+        norm = torch.stack([gradient.norm() for gradient in gradients]).norm()
+        self.largest = norm if self.largest is None else torch.maximum(self.largest, norm)
+        for gradient in gradients:
+            gradient /= self.largest
+        super().step()
+
+
+class CentredLoss(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.centre = torch.zeros(1)
+
+    def forward(self, output, target):
+        loss = (output - (target - self.centre)).square().mean()
+        self.centre = 0.9 * self.centre + 0.1 * target.mean()
+        return loss
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--kind", choices=(*LOST, *HARMLESS, *BROKEN), required=True)
+    parser.add_argument("--steps", type=int, default=1_000_000)
+    parser.add_argument("--every", type=int, default=1)
+    parser.add_argument("--checkpoint-dir")
+    parser.add_argument("--commit", action="store_true", help="loop with run.commit() instead of run.steps()")
+    arguments = parser.parse_args()
+    kind = arguments.kind
+
+    if kind != "unseeded":
+        torch.manual_seed(0)
+    random.seed(0)
+    model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Dropout(0.1), nn.Linear(16, 1))
+    trained, average = model, copy.deepcopy(model).requires_grad_(False)
+    if int(os.environ["WORLD_SIZE"]) > 1:
+        dist.init_process_group("gloo")
+        trained = nn.parallel.DistributedDataParallel(model)
+    optimizer = (ScaledSGD if kind == "optimizer" else torch.optim.SGD)(trained.parameters(), lr=0.05, momentum=0.9)
+    run = holdfast.protect(trained, optimizer, every=arguments.every, checkpoint_dir=arguments.checkpoint_dir)
+    if kind == "cannot_restart" and run.step:
+        raise FileExistsError("the log of the first start is in the way")
+
+    noise, updates, replay = np.random.default_rng(1), 0, collections.deque(maxlen=6)
+    normaliser, pendulum, rollout = Normaliser(), Pendulum(), None
+    criterion = CentredLoss() if kind == "centre" else nn.MSELoss()
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5) if kind == "scheduler" else None
+    began, printed_loss = time.time(), 0.0
+
+    for step in range(run.step, arguments.steps) if arguments.commit else run.steps(arguments.steps):
+        x = torch.randn(4, 8)
+        if kind == "generator":
+            x += torch.from_numpy(noise.normal(size=(4, 8))).float()
+        elif kind == "replay":
+            replay.append(x)
+            x = random.choice(replay)
+        elif kind == "simulator":
+            x += pendulum.observe()
+        elif kind == "rollout":
+            x = rollout = x if rollout is None or step % 4 == 0 else rollout
+        elif kind == "raises" and step == 3:
+            raise ValueError("a batch is malformed")
+        target = x.sum(1, keepdim=True) + 1
+        loss = criterion(trained(x), normaliser(target) if kind == "normaliser" else target)
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if kind == "counter":
+            updates += 1
+            optimizer.param_groups[0]["lr"] *= 0.5 if updates % 5 == 0 else 1.0
+        elif kind == "scheduler":
+            scheduler.step()
+        elif kind == "ema":
+            with torch.no_grad():
+                for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
+                    mean.lerp_(weight, 0.1)
+        elif kind == "clock":
+            printed_loss += loss.item()
+            run.memory.setdefault("log", []).append({"step": step, "seconds": time.time() - began})
+            run.memory["restarts"] = int(os.environ["HOLDFAST_INCARNATION"])
+            if step % 3 == 0:
+                average.load_state_dict(model.state_dict())  # a scratch copy, as for an evaluation
+        if arguments.commit:
+            run.commit(loss.item())
+    Path("final.txt").write_text(repr(printed_loss))
+
+
+if __name__ == "__main__":
+    main()

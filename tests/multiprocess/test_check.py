@@ -1,0 +1,186 @@
+"""`holdfast check` on whole jobs: it flags every kind of unprotected state, and raises no false alarm."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "tests" / "helpers" / "scripts"
+sys.path[:0] = [str(SCRIPTS.parent), str(SCRIPTS)]
+
+import warm  # noqa: E402
+from forgetful import LOST  # noqa: E402
+from protected import wait_for  # noqa: E402
+
+from holdfast.launcher import cli  # noqa: E402
+
+FORGETFUL, EXAMPLES = str(SCRIPTS / "forgetful.py"), ROOT / "examples"
+SHORT = ("--steps", "10", "--kills", "2")
+long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="three more jobs")
+
+
+@dataclass
+class Checked:
+    code: int
+    out: str
+    err: str
+    folder: Path
+
+    @property
+    def result(self):
+        assert self.out, self.err
+        return json.loads(self.out)
+
+    @property
+    def causes(self):
+        return [cause["name"] for cause in self.result["causes"]]
+
+    def events(self, name):
+        lines = (self.folder / "kept" / "killed" / "events.jsonl").read_text().splitlines()
+        return [event for event in map(json.loads, lines) if event["event"] == name]
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capsys):
+    """Runs the command in this process, and its jobs as forks of a warm one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr("holdfast.launcher.check.runs.Popen", warm.Popen)
+
+    def run(*words):
+        code = cli.main(["check", "--keep", "kept", *map(str, words)])
+        return Checked(code, *capsys.readouterr(), tmp_path)
+
+    return run
+
+
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind == "ema" else long) for kind in LOST])
+def test_unprotected_state_is_flagged_and_named(check, kind):
+    checked = check("--json", *(SHORT if kind == "ema" else ()), "--", FORGETFUL, "--kind", kind)
+    result = checked.result
+    assert (checked.code, result["deterministic"], result["reproduced"]) == (1, True, False)
+    assert checked.causes[0] == LOST[kind]
+    assert (result["difference"] is None) == (kind == "ema")
+
+
+def test_a_loop_that_only_commits_has_its_lost_variable_named_in_the_report(check):
+    checked = check(*SHORT, "--", FORGETFUL, "--kind", "counter", "--commit")
+    assert checked.code == 1
+    assert "deterministic: yes" in checked.out
+    assert "recovery reproduces it: NO" in checked.out
+    assert "\n    updates in main(): 0 instead of " in checked.out
+    assert "run.memory" in checked.out
+
+
+def test_times_and_logging_raise_no_alarm_and_the_real_run_is_left_alone(check, tmp_path):
+    real = ("--checkpoint-dir", "real", "--resume", "latest", "--events", "real.jsonl", "--log-dir", "logs")
+    script = (FORGETFUL, "--kind", "clock", "--checkpoint-dir", "scripts")
+    checked = check("--json", *SHORT, "--", "--nproc-per-node", 2, "--max-restarts", 0, *real, *script)
+    result = checked.result
+    assert (checked.code, result["passed"], result["steps"], result["causes"]) == (0, True, 10, [])
+    assert [kill["rank"] for kill in result["kills"]] == [event["rank"] for event in checked.events("rank_lost")]
+    assert {kill["rank"] for kill in result["kills"]} == {0, 1}
+    for name in ("memory.log[*].seconds", "memory.restarts", "printed_loss in main()"):
+        assert name in "\n".join(result["notes"])
+    assert {path.name for path in tmp_path.iterdir()} <= {"kept", f"holdfast-{os.getuid()}"}
+
+
+def test_an_unseeded_script_is_not_deterministic(check):
+    checked = check(*SHORT, "--", FORGETFUL, "--kind", "unseeded")
+    assert checked.code == 1
+    assert "deterministic: NO\n  Two unbroken runs differ from step 1 on rank 0: 0.weight" in checked.out
+    assert "torch's" in checked.out
+    assert "not checked" in checked.out
+
+
+@long
+def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check):
+    checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", "cannot_restart")
+    assert (checked.code, checked.result["reproduced"]) == (1, False)
+    assert "FileExistsError" in checked.result["failure"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (("--kind", "raises"), ("ValueError: a batch is malformed", "the job fails without any kill")),
+        (("--kind", "nothing", "--steps", 3), ("ends after 3 steps",)),
+        pytest.param(("--kind", "nothing", "--every", 50), ("a snapshot every 50 steps: give --steps 55",), marks=long),
+    ],
+)
+def test_a_script_that_allows_no_verdict_is_an_error(check, arguments, expected):
+    checked = check(*SHORT, "--", FORGETFUL, *arguments)
+    assert (checked.code, checked.out) == (2, "")
+    assert all(text in checked.err for text in expected), checked.err
+
+
+@pytest.mark.parametrize(("text", "deadline"), [("pass", "10m"), ("import signal; signal.pause()", "2s")])
+def test_a_script_that_protects_nothing_is_an_error_even_if_it_never_ends(check, tmp_path, text, deadline):
+    (tmp_path / "plain.py").write_text(text)
+    checked = check("--start-deadline", deadline, "--", "plain.py")
+    assert checked.code == 2
+    assert "the script protected nothing" in checked.err
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ((), "no script given"),
+        (("--", "--nnodes", 2, FORGETFUL), "one host"),
+        (("--", "--nnodes=1:4", FORGETFUL), "one host"),
+        (("--", "--faults", "rank=0,step=2", FORGETFUL), "leave out --faults"),
+        (("--", "--nproc-per-node", 0, FORGETFUL), "--nproc-per-node"),
+        (("--", "--no-such-option", FORGETFUL), "unknown option"),
+        (("--", "missing.py"), "missing.py"),
+        (("--steps", 2, "--", FORGETFUL), "--steps"),
+        (("--kills", 65, "--", FORGETFUL), "--kills"),
+        (("--keep", SCRIPTS, "--", FORGETFUL), "not empty"),
+    ],
+)
+def test_bad_arguments_are_one_line_and_start_nothing(check, tmp_path, words, expected):
+    checked = check(*words)
+    assert (checked.code, checked.out, len(checked.err.splitlines())) == (2, "", 1)
+    assert expected in checked.err
+    assert not (tmp_path / "kept").exists()
+
+
+@long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupt_ends_the_job_and_removes_its_files(tmp_path, number):
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "check", "--steps", "1000000"]
+    environment = {**os.environ, "TMPDIR": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
+    with subprocess.Popen([*command, FORGETFUL, "--kind", "nothing"], cwd=tmp_path, env=environment) as process:
+        try:
+            wait_for(lambda: any(path.stat().st_size for path in tmp_path.glob("*/*/trace/*")), "no step", 240)
+            job = psutil.Process(process.pid).children(recursive=True)
+        finally:
+            process.send_signal(number)
+    assert process.returncode == 130
+    assert [one for one in psutil.wait_procs(job, 60)[1] if one.status() != psutil.STATUS_ZOMBIE] == []
+    assert not list(tmp_path.glob("holdfast-check-*"))
+
+
+@long
+@pytest.mark.parametrize(
+    ("script", "arguments"),
+    [
+        ("ddp.py", ()),
+        ("fsdp.py", ()),
+        ("protect_accelerate.py", ()),
+        ("protect_lightning.py", ()),
+        ("protect_transformers.py", ()),
+        ("pretrain.py", ("--preset", "tiny", "--validate-every", 5)),
+    ],
+)
+def test_an_example_that_recovers_exactly_passes(check, script, arguments):
+    checked = check("--json", "--", "--nproc-per-node", 2, EXAMPLES / script, *arguments)
+    assert (checked.code, checked.result["steps"], len(checked.result["kills"])) == (0, 24, 4), checked.out
