@@ -69,7 +69,7 @@ def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
         whole = checkpoint.root.resolve().is_relative_to(path.resolve())
         if not (whole or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
             return checkpoint
-        checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint.root)))
+        checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint)))
     elif not checkpoint.foreign:
         checkpoint = with_files(checkpoint)
     if checkpoint.root.resolve().parent == path.resolve():
@@ -77,10 +77,13 @@ def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
     return _described(checkpoint) if checkpoint.foreign else checkpoint
 
 
-def _parsed_by_reader(root: Path) -> tuple[str, ...]:
+def _parsed_by_reader(adopted: Checkpoint) -> tuple[str, ...]:
     """The indexes and configs of an adopted folder, whose content is in its manifest."""
     with contextlib.suppress(CheckpointError):
-        return open_path(root, adopted=False).parsed
+        fresh = open_path(adopted.root, adopted=False)
+        # An older release may have adopted the folder without the files that it did not understand.
+        unknown = {*fresh.by_file(), *(() if "adapter_config" in adopted.metadata else ["adapter_config.json"])}
+        return tuple(name for name in fresh.parsed if name not in unknown)
     return ()
 
 

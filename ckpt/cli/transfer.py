@@ -33,7 +33,7 @@ from ..universal.account import (
 from ..universal.convert import float_dtype
 from ..universal.copies import agree
 from ..universal.disk import Disk, Unsynced
-from ..universal.errors import UsageError
+from ..universal.errors import CorruptError, UsageError
 from ..universal.files import scratch
 from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
@@ -82,6 +82,8 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         return 0
     for note in (*notes_of(reader.checkpoint), *_resume_notes(reader.checkpoint, layout)):
         console.note(note)
+    if not arguments.allow_lossy:
+        _refuse_damaged(reader.checkpoint)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     written = {}
     disk = Unsynced() if arguments.no_sync else Disk()
@@ -97,6 +99,15 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     copies = [f"copied: {some(files)}"] if files else []
     console.result(value, [*lost, *copies, text])
     return 0
+
+
+def _refuse_damaged(checkpoint: Checkpoint) -> None:
+    source = checkpoint.metadata.get("source")
+    damaged = source.get("damaged") if isinstance(source, dict) else None
+    for file in damaged if isinstance(damaged, dict) else ():
+        raise CorruptError(
+            "a file of the training state is damaged", file=file, next="restore it, or --allow-lossy leaves it out"
+        )
 
 
 def _as_adapter(reader: Reader, kind: str, told: Mapping[str, Any], console: Console) -> Reader:
@@ -196,7 +207,7 @@ def details_of(checkpoint: Checkpoint, parents: tuple[str, ...]) -> Details:
     """All that is no tensor. Topics that cannot be file names go together under one that can."""
     topics = {key: value for key, value in checkpoint.metadata.items() if TOPIC.match(key)}
     if isinstance(topics.get("source"), dict):  # what was left there is gone, and was agreed to
-        topics["source"] = {key: value for key, value in topics["source"].items() if key != UNREAD}
+        topics["source"] = {key: value for key, value in topics["source"].items() if key not in (UNREAD, "damaged")}
     odd = {key: value for key, value in checkpoint.metadata.items() if not TOPIC.match(key)}
     if odd:
         topics["other"] = {**topics.get("other", {}), **odd}

@@ -89,7 +89,7 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
             if name == "holdfast" or not path.is_dir():
                 return found
             found = with_files(found)
-            return with_neighbours(found, path, copy=False) if found.root.parent == path else found
+            return with_neighbours(found, path, copy=False) if found.root.parent == path != found.root else found
     if (path / POINTER).is_file():  # where a job of ours saved; last, since other formats have such a file too
         return open_any(read_latest(path), wanted)
     raise UsageError("not a checkpoint of a format known here", path=str(path), known=[name for name, *_ in FORMATS])

@@ -264,7 +264,9 @@ def write_model(
 
     for index, prefix in enumerate(further, 1):
         own = [tensor for tensor in tensors if _model_of(tensor.name, further) == prefix]
-        write_file(reader, folder.path / f"model_{index}.safetensors", own, about(prefix), folder.disk, prefix=prefix)
+        if own:
+            path = folder.path / f"model_{index}.safetensors"
+            write_file(reader, path, own, about(prefix), folder.disk, prefix=prefix)
     tensors = [tensor for tensor in tensors if not _model_of(tensor.name, further)]
     adapter = is_adapter(checkpoint)
     if adapter and adapter_files:

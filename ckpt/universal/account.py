@@ -36,6 +36,7 @@ FRAMEWORK: Final = "framework"
 CONFIGS: Final = ("model_config", "adapter_config")
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer knows only by its number."""
+_RNG_FILES: Final = {"trainer": "rng_state", "accelerate": "random_states"}
 _ANY_FORMAT: Final = r"MANIFEST\.json|COMMIT|latest(_universal)?|\.metadata|[^/]*_(model|optim)_states\.pt"
 """Names by which a folder's format is detected. A copy of such a file would make the target unreadable."""
 
@@ -125,6 +126,8 @@ def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
 def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set[str], grouped: set[str]) -> bool:
     if is_private(tensor):
         return keeps.rest or tensor.name in spoken
+    if is_optimizer(tensor) and keeps.framework and _lost_an_optimizer(checkpoint):
+        return False
     if is_unnamed(tensor.name):
         return keeps.optimizer and keeps.unnamed
     if is_optimizer(tensor):
@@ -135,6 +138,11 @@ def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set
     if tensor.state == "weight" and not keeps.weights:
         return (tensor.name, "fp32") not in checkpoint.states
     return True
+
+
+def _lost_an_optimizer(checkpoint: Checkpoint) -> bool:
+    """Whether an earlier conversion left out one of a framework's optimizers, which it loads only as a whole list."""
+    return any(not {"groups", "numbered"} & entry.keys() for entry in framework_parts(checkpoint, "optimizers"))
 
 
 def evened(checkpoint: Checkpoint) -> Checkpoint:
@@ -422,11 +430,8 @@ def _values(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
             yield f"values of the job are left out: {some(names)}"
     if not keeps.objects:
         yield from _objects(checkpoint, keeps)
-    if (
-        keeps.framework
-        and keeps.framework != framework_of(checkpoint)
-        and "rng" in kinds_of(checkpoint.opaque).values()
-    ):
+    generators = [name for name, kind in kinds_of(copied(checkpoint, keeps)).items() if kind == "rng"]
+    if keeps.framework and any(not name.startswith(_RNG_FILES.get(keeps.framework, "")) for name in generators):
         yield f"the RNG states are in another framework's files, which {keeps.framework} does not load"
     if not keeps.rest:
         if checkpoint.completeness.get("data", "absent") != "absent":

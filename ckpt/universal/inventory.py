@@ -23,12 +23,13 @@ Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
 """Files that no reader understands. A folder with more is a data set or a home folder, not a checkpoint."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
-_POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt|zero_to_fp32\.py"
+_POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt"
+_DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
+"""DeepSpeed puts it beside every checkpoint, whatever the job."""
 _INDEXES: Final[Mapping[str, str]] = {
     "holdfast": r"MANIFEST\.json|COMMIT|JOURNAL",
     "deepspeed": r"[^/]*_(model|optim)_states\.pt|layer_[^/]*-model_states\.pt|zero/.*\.pt",
-    "dcp": r"\.metadata|__\d+_\d+\.distcp",
-    "megatron": r"\.metadata|metadata\.json|common\.pt|__\d+_\d+\.distcp",
+    "megatron": r"metadata\.json|common\.pt",
 }
 """By format: files that belong to it even if they hold no tensor."""
 _LIGHTNING: Final[Mapping[FileKind, tuple[str, ...]]] = {
@@ -88,7 +89,7 @@ def with_neighbours(checkpoint: Checkpoint, folder: Path, *, copy: bool) -> Chec
     entries = [name for name in entries if not re.fullmatch(_POINTERS, name)]
     loose = [name for name in entries if copy and not re.fullmatch(series, name)]
     skipped = {name: why for name, why in checkpoint.skipped.items() if not name.startswith("../")}
-    if not loose:
+    if loose in ([], [_DEEPSPEED_SCRIPT]):
         return replace(checkpoint, skipped=skipped | {f"../{name}": OTHER_CHECKPOINT for name in entries})
     others = {name: OTHER_CHECKPOINT for name in entries if name not in loose}
     pointers = tuple(entry.name for entry in folder.iterdir() if re.fullmatch(_POINTERS, entry.name))

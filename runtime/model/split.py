@@ -14,6 +14,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
+from ..adapter_config import adapter_config_json
 from ..config import TrainerConfig
 from ..pipeline.transfer import Tensors
 from ..state import is_out_of_memory, one_line
@@ -156,17 +157,10 @@ def _describe(parts: ModelParts) -> dict[str, Any]:
     return {"model": {"aliases": aliases}, "config": _config_of(model)}
 
 
-def _json_value(value: object) -> object:
-    """Sets are sorted so that every rank describes the model with the same text."""
-    return sorted(value) if isinstance(value, (set, frozenset)) else str(value)
-
-
 def _config_of(model: nn.Module) -> str:
     """The config.json of a transformers model, or the adapter_config.json of a PEFT model; empty for any other."""
-    adapters: Any = getattr(model, "peft_config", None)
-    if isinstance(adapters, dict) and hasattr(model, "get_base_model") and len(adapters) == 1:
-        ((name, adapter),) = adapters.items()
-        return json.dumps({**adapter.to_dict(), "inference_mode": True, "adapter_name": name}, default=_json_value)
+    if adapter := adapter_config_json(model):
+        return adapter
     config: Any = vars(model).get("config")
     if not hasattr(config, "to_json_string"):
         return ""

@@ -21,6 +21,8 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from holdfast.proto.errors import ConfigError
 
+from ..adapter_config import adapter_config_json
+
 _WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
 
 
@@ -66,6 +68,8 @@ def named(modules: Mapping[str, nn.Module]) -> Named:
             if not path and hasattr(config, "to_json_string"):
                 name = type(part).__name__.removeprefix("FSDP")
                 found.config = json.dumps({**json.loads(config.to_json_string()), "architectures": [name]})
+            if not path:
+                found.config = adapter_config_json(part) or found.config
             if isinstance(part, DistributedDataParallel):
                 found.replicated.append(part)
             speaks = type(part).get_extra_state is not nn.Module.get_extra_state

@@ -15,7 +15,9 @@ from holdfast.ckpt import tensors
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.formats.frameworks.parameter_order import MODULE_ORDER, by_name, by_position, infer_owners
+from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
+from holdfast.runtime.adapter_config import adapter_config_json
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
 
@@ -162,6 +164,15 @@ def test_moments_whose_owners_are_not_known_need_their_names_to_be_resharded(kin
     assert_same(tensors.load(tmp_path / "fsdp", state="exp_avg"), expected)
 
 
+def test_a_mapping_renames_the_weights_and_leaves_numbered_moments_alone(runs, tmp_path):
+    _, source, _ = runs("lora")
+    rule = '[layout]\nname = "m"\n[[rule]]\nmatch = "base_model.*"\nto = "other.*"\n'
+    (tmp_path / "m.toml").write_text(rule)
+    assert ckpt("convert", source, tmp_path / "out", "--to", "trainer", "--layout", tmp_path / "m.toml") == 0
+    assert all(name.startswith("other.") for name in tensors.load(tmp_path / "out"))
+    assert_same(torch.load(tmp_path / "out" / "optimizer.pt"), torch.load(source / "optimizer.pt"))
+
+
 def test_an_export_loads_in_transformers_in_its_new_type_and_names_what_it_leaves(runs, tmp_path, capsys):
     import transformers
 
@@ -187,8 +198,6 @@ def test_an_exported_adapter_loads_in_peft(runs, tmp_path):
 
 def save_whole(model, path, metadata):
     """As a Holdfast job stores it: every tensor under the model's own name."""
-    from holdfast.ckpt.universal.model import TensorState
-
     state = model.state_dict()
     with Writer(path) as writer:
         writer.begin(TensorState(name, "weight", "F32", tuple(value.shape)) for name, value in state.items())
@@ -199,16 +208,18 @@ def save_whole(model, path, metadata):
 
 @pytest.mark.parametrize(
     ("adapter", "options"),
-    [("default", {"use_dora": True}), ("style", {"modules_to_save": ["norm"]}), ("default", {"bias": "none"})],
+    [("default", {"use_dora": True}), ("style", {"modules_to_save": ["norm"]}), ("default", None)],
 )
 def test_the_checkpoint_of_a_whole_peft_model_exports_what_peft_itself_saves(adapter, options, tmp_path, capsys):
     import peft
 
-    from holdfast.runtime.model.split import _config_of
-
-    config = peft.LoraConfig(r=2, target_modules=["q_proj", "up_proj"], init_lora_weights=False, **options)
+    targets = {"target_modules": ["q_proj", "up_proj"]}
+    if options is None:
+        config = peft.IA3Config(**targets, feedforward_modules=["up_proj"], init_ia3_weights=False)
+    else:
+        config = peft.LoraConfig(r=2, **targets, init_lora_weights=False, **options)
     model = peft.get_peft_model(language_model("llama"), config, adapter_name=adapter)
-    save_whole(model, tmp_path / "job", {"model_config": json.loads(_config_of(model))})
+    save_whole(model, tmp_path / "job", {"model_config": json.loads(adapter_config_json(model))})
     assert ckpt("export", tmp_path / "job", tmp_path / "out") == 0
     assert "base model is left out" in capsys.readouterr().out
     assert_same(tensors.load(tmp_path / "out"), peft.get_peft_model_state_dict(model, adapter_name=adapter))
@@ -232,6 +243,9 @@ def test_a_damaged_optimizer_file_is_an_error_that_names_it(damage, runs, tmp_pa
     assert ckpt("convert", source, tmp_path / "out") == 1
     assert "optimizer.pt" in capsys.readouterr().err
     assert not (tmp_path / "out").exists()
+    assert ckpt("export", source, tmp_path / "out", "--allow-lossy", "--no-sync") == 0
+    assert "optimizer.pt (damaged)" in capsys.readouterr().out
+    assert_same(tensors.load(tmp_path / "out"), tensors.load(source))
 
 
 @pytest.mark.parametrize("model_type", MODULE_ORDER)

@@ -80,6 +80,9 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     theirs = (path / "metadata.json").is_file()
     names = [*plan.tensors, *plan.values]
     found = DcpContents(path, plan, megatron.where(names) if theirs else where(plan.paths, names))
+    found.builder.parsed += [METADATA, *sorted({place.file for place in plan.places.values()})]
+    # A rank that had nothing to save leaves an empty file.
+    found.builder.parsed += [file.name for file in path.glob("*.distcp") if file.is_file() and not file.stat().st_size]
     _read_values(found)
     _groups(found)
     _shapes(found, theirs)

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +19,7 @@ from holdfast.proto.inputs.causes import cause_of
 
 from ...universal.account import FRAMEWORK, UNREAD, some
 from ...universal.disk import explained
-from ...universal.errors import CheckpointError, CorruptError, IncompleteError, UnsafeError
+from ...universal.errors import CheckpointError, IncompleteError, UnsafeError
 from ...universal.file_kinds import kinds_of
 from ...universal.model import Checkpoint, Kept
 from .. import safetensors
@@ -95,8 +96,9 @@ def open(path: Path) -> Checkpoint:
     model_type = str(config.get("model_type", "")) if isinstance(config, dict) else ""
     compare = by_position([name for name, _ in builder.facts]) if in_order else by_name(model_type)
     optimizers = OptimizerCollector(builder, path, compare, by_decay=form == "trainer")
-    _add_optimizers(optimizers, path, _series(names, "optimizer{}.pt", "optimizer{}.bin"))
-    small, damaged = _training_state(path, names)
+    kinds, saved = kinds_of(names), _series(names, "optimizer{}.pt", "optimizer{}.bin")
+    small, damaged = _training_state(path, [*saved, *(name for name in names if kinds[name] in ("scheduler", "rng"))])
+    _add_optimizers(optimizers, saved, small)
     for name in _series(names, "scheduler{}.pt", "scheduler{}.bin")[:1]:
         if isinstance(small.get(name), dict):
             metadata["scheduler"] = builder.split_client(small[name], "scheduler", tuples=True)
@@ -104,15 +106,16 @@ def open(path: Path) -> Checkpoint:
         metadata["client"] = {**client, **builder.split_client(optimizers.rest, tuples=True)}
     if form != "transformers":
         metadata[FRAMEWORK] = {"name": form, "adapter": adapter, "models": models, "optimizers": optimizers.entries}
-    notes = optimizers.notes + [f"{name} cannot be read and is copied as it is: {why}" for name, why in damaged.items()]
+    notes = optimizers.notes + [f"{name} cannot be read: {why}" for name, why in damaged.items()]
     if adapter and ADAPTER_CONFIG not in names:
         notes.append(f"{ADAPTER_CONFIG} is missing; PEFT cannot load the adapter without it")
     about = {"notes": notes, "damaged": damaged, UNREAD: unread}
     metadata["source"] = {"framework": form, "version": "", "mesh": {}, **{k: v for k, v in about.items() if v}}
-    kinds = kinds_of(names).values()
-    completeness: dict[str, Kept] = {topic: "exact" if topic in kinds else "absent" for topic in ("scheduler", "rng")}
+    intact = {kinds[name] for name in small}
+    completeness: dict[str, Kept] = {topic: "exact" if topic in intact else "absent" for topic in ("scheduler", "rng")}
     completeness |= {"data": "absent", "optimizer": optimizers.completeness}
-    return builder.checkpoint(path, form, metadata=metadata, completeness=completeness)
+    found = builder.checkpoint(path, form, metadata=metadata, completeness=completeness)
+    return replace(found, skipped=dict.fromkeys(damaged, "damaged"))
 
 
 def _series(names: Collection[str], *patterns: str, start: int = 0) -> list[str]:
@@ -151,32 +154,28 @@ def _add_models(builder: Builder, root: Path, files: list[str]) -> tuple[dict[st
     return texts, unread, models
 
 
-def _add_optimizers(optimizers: OptimizerCollector, root: Path, files: list[str]) -> None:
+def _add_optimizers(optimizers: OptimizerCollector, files: list[str], values: Mapping[str, Any]) -> None:
     """Convert the files if all are optimizer state dicts. Otherwise they are copied, which keeps their numbering."""
-    try:
-        values = [None if is_old(root / file) else read_torch(root, file) for file in files]
-    except (CorruptError, UnsafeError) as error:
-        advice = error.fields.get("next", "restore the file")
-        error.fields["next"] = f"{advice}; to use only the weights, name the weights file in place of the folder"
-        raise
-    if not all(map(is_optimizer_state, values)):
-        optimizers.notes.append(f"not a standard optimizer state dict, so copied without conversion: {some(files)}")
-        return
-    for file, value in zip(files, values, strict=True):
-        optimizers.add(value or {}, file)
-        optimizers.builder.parsed.append(file)
+    if all(is_optimizer_state(values.get(file)) for file in files):
+        for file in files:
+            optimizers.add(values[file], file)
+            optimizers.builder.parsed.append(file)
+    elif readable := [file for file in files if file in values]:
+        optimizers.notes.append(f"copied without conversion, as not all are standard optimizers: {some(readable)}")
 
 
-def _training_state(root: Path, names: Collection[str]) -> tuple[dict[str, Any], dict[str, str]]:
-    """The values of the scheduler and RNG files, and the reason for each such file that is damaged."""
+def _training_state(root: Path, names: Iterable[str]) -> tuple[dict[str, Any], dict[str, str]]:
+    """The value in each file, None if it is not understood, and the reason for each file that is damaged.
+
+    Damage is no error here, because the weights can still be loaded.
+    """
     values, damaged = {}, {}
-    for name, kind in kinds_of(names).items():
-        if kind not in ("scheduler", "rng") or not (root / name).is_file():
-            continue
+    for name in names:
         try:
             values[name] = None if is_old(root / name) else read_torch(root, name)
         except UnsafeError:  # names code, which is never run here; the framework decides whether to load it
-            continue
+            values[name] = None
         except CheckpointError as error:
-            damaged[name] = cause_of(root / name) or error.message
+            advice = error.fields.get("next")
+            damaged[name] = cause_of(root / name) or error.message + (f"; {advice}" if advice else "")
     return values, damaged

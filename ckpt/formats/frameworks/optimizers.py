@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.account import FRAMEWORK, framework_of, framework_parts, is_unnamed
+from ...universal.account import FRAMEWORK, framework_parts, is_unnamed
 from ...universal.errors import MappingError, UsageError
 from ...universal.hyper import spelt
 from ...universal.model import Checkpoint, Kept, ParamGroup
@@ -147,7 +147,7 @@ def _spelling(groups: Sequence[Mapping[str, Any]], states: Mapping[Any, Any], id
 def state_dicts(reader: Reader) -> list[dict[str, Any]]:
     """The state dict of each optimizer, in the framework's order. Empty if an earlier conversion left one out."""
     checkpoint = reader.checkpoint
-    if not framework_of(checkpoint):
+    if not framework_parts(checkpoint, "optimizers"):
         return [optimizer_of(reader)] if checkpoint.groups else []
     if checkpoint.completeness.get("optimizer") == "absent":
         return []

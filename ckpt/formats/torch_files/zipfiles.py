@@ -75,7 +75,7 @@ class Archive:
         """Entries, offset (from the region's start) and size of the central directory."""
         at = self.stop - END.size
         if at < self.start:
-            raise self._corrupt("too short for a zip", nbytes=self.stop - self.start)
+            raise self._corrupt("too short for a zip", nbytes=self.stop - self.start, next=CUT_SHORT)
         magic, disk, disk0, here, count, nbytes, where, comment = END.unpack(self._read(at, END.size))
         if magic != b"PK\5\6" or comment:
             advice = {"next": CUT_SHORT} if self._read(self.start, 4) == b"PK\3\4" and magic != b"PK\5\6" else {}

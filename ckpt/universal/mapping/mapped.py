@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
-from ..account import is_private
+from ..account import is_private, is_unnamed
 from ..errors import MappingError
 from ..geometry import boxes_of_flat, is_flat, volume
 from ..model import Checkpoint, ParamGroup, Region, TensorState
@@ -100,7 +100,7 @@ class _Resolver:
         """Name before -> names after."""
         self._of: dict[str, dict[str, TensorState]] = {}
         for tensor in self._checkpoint.states.values():
-            if is_private(tensor):  # no parameter's: it keeps its name
+            if is_private(tensor) or is_unnamed(tensor.name):  # no parameter's: it keeps its name
                 self._emit(tensor.name, tensor, self._leaf(tensor), "")
             else:
                 self._of.setdefault(tensor.name, {})[tensor.state] = tensor
@@ -136,7 +136,7 @@ class _Resolver:
                 raise MappingError(message, rule=rule.label if rule else "", tensor=target, one=one, other=other)
 
         checkpoint = self._checkpoint
-        steps: dict[str, int | float] = {}
+        steps = {name: step for name, step in checkpoint.steps.items() if is_unnamed(name)}
         for name, step in checkpoint.steps.items():
             for target in self._became.get(name, ()):
                 if steps.setdefault(target, step) != step:

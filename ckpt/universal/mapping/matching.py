@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from ..account import is_unnamed
 from ..errors import MappingError
 from ..model import Checkpoint
 from .expression import evaluate
@@ -85,7 +86,7 @@ def _looked_up(value: Mapping[str, Any], config: Mapping[str, Any], checkpoint: 
 def mapped_names(checkpoint: Checkpoint) -> list[str]:
     """Names that a mapping is about: parameters and buffers, tied ones too."""
     own = [name for (name, state), t in checkpoint.states.items() if t.role != "opaque" and state != "rng"]
-    return list(dict.fromkeys([*own, *checkpoint.aliases]))
+    return [name for name in dict.fromkeys([*own, *checkpoint.aliases]) if not is_unnamed(name)]
 
 
 def match(layout: MappingFile, checkpoint: Checkpoint) -> tuple[list[Set], list[str]]:
