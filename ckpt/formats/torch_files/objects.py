@@ -75,7 +75,7 @@ def unplain(value: Any, reader: Reader | None = None, *, data_objects: bool = Fa
         # A Counter is made by a call; objects with a state by __new__, as Python pickles them.
         return Construct(Global(*value["$object"].rsplit(".", 1)), args, state, new=state is not None)
     if data_objects and is_data_object(value):
-        cls = Global(*value.get("$object", value.get("$global")).rsplit(".", 1))
+        cls = Global(*str(value.get("$object", value.get("$global"))).rsplit(".", 1))
         if "$object" not in value:
             return cls
         args, state = tuple(inner(value.get("args") or [])), inner(value.get("state"))
