@@ -40,7 +40,7 @@ from holdfast.proto import errors
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation
 
-from .sockets import user_of
+from .sockets import has_ended, user_of
 
 log = logging.getLogger("holdfast.rpc")
 
@@ -539,6 +539,11 @@ class Client:
                 self._channel.close()
             finally:
                 self._lock.release()
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether either side has ended the connection. Makes no call."""
+        return self._closed or has_ended(self._channel.sock)
 
     def __enter__(self) -> Self:
         return self

@@ -32,6 +32,16 @@ def readable(what: int | HasDescriptor, timeout_s: float = 0.0) -> bool:
     return bool(poller.poll(1000 * timeout_s))
 
 
+def has_ended(sock: socket.socket) -> bool:
+    """Whether the peer has closed the connection, or another thread the socket. Reads nothing and never waits."""
+    poller = select.poll()
+    try:
+        poller.register(sock, select.POLLRDHUP)
+    except ValueError:
+        return True
+    return bool(poller.poll(0))
+
+
 def listen(host: str, port: int = 0, *, backlog: int = 64) -> tuple[socket.socket, str]:
     """A socket that listens on this host's address or name; port 0 takes a free one. Returns it with its HOST:PORT.
 

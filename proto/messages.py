@@ -200,6 +200,10 @@ class Committed:
     replica_mismatch: str = ""
     """What this rank's host found different between replicas, since it last said so."""
     committed_ns: int = 0
+    sealed_step: int = NO_STEP
+    """Newest step of which every rank has a complete snapshot."""
+    due_step: int = NO_STEP
+    """Newest step of which a snapshot was due; NO_STEP if snapshots are off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,6 +435,10 @@ class Beat:
     """Either side is there. `alone`: the coordinator hears too few hosts, so this renews no lease."""
 
     alone: bool = False
+    managed: bool = False
+    """Some rank of the job has connected, so every agent supervises its ranks, also those that have not yet."""
+    together: bool = False
+    """These ranks restart together (holdfast.protect)."""
 
 
 @dataclass(frozen=True, slots=True)

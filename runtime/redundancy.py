@@ -59,6 +59,8 @@ class ParityClient:
         if not self._identity.protector:
             return 0, NO_STEP
         try:
+            if self._client is not None and self._client.is_lost:  # the page of a dead protector never changes again
+                raise PeerLost("the protector has ended")
             if self._page is None:
                 self._page = self._connected().page()
             placement, step = self._page.read()

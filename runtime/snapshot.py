@@ -195,6 +195,7 @@ class Snapshots:
 
     def _job(self, step: int) -> CopyJob:
         """What is to be copied of the state after `step`, which is the live one; what may change soon is copied now."""
+        self._session.snapshot_due = step
         entries, meta, split = self._captured(clone=True)
         # A step that is redone need not have the same bytes unless steps are exact: replicas are not compared then.
         replicas = split if len(split) > 1 and self._exact else {}
@@ -319,30 +320,36 @@ class Snapshots:
     # ---- the manager --------------------------------------------------------------------------------
 
     def connect(self) -> SmpClient:
-        """The connection to this host's manager. Raises PeerLost."""
-        if self._client is None:
-            identity = self._session.identity
-            who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
-            self._client = SmpClient(
-                identity.smp, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
-            )
-        return self._client
+        """The connection to this host's manager; a restarted one is offered the buffers first. Raises PeerLost."""
+        if self._client is not None and not self._client.is_lost:
+            return self._client
+        self._disconnect()
+        identity = self._session.identity
+        who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
+        client = self._client = SmpClient(
+            identity.smp, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
+        )
+        for index, buffer in list(self._buffers.items()):
+            # Also a half that holds nothing: what the manager does not have must not be written to.
+            with contextlib.suppress(SnapshotError):
+                if client.adopt(self._slot, index, buffer.mapped):
+                    continue
+            self._record(index, NO_STEP)
+            self._unmap(index)
+        return client
+
+    def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
 
     def _reconnect(self) -> None:
-        """The manager is gone or confused: offer it (or its successor) the arenas that we still map."""
-        if self._client is not None:
-            self._client.close()
-            self._client = None
+        """After an error: offer the manager, or its successor, the buffers that this rank still maps."""
+        self._disconnect()
         try:
-            client = self.connect()
-            for index, buffer in list(self._buffers.items()):
-                # Also a half that holds nothing: what the manager does not have must not be written to.
-                if not client.adopt(self._slot, index, buffer.mapped):
-                    self._record(index, NO_STEP)
-                    self._unmap(index)
+            self.connect()
         except (PeerLost, SnapshotError, ConfigError) as error:
             log.warning("no snapshot manager: %s", error)
-            self._client = None
 
     def reserve(self) -> None:
         """Claim the memory of both halves. Raises ConfigError with the numbers if it is not there.

@@ -188,10 +188,14 @@ class Encoder:
                 raise SnapshotIncomplete("the records of that step are not here yet", step=step)
             self._changes.wait(seen, left)
 
-    def _spare(self, step: int) -> bool:
-        """Whether `step` should wait: ranks may be about to keep the step that it would overwrite."""
+    def _spare(self, step: int, held: set[int]) -> bool:
+        """Whether `step` should wait: ranks may be about to keep the step that it would overwrite.
+
+        They cannot once that step is no longer among those `held` by all. If hosts waited then, each in its own
+        rhythm, they would never again have parity of the same step.
+        """
         protected = self._store.protected()
-        if self._store.keep < 0 or protected <= self._store.keep or step <= protected:
+        if self._store.keep < 0 or protected <= self._store.keep or step <= protected or protected not in held:
             return False
         now = time.monotonic()
         if self._spared[0] != protected:
@@ -206,7 +210,8 @@ class Encoder:
         if duty is None or not duty.stripes:
             return False
         number = duty.placement.number
-        step = max(self.steps(duty), default=-1)
+        held = self.steps(duty)
+        step = max(held, default=-1)
         if step < 0 or self._replicas.condemned(number, step):
             return False
         records = self.records(duty, step)
@@ -215,7 +220,7 @@ class Encoder:
         sealed = {slot: one for slot, (_, _, one) in records.items()}
         if self._store.matches(number, step, sealed):
             return False
-        if self._store.open_step()[0] != step and self._spare(step):
+        if self._store.open_step()[0] != step and self._spare(step, held):
             return False
         try:
             self._store.open(number, step, sealed)

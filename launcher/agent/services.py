@@ -176,6 +176,7 @@ class Protection(Service):
 
     title = "protector"
     command = python("holdfast.ckpt.parity")
+    patience_s = 10.0  # it runs at a low priority, and its restart repeats a rebuild that is under way
 
     def __init__(self, here: LocalJob, name: str, *, smp: str, bind: str, on_refused: Callable[[str], None]) -> None:
         """`on_refused(why)` is called (by another thread) if the job's memory is not there at its start."""
@@ -209,6 +210,14 @@ class Protection(Service):
     def on_end(self, code: int) -> bool:
         """Whether it made way for the next trainer's."""
         return self._running != self._trainer
+
+    def answers(self) -> bool:
+        """Whether it accepts a client."""
+        try:
+            ProtectorClient(self.name, job=self.here.job, token=self.here.token, role="admin", timeout_s=1.0).close()
+        except (HoldfastError, OSError):
+            return False
+        return True
 
     def follow(self, trainer: int) -> None:
         """The script trains with its next trainer now, whose steps begin anew: so does a process that protects them."""

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.proto.messages import Announce, Form, Holds, JobDone, Join, Keep, StopJob, Term
+from holdfast.proto.messages import Announce, Committed, Form, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
 from holdfast.proto.recovery.decide import Impossible, united
 from holdfast.proto.recovery.ladder import stages
@@ -36,6 +36,7 @@ from ..messages import FIRST, ClusterState, Host, Topology, placement_message, p
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .elastic import ElasticMembership
 from .partitioner import Division
+from .protection import ProtectionMonitor
 from .quorum import JointQuorum, configurations
 from .status import host_rows, redundancy_row, stage_rows
 from .stragglers import Stragglers
@@ -67,6 +68,7 @@ class Job(ElasticMembership):
         self._silent: list[Host] = []  # that the next Form waits for
         self._warned = ""
         self._mismatch = ""
+        self._monitor = ProtectionMonitor()
 
     @staticmethod
     def from_cluster(world_size: int, cluster: ClusterState, now_ns: int, *, term: Term = FIRST, **options: Any) -> Job:
@@ -240,6 +242,7 @@ class Job(ElasticMembership):
     def _begin_trainer(self, now_ns: int, trainer: int) -> list[Action]:
         self._current, self._placements = None, []  # steps begin anew: parity of the same numbers is of other states
         self._protected, self._rebuilding = (-1, -1), (-1, 0)
+        self._monitor.restart()
         self.partitioner.stragglers = Stragglers()  # of other layers
         return super()._begin_trainer(now_ns, trainer)
 
@@ -383,6 +386,14 @@ class Job(ElasticMembership):
         tolerated = min(survivable(self._current, ()).values(), default=0)  # below m where a host has two shards
         return [Record({"event": "protected", "placement": placement, "step": step, "losses_tolerated": tolerated})]
 
+    def on_progress(self, now_ns: int, report: Committed) -> list[Action]:
+        """Rank 0 has reported a step: warn if protection has not kept up for long, and report when it is back."""
+        if report.generation != self.generation:
+            return []
+        if not self._placements:
+            return self._monitor.observe(now_ns, report, None)
+        return self._monitor.observe(now_ns, report, self._placements[-1], alone=self._current is None)
+
     def on_mismatch(self, rank: int, step: int, reason: str) -> list[Action]:
         """A rank's host found replicas that differ. Every rank of that host may say so: the operator hears it once."""
         if reason == self._mismatch:
@@ -431,7 +442,7 @@ class Job(ElasticMembership):
         found["waiting"] = sorted(rank for rank in self._waiting if rank < shown)
 
         lost = [index for index, host in self.book.all.items() if host.lost]
-        found["redundancy"] = redundancy_row(self._current, self._protected, lost)
+        found["redundancy"] = redundancy_row(self._current, self._protected, lost, self._monitor.warning)
         plan = () if self.together else self.partitioner.stages(self.partitioner.now)
         found["stages"] = stage_rows(plan, self.partitioner.loads())
         found["stragglers"] = [self._straggler_row(rank) for rank in sorted(self.partitioner.stragglers.slow)]

@@ -436,6 +436,8 @@ def heed_rank(
             committed_ns = now_ns if foreign else message.committed_ns
             actions = job.on_committed(rank, generation, step, committed_ns, loss, first)
             actions += job.on_protected(message.protected_placement, message.protected_step)
+            if rank == 0:
+                actions += job.on_progress(now_ns, message)
             if message.replica_mismatch:
                 actions += job.on_mismatch(rank, step, message.replica_mismatch)
             return actions

@@ -42,7 +42,7 @@ def stage_rows(stages: Iterable[Stage], loads: Mapping[int, float]) -> list[dict
 
 
 def redundancy_row(
-    placement: Placement | None, protected: tuple[int, int], lost: Collection[int]
+    placement: Placement | None, protected: tuple[int, int], lost: Collection[int], warning: str = ""
 ) -> dict[str, object] | None:
     """How many more hosts may be lost now; `protected`: placement and newest step whose parity is whole."""
     if placement is None:
@@ -55,7 +55,7 @@ def redundancy_row(
         "protected_step": protected[1] if whole else -1,
         "stripes": {stripe: count if whole else 0 for stripe, count in left.items()},
         "losses_tolerated": min(left.values(), default=0) if whole else 0,
-        "warnings": list(placement.warnings),
+        "warnings": [*placement.warnings, *([warning] if warning else [])],
     }
 
 

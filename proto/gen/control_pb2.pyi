@@ -303,7 +303,7 @@ class Restored(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ...) -> None: ...
 
 class Committed(_message.Message):
-    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns")
+    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -312,6 +312,8 @@ class Committed(_message.Message):
     PROTECTED_STEP_FIELD_NUMBER: _ClassVar[int]
     REPLICA_MISMATCH_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_NS_FIELD_NUMBER: _ClassVar[int]
+    SEALED_STEP_FIELD_NUMBER: _ClassVar[int]
+    DUE_STEP_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     loss: float
@@ -320,7 +322,9 @@ class Committed(_message.Message):
     protected_step: int
     replica_mismatch: str
     committed_ns: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: _Optional[bool] = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ...) -> None: ...
+    sealed_step: int
+    due_step: int
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: _Optional[bool] = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ...) -> None: ...
 
 class Pace(_message.Message):
     __slots__ = ("generation", "seconds", "busy")
@@ -623,10 +627,14 @@ class Retired(_message.Message):
     def __init__(self, held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("alone",)
+    __slots__ = ("alone", "managed", "together")
     ALONE_FIELD_NUMBER: _ClassVar[int]
+    MANAGED_FIELD_NUMBER: _ClassVar[int]
+    TOGETHER_FIELD_NUMBER: _ClassVar[int]
     alone: bool
-    def __init__(self, alone: _Optional[bool] = ...) -> None: ...
+    managed: bool
+    together: bool
+    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
     __slots__ = ("reason", "waits", "rank", "held")

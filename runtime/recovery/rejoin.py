@@ -18,6 +18,7 @@ import logging
 import mmap
 import os
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn, Protocol, TypeVar
@@ -59,6 +60,8 @@ log = logging.getLogger(__name__)
 
 FENCE_S = 1.0
 """Longest wait for the news that a peer is lost, once communication has failed."""
+REPORT_S = 5.0
+"""Rank 0 reports every eighth step, and any step that comes this long after its last report."""
 
 
 class StatefulRank(Protocol):
@@ -175,6 +178,9 @@ class Session:
         self.stopping = seat.stopping if seat is not None else Stopping(lease.page)
         self.announced = ""
         """What is not exact about the newest generation; empty if it is."""
+        self.snapshot_due = NO_STEP
+        """Newest step of which a snapshot was due, whether or not it was taken."""
+        self._reported_at = time.monotonic()
         self._member = member
         self._group: Group | None = None
         self._links: tuple[int, ...] = ()  # of the last group
@@ -229,9 +235,13 @@ class Session:
         self, step: int, loss: float, durability: Durability, *, first: bool, tell: bool = False, alarm: str = ""
     ) -> None:
         """Tell the coordinator, without waiting: a generation's first commit, an alarm, rank 0's news now and then."""
-        if self._member is not None and (first or alarm or (self.identity.rank == 0 and (tell or step % 8 == 0))):
+        now = time.monotonic()
+        due = tell or step % 8 == 0 or now - self._reported_at > REPORT_S
+        if self._member is not None and (first or alarm or (self.identity.rank == 0 and due)):
+            self._reported_at = now
             protected = (durability.protected_under(), durability.protected)
-            self._member.committed(Committed(self.generation, step, loss, first, *protected, alarm))
+            snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due}
+            self._member.committed(Committed(self.generation, step, loss, first, *protected, alarm, **snapshots))
 
     def begin(self) -> None:
         """Take the process' seat. Raises ConfigError if a trainer that was made later has had it."""

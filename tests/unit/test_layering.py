@@ -78,6 +78,7 @@ PURE: Final = (
     "holdfast.launcher.coordinator.job",
     "holdfast.launcher.coordinator.join_checks",
     "holdfast.launcher.coordinator.membership",
+    "holdfast.launcher.coordinator.protection",
     "holdfast.launcher.coordinator.protocol",
     "holdfast.launcher.coordinator.quorum",
     "holdfast.launcher.coordinator.ranks",
