@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from .processes import tell
 
@@ -51,17 +53,24 @@ def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:
     generation means that nothing stands: members are empty then.
     """
     generation, members = 0, dict[int, int]()
-    for line in lines:
-        try:
-            event = json.loads(line)
-        except ValueError:
-            continue
+    for event in _parsed(lines):
         if event.get("event") == "fence":
             generation, members = int(event["generation"]), {}
         elif event.get("event") == "formed":
             generation = int(event["generation"])
             members = {int(rank): int(incarnation) for rank, incarnation in event["members"].items()}
     return generation, members
+
+
+def has_formed(lines: Iterable[str]) -> bool:
+    """Whether any generation has formed, according to a log."""
+    return any(event.get("event") == "formed" for event in _parsed(lines))
+
+
+def _parsed(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
+    for line in lines:
+        with contextlib.suppress(ValueError):
+            yield json.loads(line)
 
 
 def records_folder(events: Path) -> Path:

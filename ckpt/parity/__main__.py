@@ -4,8 +4,8 @@
                                            --token-env VARIABLE [--news-fd N] [--nice N]
 
 Exit 0: goodbye of the agent, SIGTERM, or the snapshot manager's end; 2: bad arguments; 3: another protector
-has the control socket; 1: anything else. Tells the agent when it listens, and where: {"address": "host:port"}.
-Decides nothing: service.py does.
+has the control socket; 75: no snapshot manager answers; 1: anything else. Tells the agent when it listens, and where:
+{"address": "host:port"}. Decides nothing: service.py does.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ import socket
 import sys
 from collections.abc import Sequence
 
+from holdfast.proto import exits
 from holdfast.proto.address import join, split
-from holdfast.proto.errors import ConfigError, HoldfastError
+from holdfast.proto.errors import HoldfastError, PeerLost
 
 from .. import process
 from ..sockets import listen
@@ -56,7 +57,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         protector = Protector(arguments.smp, control, peers, job=arguments.job, token=token, options=options)
     except HoldfastError as error:
-        process.fail(2 if isinstance(error, ConfigError) else 1, str(error))
+        process.fail(exits.AGAIN if isinstance(error, PeerLost) else error.exit_code, str(error))
     signal.signal(signal.SIGTERM, lambda number, frame: protector.stop("SIGTERM"))
     process.tell(arguments, {"address": join(*peers.getsockname()[:2])})
     protector.run()

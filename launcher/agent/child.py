@@ -26,8 +26,8 @@ from typing import IO, Any, Final
 
 from holdfast.ckpt.process import deaf_children
 from holdfast.ckpt.sockets import readable
-from holdfast.proto import env
-from holdfast.proto.errors import ConfigError, JobFailed
+from holdfast.proto import env, exits
+from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 
 from ..processes import has_descriptors, tell
 from .detector import describe_exit
@@ -142,7 +142,10 @@ class Child:
         self._service.on_start(self._process.pid)
 
     def await_up(self) -> None:
-        """Wait for its first word. Raises ConfigError if it refuses its arguments, JobFailed if it does not start."""
+        """Wait for its first word.
+
+        Raises ConfigError if it refuses its arguments, TryAgain if it is killed or frozen, JobFailed if it fails.
+        """
         assert self._process is not None
         deadline = time.monotonic() + START_DEADLINE_S
         while self._news is not None and not self._is_up and (left_s := deadline - time.monotonic()) > 0:
@@ -152,10 +155,14 @@ class Child:
             return
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(1.0)
-        said = self._last_line() or f"it said nothing for {START_DEADLINE_S:.0f} s"
-        if self._process.poll() == 2:
+        code, title = self._process.poll(), self._service.title
+        if code is None or code < 0:
+            why = f"it said nothing for {START_DEADLINE_S:.0f} s" if code is None else describe_exit(code)
+            raise TryAgain(f"the {title} did not start: {why}")
+        said = self._last_line() or describe_exit(code)
+        if code == exits.USAGE:
             raise ConfigError(said)
-        raise JobFailed(f"the {self._service.title} did not start: {said}")
+        raise (TryAgain if code == exits.AGAIN else JobFailed)(f"the {title} did not start: {said}")
 
     def watch(self, loop: Loop) -> None:
         """Hear it, and restart it when it dies, from now on."""

@@ -24,6 +24,7 @@ from typing import Final
 from holdfast.proto.messages import (
     AgentWelcome,
     Beat,
+    HeldBefore,
     Learnt,
     Leaving,
     Promise,
@@ -45,6 +46,7 @@ from ..messages import (
     Notice,
     Topology,
 )
+from .startup import StartupDeadlines
 
 RETRY_NS: Final = 250_000_000
 LEADER_RETRY_NS: Final = 2_000_000_000
@@ -113,6 +115,8 @@ class AgentProtocol:
         self.promised = FIRST
         self.leaving = False
         """This host has a stop notice."""
+        self.last_beat = Beat()
+        """Of a coordinator in charge."""
         self._world_size = world_size
         self._chance = chance
         self._live: dict[int, RankStarted] = {}
@@ -120,11 +124,16 @@ class AgentProtocol:
         self._asked = ""
         self._welcomed = False
         self._missed = self._back = False  # the leader took no connection; it does again
+        self._probed_by = ""  # a coordinator in charge that looks for us, while we wait at one that stands by
         self._heard_ns = self._called_ns = self._leased_ns = 0
 
     def silence_ns(self, now_ns: int) -> int:
         """Since a coordinator in charge that hears a quorum was heard; 0 in a job of one host."""
         return now_ns - self._leased_ns if self._several() else 0
+
+    def overdue(self, now_ns: int, deadlines: StartupDeadlines) -> str:
+        """Why the job cannot start any more; empty while it can."""
+        return deadlines.overdue(now_ns, self.cluster, heard_ns=self._heard_ns, managed=self.last_beat.managed)
 
     def notice(self) -> Notice:
         """The answer to this host's stop notice. A refusal of another host counts: the coordinator may have stopped."""
@@ -151,11 +160,14 @@ class AgentProtocol:
             if not reached:
                 now_ns, reached = yield Knock(asked)
             self._missed = not reached if asked == self.address else self._missed
-            self._welcomed = self._back = False
+            self._welcomed, self._back, self._probed_by = False, False, ""
             if reached:
                 now_ns, _ = yield Dial(asked)
             if self._welcomed or self._back:
                 asked, turn, failing_ns = "", 0, now_ns
+                continue
+            if self._probed_by in (choices := candidates(self.address, self.cluster)):
+                asked, turn = "", choices.index(self._probed_by)
                 continue
             if asked == self.address and now_ns - failing_ns <= LEADER_RETRY_NS:
                 ports = [host.liveness_port for host in self.cluster.hosts if host.coordinator == asked]
@@ -183,11 +195,14 @@ class AgentProtocol:
             case RankExited(rank):
                 self._live.pop(rank, None)
 
-    def fenced(self) -> None:
-        """Our ranks have ended because nobody in charge was heard: from now on this is a host without any."""
+    def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
+        """Our ranks have ended because nobody in charge was heard: from now on this is a host without any.
+
+        `held`: its snapshots. The hello reports them, because the host may not be given a rank that would.
+        """
         self._live.clear()
         self._finished.clear()
-        self.me = replace(self.me, index=-1)
+        self.me = replace(self.me, index=-1, held=held)
 
     def opened(self, now_ns: int, unsent: Iterable[AgentMessage]) -> list[AgentMessage]:
         """What a new stream begins with. `unsent`: what the last one did not take."""
@@ -238,6 +253,7 @@ class AgentProtocol:
             case Topology():
                 return [replace(order, me=self.me.index)]
             case Beat(alone):
+                self.last_beat = order
                 if not alone:
                     self._leased_ns = now_ns
                 return []
@@ -257,6 +273,18 @@ class AgentProtocol:
         """
         self._back = self._misses_leader()
         return [HangUp()] if self._back else []
+
+    def on_probed(self, now_ns: int, leader: str) -> list[Deed]:
+        """The coordinator at `leader` is in charge and misses this host: stop waiting at one that stands by.
+
+        An agent that missed an election would otherwise ask the standbys in turn, for longer than its lease. Only a
+        coordinator of the cluster state is ever called.
+        """
+        waits = not self._welcomed and now_ns - self._called_ns > SILENT_NS
+        if not waits or leader == self._asked or leader not in candidates(self.address, self.cluster):
+            return []
+        self._probed_by = leader
+        return [HangUp()]
 
     def _misses_leader(self) -> bool:
         return self._missed and not self._welcomed and self._asked != self.address

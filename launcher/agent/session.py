@@ -25,10 +25,11 @@ from holdfast.proto.channel import CHANNEL, TOKEN_HEADER, Outbox
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import AgentWelcome, Beat, JobDone, Learnt, Leaving, Promised
+from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
 
 from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
+from .startup import StartupDeadlines
 
 CONNECT_S: Final = 0.4
 LEFT_POLL_S: Final = 0.1
@@ -104,6 +105,30 @@ class CoordinatorSession:
         """Seconds since a coordinator in charge said anything; 0 in a job of one host."""
         return self._protocol.silence_ns(time.monotonic_ns()) / 1e9
 
+    @property
+    def last_beat(self) -> Beat:
+        """The newest beat of a coordinator in charge."""
+        return self._protocol.last_beat
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the job's first generation has formed."""
+        return bool(self._protocol.cluster.members)
+
+    def is_lost(self, index: int) -> bool:
+        """Whether the host of that number was given up."""
+        return any(host.index == index and host.lost for host in self._protocol.cluster.hosts)
+
+    def overdue(self, deadlines: StartupDeadlines) -> str:
+        """Why the job cannot start any more; empty while it can."""
+        with self._changed:
+            return self._protocol.overdue(time.monotonic_ns(), deadlines)
+
+    def probed(self, leader: str) -> None:
+        """A caller of the liveness port says that the coordinator in charge listens at `leader`."""
+        with self._changed:
+            self._do(self._protocol.on_probed(time.monotonic_ns(), leader))
+
     def moved(self, address: str) -> None:
         """Our own coordinator listens at `address` now."""
         with self._changed:
@@ -149,10 +174,10 @@ class CoordinatorSession:
             while time.monotonic() < deadline and answers(port):
                 pause.wait(LEFT_POLL_S)
 
-    def fenced(self) -> None:
-        """Our ranks have ended because nobody in charge was heard: from now on this is a host without any."""
+    def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
+        """Our ranks have ended because nobody in charge was heard: this is a host without any, with these snapshots."""
         with self._changed:
-            self._protocol.fenced()
+            self._protocol.fenced(held)
             self._hang_up()
 
     def close(self, timeout_s: float = 2.0) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -23,6 +24,9 @@ from typing import Final
 AT_IMPORT: Final = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "ATEN_", "DNNL_", "ONEDNN_", "TORCH", "PYTORCH_")
 LATER: Final = ("TORCHDYNAMO", "TORCHINDUCTOR", "TORCH_COMPILE", "TORCH_FAKE_TENSOR")
 AT_USE: Final = ("TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_", "TORCHELASTIC_", "TORCH_EXTENSIONS_DIR", "TORCH_HOME")
+_PROTECTS: Final = re.compile(
+    rb"^[^#\n]*\bholdfast(\.|[\w.]* import (\([^)]*|.*)\b)(protect|Trainer|accelerate|lightning|transformers)\b", re.M
+)
 
 Setting = tuple[str, str, str]  # "set", "default" or "drop"; name; value
 
@@ -48,15 +52,24 @@ def settings_of_program(program: str, *, is_module: bool) -> Settings:
     """Read a script or module, and what it imports from its own folder before torch. Runs and imports nothing."""
     if not is_module:
         return settings_of(Path(program), Path(program).parent)
-    folders = [*([] if sys.flags.safe_path else [os.getcwd()]), *sys.path]
-    source = _find_module(program, folders)
+    source = _source_of_module(program)
     if source is None:
         return Settings()
     return settings_of(source, source.parents[program.count(".") + (source.name == "__main__.py")])
 
 
-def _find_module(name: str, folders: list[str]) -> Path | None:
+def protects_state(program: str, *, is_module: bool) -> bool:
+    """Whether the text of a script or module names protect(), the Trainer or an entry for a framework."""
+    source = _source_of_module(program) if is_module else Path(program)
+    try:
+        return source is not None and source.is_file() and _PROTECTS.search(source.read_bytes()) is not None
+    except OSError:
+        return False
+
+
+def _source_of_module(name: str) -> Path | None:
     """The file that `python -m name` runs."""
+    folders = [*([] if sys.flags.safe_path else [os.getcwd()]), *sys.path]
     origin: str | None = None
     for part in name.split("."):
         spec = PathFinder.find_spec(part, folders)

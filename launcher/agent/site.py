@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.page import SaverPage
-from holdfast.ckpt.sockets import interface_of, listen
+from holdfast.ckpt.sockets import interface_of
 from holdfast.proto import env
 from holdfast.proto.address import join
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
@@ -38,6 +38,7 @@ from ..messages import Host
 from ..processes import as_typed, become_subreaper, kill_leaders, tell
 from .bootstrap import Bootstrap
 from .child import LocalJob, Service
+from .liveness import LivenessPort
 from .localrun import LocalRun
 from .loop import Loop
 from .memory_folder import KEPT, MemoryFolder
@@ -127,7 +128,7 @@ class HostServices:
         self._loop = Loop(lambda error: self.supervisor.on_crash(error))
         self._session: CoordinatorSession | None = None
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
-        self._liveness_port: socket.socket | None = None
+        self._liveness_port: LivenessPort | None = None
         self.memory: MemoryFolder | None = None
         self._closed = self._handed_over = self._idle = False
         self._deadline: float | None = None  # of a run that is stopped
@@ -153,6 +154,12 @@ class HostServices:
         """The supervisor of this host's ranks."""
         assert self._supervisor is not None
         return self._supervisor
+
+    @property
+    def session(self) -> CoordinatorSession:
+        """The stream to the coordinator in charge."""
+        assert self._session is not None
+        return self._session
 
     def bootstrap(self) -> Bootstrap:
         """What the other hosts must know to take part."""
@@ -295,25 +302,15 @@ class HostServices:
             self._saver.child.start()
             self._saver.child.watch(self._loop)
 
-    def _open_liveness_port(self) -> str:
-        """A socket that takes connections as long as this process lives."""
-        self._liveness_port, address = listen(self.site.address)
-        self._liveness_port.setblocking(False)
-        self._loop.watch(self._liveness_port.fileno(), self._accept_probe)
-        return address
-
-    def _accept_probe(self) -> None:
-        assert self._liveness_port is not None
-        with contextlib.suppress(OSError):
-            self._liveness_port.accept()[0].close()
-
     def _make_session(self) -> CoordinatorSession:
         options, site = self.run.options, self.site
+        if site.several:
+            self._liveness_port = LivenessPort(self._loop, site.address, lambda leader: self.session.probed(leader))
         me = Host(
             index=site.index,
             name=self.name,
             address=site.address,
-            liveness_port=self._open_liveness_port() if site.several else "",
+            liveness_port=self._liveness_port.address if self._liveness_port is not None else "",
             coordinator=self._coordinator.address,
             protector=self._protection.address if self._protection is not None else "",
             capacity=site.capacity,

@@ -24,8 +24,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from holdfast.proto import exits
 from holdfast.proto.channel import VIA
-from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
+from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed, TryAgain
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
 from holdfast.proto.messages import (
@@ -180,6 +181,15 @@ class Supervisor:
     def has_ranks(self) -> bool:
         """Whether this host was given any."""
         return bool(self.watcher.slots)
+
+    @property
+    def managed(self) -> bool:
+        """Whether a rank of the job has said hello, here or elsewhere (any thread)."""
+        return self._managed
+
+    def stopped_ranks(self) -> list[int]:
+        """Ranks whose processes the kernel shows as stopped (any thread)."""
+        return [slot.rank for slot in list(self.watcher.slots.values()) if slot.is_stopped()]
 
     def locked(self) -> threading.RLock:
         """The lock under which torch's tables do not change."""
@@ -410,7 +420,7 @@ class Supervisor:
             case StopJob(reason=reason, interrupted=True):
                 self._end_job(self._refusal or JobInterrupted(reason))
             case StopJob(exit_code, reason):
-                kind_of_end = ConfigError if exit_code == 2 else JobFailed
+                kind_of_end = {exits.USAGE: ConfigError, exits.AGAIN: TryAgain}.get(exit_code, JobFailed)
                 self._end_job(self._refusal or kind_of_end(reason))
             case Announce(line):
                 tell(line)
@@ -496,7 +506,7 @@ class Supervisor:
             self.template = self.template or next(iter(self.starter.programs.values()), None)
             self.watcher.close()
             self.starter.forget()
-        self._session.fenced()
+        self._session.fenced(self.held())
 
     def _inject(self, rank: int, kind: str) -> None:
         slot = next((slot for slot in self.watcher.running() if slot.rank == rank), None)
@@ -530,6 +540,7 @@ class Supervisor:
         self._reap()
         if not self._frozen:
             self.starter.refill()
+            self._follow_other_hosts()
         self._give_up_if_unkillable()
         for line in self.watcher.slow():
             tell(line)
@@ -539,6 +550,14 @@ class Supervisor:
         self._quiet_told = waiting_ns > QUIET_WAIT_NS
         if waiting_ns > STALL_NS and not self._several:
             self._link.push({"stalled": True})  # with several hosts a rank elsewhere may be at work
+
+    def _follow_other_hosts(self) -> None:
+        """Ranks of other hosts have said hello and wait for ours, which may hang or die before they say it too."""
+        if self._several and not self._managed and (beat := self._session.last_beat).managed:
+            with self._lock:
+                if not self._frozen:
+                    self._together = self._together or beat.together
+                    self._begin_watching()
 
     def _give_up_if_unkillable(self) -> None:
         """torch waits for the exit of the rank that failed the job; one stuck in the kernel never exits."""

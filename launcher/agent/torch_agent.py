@@ -30,15 +30,25 @@ from .bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own
 from .localrun import LocalRun
 from .program import Assignment
 from .restarts import Restarts
+from .settings import protects_state
 from .site import HostServices, Site
 from .standby import Standby
 from .starter import Program, python_argv
+from .startup_guard import StartupGuard
 
 multiprocessing: Any = importlib.import_module("torch.distributed.elastic.multiprocessing.api")
 
 _NEEDED: Final = {
     multiprocessing: ("get_subprocess_handler",),
-    LocalElasticAgent: ("_start_workers", "_monitor_workers", "_shutdown", "_stop_workers", "_exit_barrier"),
+    LocalElasticAgent: (
+        "_invoke_run",
+        "_rendezvous",
+        "_start_workers",
+        "_monitor_workers",
+        "_shutdown",
+        "_stop_workers",
+        "_exit_barrier",
+    ),
     SubprocessContext: ("_start", "_poll", "_close", "close", "pids"),
 }
 
@@ -63,10 +73,23 @@ class HoldfastAgent(LocalElasticAgent):
         self._restarts = Restarts()
         self._left = False  # torch's rendezvous
         self._stopped = False  # by a signal
-        handler = self._worker_group.spec.rdzv_handler
+        spec = self._worker_group.spec
+        python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
+        protects = python is not None and protects_state(python[0][0], is_module=python[1])
+        self._guard = StartupGuard(run.options, protects=protects)
+        handler = spec.rdzv_handler
         waiting = handler.num_nodes_waiting
         # torch restarts all workers when a node waits; a managed job keeps its survivors.
         handler.num_nodes_waiting = lambda: 0 if self._managed() else waiting() or self._awaited()  # type: ignore[method-assign]
+
+    def _invoke_run(self, *args: Any, **kwargs: Any) -> RunResult:
+        with self._guard.running():
+            return super()._invoke_run(*args, **kwargs)
+
+    def _rendezvous(self, worker_group: WorkerGroup) -> None:
+        self._guard.watch(None)
+        with self._guard.rendezvous(worker_group.spec.rdzv_handler):
+            super()._rendezvous(worker_group)
 
     def _awaited(self) -> bool:
         site = self._host.site if self._host is not None else None
@@ -81,11 +104,13 @@ class HoldfastAgent(LocalElasticAgent):
             return super()._start_workers(worker_group)  # type: ignore[no-any-return]
         if self._host is not None and self._host.memory is not None:
             self._host.memory.restart()
-        same = self._restarts.same_hosts(worker_group, self._host, self._local_run.saving.asked)
+        with self._guard.exchange():
+            same = self._restarts.same_hosts(worker_group, self._host, self._local_run.saving.asked)
         if not same and self._host is not None:
             self._host.make_way()
             self._host = None
         self._host = self._host or self._open_host(worker_group)
+        self._guard.watch(self._host)
         if self._host.site.leads and self._host.site.several:
             publish(self._restarts.store, self._host.bootstrap(), ALONE if self._host.site.hosts == 1 else PLAIN)
         self._restarts.begin(self._host)
@@ -116,7 +141,9 @@ class HoldfastAgent(LocalElasticAgent):
         )
         if site.several:
             site = replace(site, address=own_address(options.local_address, options.endpoint))
-        return HostServices(self._local_run, site, None if site.leads else receive(self._restarts.store))
+        with self._guard.exchange():
+            bootstrap = None if site.leads else receive(self._restarts.store)
+        return HostServices(self._local_run, site, bootstrap)
 
     def _leave_rendezvous(self) -> None:
         """The first host may go, and torch's rendezvous with it: nobody is to complain of that every few seconds."""

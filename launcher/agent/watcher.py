@@ -277,6 +277,13 @@ class Slot:
         except OSError:
             return False
 
+    def is_stopped(self) -> bool:
+        """Whether the kernel shows it as stopped (any thread)."""
+        try:
+            return parse_stat(os.pread(self.stat_fd, 1024, 0)).state == "T"
+        except (OSError, ValueError):
+            return False
+
     def _kernel_view(self) -> tuple[int | None, bool]:
         """(wait status if the process has ended or is sure to end with it, whether it is stopped)."""
         try:

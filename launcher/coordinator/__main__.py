@@ -6,8 +6,9 @@
 The first host's leads from the start. If it is restarted in a job of one host, its event record is its log: it
 reads the last generation and its members from it, ranks and agents connect again and say where they are, and
 training never waits for any of it. In a job of several hosts a restarted coordinator stands by like the others,
-until enough agents ask it to go on from the cluster state that they were told (protocol.py). Not here: detection
-(agents do it), decisions (job.py), bulk data. Ends when its standard input closes: the agent holds it.
+until enough agents ask it to go on from the cluster state that they were told (protocol.py); before the first
+generation has formed there are no voters, so it leads again. Not here: detection (agents do it), decisions (job.py),
+bulk data. Ends when its standard input closes: the agent holds it.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from holdfast.proto.address import join, split
 from holdfast.proto.channel import TOKEN_HEADER
 from holdfast.proto.gen import control_pb2_grpc
 
-from ..eventlog import EventLog, last_generation
+from ..eventlog import EventLog, has_formed, last_generation
 from ..options import JobOptions
 from .job import Job
 from .protocol import CoordinatorProtocol
@@ -89,9 +90,8 @@ async def _until_stdin_closes() -> None:
 async def serve(arguments: argparse.Namespace, token: str) -> int:
     """Listen, say where, and serve until the agent closes our standard input. Returns the exit code."""
     path, asked = Path(arguments.events), JobOptions.decoded(arguments.options)
-    generation, members = 0, dict[int, int]()
-    if path.exists() and not arguments.standby:
-        generation, members = last_generation(path.read_text().splitlines())
+    lines = path.read_text().splitlines() if path.exists() and not arguments.standby else []
+    generation, members = last_generation(lines)
     log = EventLog(path)
     options: dict[str, Any] = {
         "lease_ns": int(asked.host_lease_s * 1e9),
@@ -102,7 +102,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
         "max_ranks": arguments.max_ranks,
     }
     several = arguments.hosts > 1 or arguments.max_ranks > arguments.world_size  # it may have grown
-    leads = not arguments.standby and not (generation and several)
+    leads = not arguments.standby and not (several and has_formed(lines))
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
     if job is not None:
         job.book.reserved = arguments.hosts

@@ -20,6 +20,8 @@ from collections.abc import Collection, Mapping
 from ..messages import SILENT_NS, Host
 
 PROBE_NS = 250_000_000
+RETURN_LEASES = 3
+"""A job that cannot resume without a silent host waits until that host has been silent for so many leases."""
 
 
 def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collection[int]) -> bool:
@@ -109,6 +111,12 @@ class HostBook:
             if index < newest.get(host.liveness_port, -1):
                 found[index] = "it ended its ranks itself"
         return found
+
+    def may_return(self, now_ns: int) -> list[Host]:
+        """Hosts that were given up for their silence alone, a short while ago: they may only be cut off."""
+        known = {host.liveness_port for host in self.all.values() if host.proven or not host.lost}
+        lost = [host for host in self.all.values() if host.liveness_port not in known and host.notice != "released"]
+        return [host for host in lost if now_ns - host.heard_ns <= RETURN_LEASES * self.lease_ns]
 
     def protectors(self) -> dict[int, str]:
         """Where to ask for what a host keeps, by every number that it is known under."""

@@ -27,7 +27,8 @@ from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.proto.messages import Announce, Committed, Form, Holds, JobDone, Join, Keep, StopJob, Term
+from holdfast.proto import exits
+from holdfast.proto.messages import Announce, Committed, Form, Hello, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
 from holdfast.proto.recovery.decide import Impossible, united
 from holdfast.proto.recovery.ladder import stages
@@ -35,6 +36,8 @@ from holdfast.proto.recovery.ladder import stages
 from ..messages import FIRST, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .elastic import ElasticMembership
+from .hosts import PROBE_NS
+from .membership import State
 from .partitioner import Division
 from .protection import ProtectionMonitor
 from .quorum import JointQuorum, configurations
@@ -69,6 +72,10 @@ class Job(ElasticMembership):
         self._warned = ""
         self._mismatch = ""
         self._monitor = ProtectionMonitor()
+        self.managed = False
+        """Whether a rank has connected: the script protects its state."""
+        self._was_protected = False
+        self._awaits_return = False  # of a host that was given up: without it there is nothing to resume from
 
     @staticmethod
     def from_cluster(world_size: int, cluster: ClusterState, now_ns: int, *, term: Term = FIRST, **options: Any) -> Job:
@@ -89,6 +96,7 @@ class Job(ElasticMembership):
 
     def recall(self, now_ns: int, cluster: ClusterState) -> None:
         """What the coordinator before this one has told of hosts and ranks. In its log are members only."""
+        self._number = max(self._number, cluster.number)  # protectors ignore a topology with a lower number
         if self.book.all or not cluster.number:
             return
         for host in cluster.hosts:
@@ -121,6 +129,7 @@ class Job(ElasticMembership):
             actions += self.on_rank_started(now_ns, rank, incarnation, pid, known.index, "")
         # Before the first generation it is known where ranks belong only if one host has all, and has begun.
         has_all = self._min_ranks and ranks and (known.index, known.capacity) == (0, self.partitioner.world_size)
+        actions += self._seat_founders(now_ns)
         if self.quorum.newest or has_all:  # an order to start a rank may never have reached it, or its end not us
             there = {rank: incarnation for rank, incarnation, _ in ranks}
             here = {r: s for r, s in self.ranks.items() if s.host == known.index and not s.finished}
@@ -133,6 +142,37 @@ class Job(ElasticMembership):
             actions += self._orders([rank for rank in given if not self.together or self._store or not rank])
         actions += [*self._give_up_gone(now_ns), *self._place_waiting(now_ns), self.tell()]
         return [*actions, *self._form_if_waiting(now_ns), *([JobDone()] if self.is_over() else [])]
+
+    def _awaits_founders(self) -> bool:
+        """Whether one of the hosts that met at the rendezvous has not said hello yet.
+
+        Until all have, it is not known which ranks are whose, so no host is given up. The agents bound this wait.
+        """
+        return not self.quorum.newest and any(index not in self.book.all for index in range(self.book.reserved))
+
+    def _seat_founders(self, now_ns: int) -> list[Action]:
+        """Note where torchrun starts each rank, host after host: a host may be lost before it reports its own."""
+        if self.quorum.newest or self.book.reserved < 2 or self._awaits_founders():
+            return []
+        homes = [index for index in range(self.book.reserved) for _ in range(self.book.all[index].capacity)]
+        for record, index in zip(self.ranks.values(), homes, strict=False):
+            if not record.pid and not record.host and not record.incarnation:
+                record.host = index
+        return self._start_all(now_ns) if self._starts and self._can_start() else []
+
+    def _can_start(self) -> bool:
+        return not self._awaits_founders() and super()._can_start()
+
+    def on_rank_hello(self, now_ns: int, hello: Hello) -> list[Action]:
+        """See Membership. Ranks that restart together do so if a host was lost before that was known of them."""
+        late = hello.together and not self.together and not self.quorum.newest and self._lost_founders()
+        self.managed = True
+        actions = super().on_rank_hello(now_ns, hello)
+        reason = "a host was lost during the start-up"
+        return [*actions, *self._begin(now_ns, reason, {"rank": None, "reason": reason})] if late else actions
+
+    def _lost_founders(self) -> bool:
+        return any(host.lost for host in self.book.all.values() if host.index < self.book.reserved)
 
     def on_agent_learnt(self, now_ns: int, index: int, term: Term, number: int) -> list[Action]:
         """An agent has that cluster state, and will tell the next coordinator of it."""
@@ -160,7 +200,7 @@ class Job(ElasticMembership):
     def _give_up_gone(self, now_ns: int) -> list[Action]:
         """Hosts whose ranks are gone, all of them at once: with each alone too few others might seem to be left."""
         gone = self.book.gone()
-        if not gone or not self._has_quorum(now_ns):
+        if not gone or self._awaits_founders() or not self._has_quorum(now_ns):
             return []
         hosts = [(self.book.all[index], reason) for index, reason in gone.items()]
         return [action for host, reason in hosts for action in self._host_lost(now_ns, host, reason)]
@@ -185,7 +225,9 @@ class Job(ElasticMembership):
         if any(host.answers for host in self._silent):
             self._silent = []
             actions += self._form_if_waiting(now_ns)
-        if len(self.book.live()) < 2:
+        if self._awaits_return:
+            actions += self._call_back(now_ns)
+        if len(self.book.live()) < 2 or self._awaits_founders():
             return actions
         actions += self._give_up_gone(now_ns)
         for host in self.book.expired(now_ns):
@@ -197,7 +239,7 @@ class Job(ElasticMembership):
     def next_tick_ns(self) -> int | None:
         """When on_tick wants to be called, if at all."""
         dues = [super().next_tick_ns(), *(until for _, until in self._homeless())]
-        if len(self.book.live()) > 1:
+        if len(self.book.live()) > 1 and not self._awaits_founders():
             dues.append(self.book.next_tick_ns())
         return min((due for due in dues if due is not None), default=None)
 
@@ -207,6 +249,17 @@ class Job(ElasticMembership):
         if len(self.book.live()) < 2:
             return []
         return [Probe(host.index, host.liveness_port) for host in self.book.to_ask(now_ns)]
+
+    def _call_back(self, now_ns: int) -> list[Action]:
+        """Probe the hosts whose return is waited for, which shows them the way here; decide when none is left."""
+        silent = self.book.may_return(now_ns) if self.state is State.FORMING else []
+        if not silent:
+            self._awaits_return = False
+            return self._form_if_waiting(now_ns)
+        due = [host for host in silent if now_ns - host.asked_ns >= PROBE_NS]
+        for host in due:
+            host.asked_ns = now_ns
+        return [Probe(host.index, host.liveness_port) for host in due]
 
     def _host_lost(self, now_ns: int, host: Host, reason: str) -> list[Action]:
         if not self._has_quorum(now_ns):
@@ -235,7 +288,7 @@ class Job(ElasticMembership):
     # ---- generations ----------------------------------------------------------------------------------
 
     def _begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
-        self._held = None
+        self._held, self._awaits_return = None, False
         self.quorum.withdraw()
         return super()._begin(now_ns, reason, cause)
 
@@ -290,6 +343,24 @@ class Job(ElasticMembership):
         held = [(host, steps) for host in silent for one in host.held for steps in one.held.values()]
         self._silent = [host for host, steps in held if any(later > step for later in steps)]
         return bool(self._silent)
+
+    def _give_up(self, now_ns: int, reason: str) -> list[Action]:
+        """See Membership. A host that may only be cut off is waited for first: it may still hold what is missing.
+
+        A host that is lost before the first parity ends a job that is worth running again.
+        """
+        if self.quorum.newest and (silent := self.book.may_return(now_ns)):
+            said, self._awaits_return = self._awaits_return, True
+            names = ", ".join(sorted({host.name for host in silent}))
+            return [] if said else [Announce(f"state is missing: waiting briefly for host {names} to return")]
+        has_parity = self._was_protected or any(joined.parity for joined in self._joins.values())
+        starts = not has_parity and self.trainer == 1 and (not self.quorum.newest or bool(self._placements))
+        lost = [host.name for host in self.book.all.values() if host.lost and host.notice != "released"]
+        actions = super()._give_up(now_ns, reason)
+        if not starts or not lost:
+            return actions
+        early = f"host {lost[0]} was lost before the first step was protected, and state with it; run the job again"
+        return [StopJob(exits.AGAIN, early) if isinstance(action, StopJob) else action for action in actions]
 
     def _why_lost(self, decision: Impossible) -> str:
         if self._current is None or decision.why:
@@ -380,7 +451,7 @@ class Job(ElasticMembership):
         if self._current is None or placement != self._current.number or step <= self._protected[1]:
             return []
         first = self._protected[0] != placement
-        self._protected = (placement, step)
+        self._protected, self._was_protected = (placement, step), True
         if not first:
             return []
         tolerated = min(survivable(self._current, ()).values(), default=0)  # below m where a host has two shards

@@ -37,12 +37,12 @@ class ProtectionMonitor:
     def __init__(self) -> None:
         self.warning = ""
         """The warning that is in force; empty if there is none."""
-        self._safe = NO_STEP
+        self._safe = self._best = NO_STEP  # the protected step now, and the newest that ever was
         self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
 
     def restart(self) -> None:
         """Steps are counted from 0 again, for the script's next trainer."""
-        self._safe = NO_STEP
+        self._safe = self._best = NO_STEP
         self._behind = self._behind if self.warning else None
 
     def observe(
@@ -57,7 +57,8 @@ class ProtectionMonitor:
             alone: That placement is no longer in use, because too few hosts are left.
         """
         safe = report.sealed_step if placement is None else report.protected_step
-        advanced, self._safe = safe not in (NO_STEP, self._safe), safe
+        best = min(self._best, report.step - 1)  # a recovery may have gone back
+        advanced, self._safe, self._best = safe > best, safe, max(safe, best)
         actions = self._restored(now_ns, report.step) if advanced else []
         if safe >= report.due_step:
             self._behind = self._behind if self.warning else None

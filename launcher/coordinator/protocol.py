@@ -212,7 +212,8 @@ class CoordinatorProtocol:
             if self._inform_ns <= now_ns:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
-            self._tell(self.agents, Beat(self.job is not None and self.job.is_alone(now_ns)))
+            if self.job is not None:
+                self._tell(self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.together))
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
         return self._taken()

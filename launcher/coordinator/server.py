@@ -174,6 +174,8 @@ class Control(control_pb2_grpc.ControlServicer):
         try:
             async with asyncio.timeout(PROBE_S):
                 _, writer = await asyncio.open_connection(*split(liveness_port))
+            if self.protocol.job is not None:  # for an agent that waits at a coordinator that stands by
+                writer.write(self.protocol.address.encode())
             writer.close()
         except ConnectionRefusedError:
             refused = True

@@ -25,6 +25,7 @@ from simhosts.play import simulate, when
 from simhosts.scenario import Fault, Scenario
 from simhosts.world import World
 
+from holdfast.launcher.agent.protocol import AgentProtocol
 from holdfast.launcher.coordinator import job as job_module
 from holdfast.launcher.coordinator import quorum as quorum_module
 from holdfast.launcher.coordinator.hosts import HostBook, has_quorum
@@ -93,6 +94,11 @@ def promised(seed: int) -> Scenario:
     )
 
 
+def promised_uneven(seed: int) -> Scenario:
+    """The same with hosts that encode at different speeds."""
+    return replace(promised(seed), uneven=True)
+
+
 SEEDS = (
     [int(os.environ["SIM_SEED"])]
     if "SIM_SEED" in os.environ
@@ -124,7 +130,7 @@ def test_seeds_end_at_the_last_step_or_in_one_line_that_had_to_be() -> None:
 def test_losses_within_what_status_promises_are_always_survived() -> None:
     rebuilt = 0
     for seed in SEEDS if len(SEEDS) == 1 else range(len(SEEDS) // 2):
-        world = simulate(seed, promised)
+        world = simulate(seed, promised if seed % 4 else promised_uneven)
         assert world.stopped is None, f"{world}: {world.stopped}"
         assert world.done, f"{world}: no end"
         rebuilt += world.rebuilt
@@ -212,6 +218,16 @@ def test_a_network_that_is_gone_for_longer_than_a_lease_ends_no_job() -> None:
         assert world.self_fenced == 3
 
 
+def silent_and_dead(seed: int) -> Scenario:
+    """As `silent`, and one host dies meanwhile: its state is only in parity that is kept under former host numbers."""
+    scenario = silent(seed)
+    return replace(scenario, faults=(*scenario.faults, Fault("kill", 10 * S, hosts=(2,))))
+
+
+def test_hosts_that_ended_their_ranks_rebuild_one_that_died_meanwhile() -> None:
+    assert sum(simulate(seed, silent_and_dead).rebuilt > 0 for seed in range(6)) > 2
+
+
 MOMENTS = [(ns * MS // 3, "propose", 2) for ns in range(8)] + [(0, "form", 2)] * 8 + [(0, "propose", 3)] * 4
 
 
@@ -273,6 +289,34 @@ def test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before() -
         assert world.done, f"{world}: {world.stopped}"
 
 
+def test_hosts_that_all_ended_their_ranks_before_the_first_parity_go_on_from_their_snapshots() -> None:
+    """One of them misses the election, or returns just after its lease; one gets no rank that would report for it."""
+    world = simulate(1229, shifting, spares=False)
+    assert world.done, f"{world}: {world.stopped}"
+
+
+def unprotected(seed: int) -> Scenario:
+    """Without parity, the first host is cut off for longer than its lease, and a spare takes its rank."""
+    cut = Fault("cut", 600 * MS, hosts=(0,), lasts_ns=(9_000 + 500 * seed) * MS)
+    return Scenario(hosts=4, spares=1, redundancy="none", faults=(cut,))
+
+
+def test_a_host_that_alone_holds_a_state_is_waited_for_beyond_its_lease_but_not_for_ever() -> None:
+    for seed in range(10):
+        world = simulate(seed, unprotected)
+        assert (world.done, world.forms[-1][0].resume_step > 0) == (True, True), f"{world}: {world.stopped}"
+    world = simulate(60, unprotected)
+    assert ("is lost" in (world.stopped or ""), world.now_ns < 25 * S) == (True, True), f"{world}"
+
+
+@pytest.mark.parametrize("rule", ["on_probed", "fenced", "may_return"])
+def test_such_a_state_is_lost_without_any_one_of_these_rules(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    fenced = AgentProtocol.fenced
+    broken = (lambda protocol, held: fenced(protocol)) if rule == "fenced" else lambda *_: []
+    monkeypatch.setattr(HostBook if rule == "may_return" else AgentProtocol, rule, broken)
+    assert any(simulate(seed, unprotected).stopped for seed in range(10))
+
+
 # ---- the simulation finds what it is for --------------------------------------------------------------------------
 
 
@@ -282,7 +326,7 @@ def found(befalls: Callable[[int], Scenario], seeds: range) -> bool:
             world = simulate(seed, befalls)
         except (AssertionError, KeyError):
             return True
-        if befalls is promised and not world.done:
+        if befalls in (promised, promised_uneven) and not world.done:
             return True
     return False
 
@@ -338,7 +382,7 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
     "the older half is overwritten, protected or not": (promised, [(process_module, "choose", older_half)]),
     "the older parity is overwritten, kept or not": (promised, [(machine_module, "choose_half", older_parity)]),
     "protected is the smallest of the newest steps": (
-        promised,
+        promised_uneven,
         [(Durability, "of", staticmethod(smallest_of_the_newest))],
     ),
     "who is silent counts as dead": (anything, who_leads(silence_is_death)),
@@ -351,7 +395,7 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
     "only the newest members are asked": (apart, [(quorum_module, "configurations", the_newest_alone)]),
     "who is cut off speaks for the dead": (orphan, [(quorum_module, "may_elect", the_fenced_speak_for_the_dead)]),
     "who ended its ranks has no say": (silent, [(quorum_module, "_numbers", by_number)]),
-    "parity is asked for under new numbers": (silent, [(HostBook, "protectors", now_only)]),
+    "parity is asked for under new numbers": (silent_and_dead, [(HostBook, "protectors", now_only)]),
 }
 
 

@@ -66,6 +66,7 @@ PURE: Final = (
     "holdfast.launcher.agent.detector",
     "holdfast.launcher.agent.outcome",
     "holdfast.launcher.agent.protocol",
+    "holdfast.launcher.agent.startup",
     "holdfast.launcher.chaos.invariants",
     "holdfast.launcher.check.compare",
     "holdfast.launcher.check.kills",

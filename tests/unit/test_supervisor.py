@@ -119,7 +119,7 @@ def test_a_host_without_ranks_gives_up_its_number_too_when_it_is_told_so() -> No
     """It would say hello under the old one for ever, be refused each time, and never be given a rank."""
     supervisor, _, _ = starting()
     fenced: list[bool] = []
-    supervisor._session = SimpleNamespace(fenced=lambda: fenced.append(True))  # type: ignore[assignment]
+    supervisor._session = SimpleNamespace(fenced=lambda held: fenced.append(True))  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
     supervisor.fence("this host was given up by the others")
     assert fenced
@@ -147,7 +147,7 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
 
 def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() -> None:
     supervisor, _, _ = starting()
-    supervisor._session = SimpleNamespace(fenced=lambda: None)  # type: ignore[assignment]
+    supervisor._session = SimpleNamespace(fenced=lambda held: None)  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
     supervisor._managed = True

@@ -1,6 +1,6 @@
 """Several hosts in one process, under a virtual clock: the real protocols and decisions on machines that fail.
 
-    ours        RankProtocol, AgentProtocol, CoordinatorProtocol, and with the latter Job and all that it decides by;
+    ours        RankProtocol, AgentProtocol, StartupDeadlines, CoordinatorProtocol with Job and all that it decides by;
                 Durability, choose (which half a snapshot overwrites), choose_half (which one parity does)
     the world   machines, their memory and their network (machine, network); processes that take time to start, to take
                 a step, to copy a snapshot, and that die (process, services)

@@ -164,7 +164,7 @@ class Machine:
         step = self.world.common_step(homes) if len(homes) == len(slots) else -1
         if step < 0 or self.has_parity(placement.number, step):
             return
-        if self._spare(step):
+        if self._spare(step, homes):
             self.world.after(50 * MS, self.wake)
             return
         half = choose_half(self.whole(), self.keep, self.everywhere)
@@ -185,7 +185,7 @@ class Machine:
                 self.parity[half] = Parity(half, placement, step, placement.parity_on(me), under)
             self.world.poke()
 
-        self.world.soon(whole, self.world.encode_ms)
+        self.world.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))
 
     @staticmethod
     def found(slot: int, step: int, there: Iterable[Machine]) -> int | None:
@@ -196,9 +196,11 @@ class Machine:
                     return under
         return None
 
-    def _spare(self, step: int) -> bool:
+    def _spare(self, step: int, homes: Mapping[int, Machine]) -> bool:
         protected = self.protected()
         if self.keep < 0 or protected <= self.keep or step <= protected:
+            return False
+        if any(protected not in machine.slots[slot][:2] for slot, machine in homes.items()):
             return False
         if self.spared[0] != protected:
             self.spared = protected, self.world.now_ns + KEEP_NS

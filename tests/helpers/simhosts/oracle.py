@@ -287,7 +287,7 @@ class Oracle:
         step = self.recoverable(homes, members)
         there = {machine for machine in machines if number[machine] in known}
         had_to = step < self.scenario.alike or (self.left and step != UNTIL) or self.too_few(there, reason)
-        assert exit_code != 1 or had_to, f"{self}: stopped although step {step} could be had: {reason}"
+        assert exit_code == 2 or had_to, f"{self}: stopped although step {step} could be had: {reason}"
         self.stopped = reason
 
     def too_few(self, machines: set[Machine], reason: str) -> bool:

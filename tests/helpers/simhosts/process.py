@@ -57,7 +57,15 @@ class Process(Client):
         self.began = 0  # first step of this generation
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
-        self.world.soon(self.connect, 40.0)
+        self.greeted = False  # its agent
+        self.world.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
+
+    def hello(self) -> None:
+        """The script has come to its Trainer."""
+        if self.alive:
+            self.greeted, self.address = True, self.agent.protocol.address
+            self.agent.supervise()
+            self.world.soon(self.connect, 40.0)
         if not self.ready:
             self.world.soon(self.come, 400.0)
 
@@ -65,7 +73,7 @@ class Process(Client):
 
     def moved(self, address: str) -> None:
         """Its agent names the coordinator in charge."""
-        if self.alive and address != self.address:
+        if self.alive and self.greeted and address != self.address:
             self.address = address
             self.hang_up()
             self.connect()

@@ -10,7 +10,7 @@ class Fault:
     """What happens: at `ns` of the simulation, or `ns` after the nth time that `on` happens, if `safe` only once
     redundancy is whole again."""
 
-    kind: str  # kill, power, cut, coordinator, rank; of elastic jobs gone, drain, back, notice
+    kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; of elastic jobs gone, drain, back, notice
     ns: int
     on: str = ""
     nth: int = 1
@@ -36,6 +36,8 @@ class Scenario:
     comes_ns: tuple[int, ...] = ()  # when each spare comes; else after 0.2 s
     zero: bool = False
     alike: bool = False  # the state of step 0 is the same wherever it is made
+    start_ns: int = 0  # longest that each stage of the start-up takes: a host's services, its ranks, their script
+    uneven: bool = False  # each host encodes slower than the one before, so that they leave out different steps
     until_ns: int = 200_000_000_000  # after which it hangs, if it has not ended
     faults: tuple[Fault, ...] = ()
 

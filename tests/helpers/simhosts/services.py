@@ -11,6 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from holdfast.launcher.agent.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
+from holdfast.launcher.agent.startup import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
@@ -35,6 +36,8 @@ from .process import Process
 if TYPE_CHECKING:
     from .machine import Machine
 
+LEASE_NS = 6 * S
+WAIT_NS = 30 * S
 FENCE_NS = 4_800 * MS
 CONNECT_NS = 400 * MS
 KNOCK_NS = 1 * S
@@ -43,7 +46,8 @@ KNOCK_NS = 1 * S
 class Agent(Client):
     """One host's agent, and the processes that it has started."""
 
-    def __init__(self, machine: Machine, index: int, leader: str, capacity: int) -> None:
+    def __init__(self, machine: Machine, index: int, leader: str, capacity: int, delay_ns: int = 0) -> None:
+        """`delay_ns`: until its services are up."""
         super().__init__(machine)
         me = Host(
             index,
@@ -57,11 +61,19 @@ class Agent(Client):
         self.site = self.voted = index  # the latter: its number in the newest membership that did anything
         self.protocol = AgentProtocol(me, self.world.size, self.world.chance.random)
         self.protocol.address = leader
-        self.steps = self.protocol.walk(self.world.now_ns)
         self.running: dict[int, Process] = {}
         self.slots: dict[int, int] = {}  # rank -> incarnation
         self.capacity, self.broken = capacity, 0  # places, and those whose device is gone
         self.drained = 0  # places that are wanted elsewhere
+        self.early: list[Adopt] | None = None  # orders that wait until it supervises its ranks (Supervisor._obey)
+        self.attached = True
+        self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
+
+    def begin(self) -> None:
+        self.steps = self.protocol.walk(self.world.now_ns)
+        self.deadlines = StartupDeadlines(
+            self.world.now_ns, hosts=self.world.scenario.hosts, wait_ns=WAIT_NS, lease_ns=LEASE_NS
+        )
         self.world.soon(self.go_on, 5.0)
         self.world.after(self.world.chance.randrange(BEAT_NS), self.beat)
         self.world.after(FENCE_NS, self.check_lease)
@@ -98,6 +110,11 @@ class Agent(Client):
         self.send(message)
 
     def beat(self) -> None:
+        if self.alive and self.world.scenario.hosts > 1:
+            if self.protocol.last_beat.managed:
+                self.supervise()
+            if reason := self.protocol.overdue(self.world.now_ns, self.deadlines):
+                self.give_up(reason)
         if self.alive:
             self.do(self.protocol.on_beat(self.world.now_ns))
             self.world.after(BEAT_NS, self.beat)
@@ -128,12 +145,32 @@ class Agent(Client):
                     self.machine.topology(deed)
                 case Retire(_, rank, incarnation) if self.slots.get(rank, incarnation + 1) <= incarnation:
                     self.retire(rank)
+                case Adopt() if self.early is not None:
+                    self.early.append(deed)
                 case Adopt(_, rank, incarnation) if self.slots.get(rank, -1) < incarnation:
                     self.slots[rank] = incarnation - 1
                     self.world.happens("adopt", self.machine)
                     self.world.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
 
     # ---- its ranks
+
+    def attach(self, ranks: range) -> None:
+        """torch starts the ranks that this host begins with."""
+        self.attached = True
+        for rank in ranks if self.alive else ():
+            self.slots[rank] = -1
+            self.start(rank, 0)
+
+    def supervise(self) -> None:
+        """A rank has said hello, here or elsewhere."""
+        if self.early is not None and self.attached:
+            early, self.early = self.early, None
+            self.do(early)
+
+    def give_up(self, reason: str) -> None:
+        """It exits, with a reason."""
+        self.world.exits.append(reason)
+        self.world.lose(self.machine, power=True)
 
     def start(self, rank: int, incarnation: int) -> None:
         if not self.alive or self.slots.get(rank) != incarnation - 1:
@@ -154,14 +191,18 @@ class Agent(Client):
         """The kernel says so. `gone`: its device is, too."""
         if not self.alive or self.running.get(process.rank) is not process:
             return
+        if self.early is not None:
+            return self.give_up("a rank failed, as under torchrun")
         self.say(RankExited(process.rank, process.incarnation, "killed", self.world.now_ns))
         if gone:
             self.broken += 1
             self.retire(process.rank)
-            held = tuple(HeldBefore(number, slots) for number, slots in self.machine.held().items())
-            self.send(AgentFailed("its device is gone", rank=process.rank, held=held))
+            self.send(AgentFailed("its device is gone", rank=process.rank, held=self.held()))
         else:
             self.world.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+
+    def held(self) -> tuple[HeldBefore, ...]:
+        return tuple(HeldBefore(number, slots) for number, slots in self.machine.held().items())
 
     def retire(self, rank: int) -> None:
         """The job goes on without it."""
@@ -177,17 +218,19 @@ class Agent(Client):
 
     def fence(self) -> None:
         """This host was given up, or cannot know: its ranks end."""
+        if not self.attached:
+            return
         for process in self.running.values():
             process.end()
         self.running, self.slots = {}, {}
-        self.protocol.fenced()
+        self.protocol.fenced(self.held())
         self.leave()
 
     def check_lease(self) -> None:
         if not self.alive:
             return
         silence_ns = self.protocol.silence_ns(self.world.now_ns)
-        if silence_ns > FENCE_NS and self.slots:
+        if silence_ns > FENCE_NS and self.slots and self.early is None:
             self.world.self_fenced += 1
             self.fence()
         self.world.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
@@ -256,7 +299,10 @@ class Coordinator:
             if self.alive:
                 self.carry(self.protocol.on_probe(self.world.now_ns, host, refused=refused))
 
-        if self.world.reach(self.machine, self.world.machine_at(liveness_port)):
+        other = self.world.machine_at(liveness_port)
+        if self.world.reach(self.machine, other):
+            if self.job is not None and not refused and other.agent is not None:
+                other.agent.do(other.agent.protocol.on_probed(self.world.now_ns, self.machine.address))
             self.world.soon(answered)
         else:
             self.world.after(KNOCK_NS, answered)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.ckpt.parity.placement.redundancy import Placement, SlotInfo
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.eventlog import last_generation
+from holdfast.launcher.eventlog import has_formed, last_generation
 from holdfast.launcher.messages import placement_of
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import Form
@@ -22,9 +22,7 @@ from .network import MS, Call, Pipe, S
 from .oracle import Oracle
 from .process import Process
 from .scenario import Fault, Scenario
-from .services import Agent, Coordinator
-
-LEASE_NS = 6 * S
+from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
 
 
 @dataclass(eq=False)
@@ -50,6 +48,7 @@ class World(Oracle):
         self.holders: dict[tuple[int, int], set[Machine]] = {}
         self.barriers: dict[tuple[int, str], Barrier] = {}
         self.fired: list[str] = []
+        self.exits: list[str] = []  # why agents gave up by themselves
         self.seen: dict[str, int] = {}
         self.faults = list(scenario.faults)
         self.self_fenced = self.rebuilt = self.skipped = self.spared = self.released = 0
@@ -60,7 +59,7 @@ class World(Oracle):
             "lease_ns": LEASE_NS,
             "redundancy": scenario.redundancy,
             "spread": scenario.spread,
-            "wait_ns": 30 * S,
+            "wait_ns": WAIT_NS,
             "min_ranks": scenario.min_ranks,
             "max_ranks": scenario.max_ranks,
         }
@@ -73,19 +72,22 @@ class World(Oracle):
 
     def _start(self) -> None:
         first, comes_ns = self.machines[0], iter(self.scenario.comes_ns)
-        first.coordinator = Coordinator(first, Job(self.size, **self.options))  # type: ignore[arg-type]
+        first.coordinator = Coordinator(first, self.logged())
         for machine in self.machines:
             if machine is not first:
                 machine.coordinator = Coordinator(machine)
             if machine.number >= self.scenario.hosts:
                 self.after(next(comes_ns, 200 * MS), lambda m=machine: self.back(m))
                 continue
-            machine.agent = agent = Agent(machine, machine.number, first.address, self.scenario.per_host)
-            for local in range(self.scenario.per_host):
-                rank = machine.number * self.scenario.per_host + local
-                agent.slots[rank] = -1
-                agent.start(rank, 0)
-                self.voters[rank] = agent
+            per_host, delay_ns = self.scenario.per_host, self.start_ns()
+            machine.agent = agent = Agent(machine, machine.number, first.address, per_host, delay_ns)
+            ranks = range(machine.number * per_host, (machine.number + 1) * per_host)
+            self.voters |= dict.fromkeys(ranks, agent)
+            if self.scenario.start_ns:
+                agent.early, agent.attached = [], False
+                self.after(delay_ns + self.start_ns(), lambda a=agent, r=ranks: a.attach(r))
+            else:
+                agent.attach(ranks)
         for fault in self.faults:
             if not fault.on:
                 self.after(fault.ns, lambda f=fault: self.strike(f))
@@ -101,6 +103,10 @@ class World(Oracle):
 
     def soon(self, call: Call, most_ms: float = 3.0) -> None:
         self.at(self.now_ns + self.chance.randrange(int(most_ms * MS)) + 1, call)
+
+    def start_ns(self) -> int:
+        """How long one stage of the start-up takes."""
+        return self.chance.randrange(self.scenario.start_ns) if self.scenario.start_ns else 0
 
     def step_ns(self) -> int:
         return self.chance.randrange(self.step_ms * MS)
@@ -253,8 +259,8 @@ class World(Oracle):
                     self.after(fault.lasts_ns, lambda m=machine: self.back(m))
             elif kind == "notice" and machine.agent is not None:
                 machine.agent.protocol.leaving, machine.agent.drained = True, machine.agent.capacity
-            elif kind == "coordinator":
-                self.restart_coordinator(machine)
+            elif kind in ("coordinator", "frozen coordinator"):
+                self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
 
@@ -332,24 +338,29 @@ class World(Oracle):
                     other.agent.drained = 0
             self.fired.append(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
 
-    def restart_coordinator(self, machine: Machine) -> None:
+    def restart_coordinator(self, machine: Machine, frozen_ns: int = 0) -> None:
+        """`frozen_ns`: it is silent for so long first, until its agent ends it."""
         old = machine.coordinator
         if old is None:
             return
         machine.coordinator = None
-        old.die(power=True)
+        old.alive = False
+        self.after(frozen_ns, lambda: old.die(power=True)) if frozen_ns else old.die(power=True)
         boot = machine.boot
 
         def again() -> None:
             if machine.boot == boot and machine.agent is not None:
-                machine.coordinator = Coordinator(machine, self.logged() if self.scenario.hosts == 1 else None)
+                leads = self.scenario.hosts == 1 or not (machine.number or boot or has_formed(self.log))
+                machine.coordinator = Coordinator(machine, self.logged() if leads else None)
 
-        self.after(300 * MS + self.chance.randrange(700 * MS), again)
+        self.after(frozen_ns + 300 * MS + self.chance.randrange(700 * MS), again)
 
     def logged(self) -> Job:
-        """The job of one host, as its coordinator's log tells of it."""
+        """The job as the first coordinator's log tells of it."""
         generation, members = last_generation(self.log)
-        return Job(self.size, generation=generation, members=members, **self.options)  # type: ignore[arg-type]
+        job = Job(self.size, generation=generation, members=members, **self.options)  # type: ignore[arg-type]
+        job.book.reserved = self.scenario.hosts
+        return job
 
     def kill_rank(self, machine: Machine, *, gone: bool) -> None:
         assert machine.agent is not None

@@ -1,0 +1,59 @@
+"""The agent's liveness port: a socket that accepts connections for as long as the agent lives.
+
+A refused connection proves to other hosts that the agent is dead. A coordinator in charge that probes the port also
+leaves its address. Anyone can connect, so that address is only a hint (AgentProtocol.on_probed).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from holdfast.ckpt.sockets import listen
+
+from .loop import Loop
+
+ADDRESS_BYTES: Final = 300
+READ_S: Final = 1.0
+PENDING_MAX: Final = 16
+
+
+class LivenessPort:
+    """See the module's docstring. Runs in the loop's thread."""
+
+    def __init__(self, loop: Loop, host: str, on_probed: Callable[[str], None]) -> None:
+        """`on_probed` gets what a caller has written."""
+        self._loop = loop
+        self._on_probed = on_probed
+        self._pending: set[socket.socket] = set()
+        self._listener, self.address = listen(host)
+        self._listener.setblocking(False)
+        loop.watch(self._listener.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        try:
+            caller = self._listener.accept()[0]
+        except OSError:
+            return
+        if len(self._pending) >= PENDING_MAX:
+            caller.close()
+            return
+        caller.setblocking(False)
+        self._pending.add(caller)
+        self._loop.watch(caller.fileno(), lambda: self._read(caller))
+        self._loop.later(READ_S, lambda: self._read(caller))
+
+    def _read(self, caller: socket.socket) -> None:
+        if caller not in self._pending:
+            return
+        self._pending.remove(caller)
+        self._loop.unwatch(caller.fileno())
+        with caller, contextlib.suppress(OSError):
+            self._on_probed(caller.recv(ADDRESS_BYTES).decode(errors="replace"))
+
+    def close(self) -> None:
+        """From now on the port refuses (any thread, once the loop has stopped)."""
+        for one in (self._listener, *self._pending):
+            one.close()

@@ -1,0 +1,92 @@
+"""One fault at any moment of a job's start-up ends in a recovery, or in an exit with a reason on every host.
+
+A failing seed is replayed with SIM_SEED=N.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
+
+from simhosts import world as world_module
+from simhosts.network import MS, S
+from simhosts.play import simulate
+from simhosts.scenario import Fault, Scenario
+
+from holdfast.launcher.agent.startup import StartupDeadlines
+from holdfast.launcher.coordinator.job import Job
+
+KINDS = ("kill", "kill", "power", "power", "cut", "coordinator", "frozen coordinator", "rank")
+SEEDS = (
+    [int(os.environ["SIM_SEED"])]
+    if "SIM_SEED" in os.environ
+    else range(500 * int(os.environ.get("HOLDFAST_LONG", "0")) or 150)
+)
+
+
+def starting(seed: int) -> Scenario:
+    """A frozen host is one without power to the others. Faults come at a time, or around the first generation."""
+    chance = random.Random(11 * seed + 3)
+    hosts, start_ns = chance.choice((2, 3, 3, 4)), chance.choice((300 * MS, 2 * S, 8 * S))
+    kind, victim = chance.choice(KINDS), chance.choice((0, chance.randrange(hosts), hosts - 1))
+    on = chance.choice(("", "", "", "fence", "join", "propose", "form", "commit"))
+    lasts_ns = chance.choice((0, chance.randrange(12 * S))) if kind == "cut" else 0
+    fault = Fault(kind, chance.randrange(10 * MS if on else 2 * start_ns), on, lasts_ns=lasts_ns, hosts=(victim,))
+    return Scenario(
+        hosts=hosts,
+        per_host=chance.choice((1, 2)),
+        spread=chance.random() < 0.8,
+        min_ranks=chance.choice((0, 0, 1)),
+        alike=chance.random() < 0.7,
+        start_ns=start_ns,
+        until_ns=100 * S,
+        faults=(fault,),
+    )
+
+
+def outcome(seed: int) -> str:
+    world = simulate(seed, starting)
+    if world.done or world.stopped:
+        return "done" if world.done else "stopped"
+    # An agent that knows of a generation waits for an election, for as long as the supervisor's GONE_S.
+    left = [machine.agent for machine in world.machines if machine.agent is not None]
+    assert all(agent.protocol.cluster.members for agent in left), f"{world}: hosts still wait for the start"
+    assert all(agent.protocol.silence_ns(world.now_ns) > 30 * S for agent in left), f"{world}: a coordinator waits"
+    assert left or world.exits
+    return "no quorum" if left else "gave up"
+
+
+def test_any_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit() -> None:
+    ends = Counter((starting(seed).faults[0].kind, outcome(seed)) for seed in SEEDS)
+    assert not ends["coordinator", "gave up"] + ends["frozen coordinator", "gave up"], ends
+    if len(SEEDS) > 1:
+        assert all(ends[kind, "done"] for kind in KINDS), ends
+        assert all(ends[kind, "gave up"] for kind in ("kill", "power")), ends
+
+
+def test_a_slow_start_without_a_fault_is_not_given_up() -> None:
+    for seed in range(10):
+        world = simulate(seed, lambda _: Scenario(hosts=3, start_ns=25 * S))
+        assert (world.done, world.exits) == (True, []), f"{world}"
+
+
+MUTANTS = {
+    "agents wait without a deadline": (StartupDeadlines, "overdue", lambda *_, **__: ""),
+    "ranks that were never reported have no host": (Job, "_seat_founders", lambda *_: []),
+    "a restarted first coordinator always stands by": (world_module, "has_formed", lambda _: True),
+}
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_the_simulation_notices_a_broken_rule_of_the_start_up(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*MUTANTS[mutant])
+    with pytest.raises(AssertionError):  # noqa: PT012
+        for seed in range(400):
+            assert outcome(seed) != "gave up" or "coordinator" not in starting(seed).faults[0].kind

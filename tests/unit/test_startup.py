@@ -1,0 +1,94 @@
+"""The parts that bound a job's start-up, each by itself. Whole start-ups are in sim/test_startup.py."""
+
+from __future__ import annotations
+
+import queue
+import socket
+import threading
+
+import pytest
+
+from holdfast.ckpt.sockets import has_ended, listen
+from holdfast.launcher.agent.liveness import LivenessPort
+from holdfast.launcher.agent.loop import Loop
+from holdfast.launcher.agent.protocol import AgentProtocol, HangUp
+from holdfast.launcher.agent.settings import protects_state
+from holdfast.launcher.agent.startup import StartupDeadlines
+from holdfast.launcher.agent.startup_guard import disconnect_from
+from holdfast.launcher.messages import ClusterState, Host
+from holdfast.proto.address import split
+
+S = 1_000_000_000
+
+
+def overdue(seconds, hosts, *, heard=True, managed=False, members=None):
+    """After so long in that state, in a job of two hosts with --host-wait 30."""
+    deadlines = StartupDeadlines(0, hosts=2, wait_ns=30 * S, lease_ns=6 * S)
+    cluster = ClusterState(hosts=hosts, members=members or {})
+    assert not deadlines.overdue(0, cluster, heard_ns=0, managed=managed)
+    return deadlines.overdue(seconds * S, cluster, heard_ns=seconds * S * heard, managed=managed)
+
+
+def test_each_wait_ends_at_its_deadline_and_not_before():
+    both, lost = (Host(0), Host(1)), (Host(0), Host(1, "b", lost="its agent is gone"))
+    assert not overdue(15, (), heard=False)
+    assert "coordinator has been silent" in overdue(16, (), heard=False)
+    assert not overdue(30, (Host(0), Host(2)))
+    assert "host 1 did not connect" in overdue(31, (Host(0), Host(2))), "a spare does not stand in for it"
+    assert not overdue(30, lost)
+    assert "host 1 (b) was lost" in overdue(31, lost)
+    assert not overdue(9999, lost, managed=True), "its ranks go on elsewhere"
+    assert not overdue(9999, both), "ranks may load data for as long as they like"
+    assert not overdue(9999, both, heard=False, members={0: 0, 1: 1}), "others can take over by now"
+
+
+@pytest.mark.parametrize(
+    ("text", "protects"),
+    [
+        ("import holdfast\nrun = holdfast.protect(model)", True),
+        ("from holdfast.runtime import Trainer", True),
+        ("from holdfast import (\n    build,\n    protect,\n)", True),
+        ("import holdfast.lightning", True),
+        ("import holdfast.dcp\nfrom transformers import Trainer", False),
+        ("# run = holdfast.protect(model)", False),
+    ],
+)
+def test_a_script_shows_by_its_text_that_it_will_protect_its_state(text, protects, tmp_path):
+    (tmp_path / "train.py").write_text(text)
+    assert protects_state(str(tmp_path / "train.py"), is_module=False) is protects
+
+
+def test_only_the_connections_to_the_rendezvous_are_shut_down():
+    (store, endpoint), (other, elsewhere) = listen("127.0.0.1"), listen("127.0.0.1")
+    with (
+        store,
+        other,
+        socket.create_connection(split(endpoint)) as ours,
+        socket.create_connection(split(elsewhere)) as kept,
+    ):
+        waiting = threading.Thread(target=ours.recv, args=(1,), daemon=True)
+        waiting.start()
+        disconnect_from(endpoint)
+        waiting.join(30.0)
+        assert (waiting.is_alive(), has_ended(ours), has_ended(kept)) == (False, True, False)
+
+
+def test_the_liveness_port_passes_on_the_address_that_a_probe_leaves():
+    heard = queue.SimpleQueue()
+    loop = Loop(heard.put)
+    port = LivenessPort(loop, "127.0.0.1", heard.put)
+    loop.start()
+    try:
+        with socket.create_connection(split(port.address)), socket.create_connection(split(port.address)) as probe:
+            probe.sendall(b"leader:1")
+            assert heard.get(timeout=30.0) == "leader:1", "a caller that says nothing holds up nobody"
+    finally:
+        loop.stop()
+        port.close()
+
+
+def test_an_agent_follows_a_probe_only_to_a_coordinator_of_its_job():
+    protocol = AgentProtocol(Host(0), 2, lambda: 0.0)
+    protocol.cluster = ClusterState(hosts=(Host(0, coordinator="own:1"), Host(1, coordinator="other:1")))
+    assert protocol.on_probed(2 * S, "stranger:1") == []
+    assert protocol.on_probed(2 * S, "other:1") == [HangUp()]
