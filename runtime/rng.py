@@ -26,7 +26,7 @@ from .device import generators
 Seeds = int | tuple[int, int, int]
 """One for all generators; or one for Python's, for numpy's and for torch's."""
 _MASK = (1 << 64) - 1
-_one_at_a_time = threading.RLock()
+one_at_a_time = threading.RLock()
 
 
 def key(*parts: int) -> int:
@@ -45,7 +45,7 @@ def seed(device: torch.device, value: Seeds) -> None:
     pythons, numpys, torchs = (value, value, value) if isinstance(value, int) else value
     random.seed(pythons)
     np.random.seed(numpys & 0xFFFF_FFFF)
-    with _one_at_a_time:
+    with one_at_a_time:
         for generator in generators(device).values():
             generator.manual_seed(torchs)
 
@@ -57,13 +57,13 @@ def number(generator: torch.Generator | None = None) -> int:
 
 def states(device: torch.device) -> dict[str, torch.Tensor]:
     """Of torch's generators for `device`, by name."""
-    with _one_at_a_time:
+    with one_at_a_time:
         return {name: generator.get_state() for name, generator in generators(device).items()}
 
 
 def set_states(states: Mapping[str, Any], device: torch.device) -> None:
     """Undo `states`."""
-    with _one_at_a_time:
+    with one_at_a_time:
         for name, generator in generators(device).items():
             if name in states:  # what was captured on another device has no state for this one's
                 generator.set_state(states[name])

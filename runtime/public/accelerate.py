@@ -7,6 +7,7 @@
             accelerator.backward(loss_of(model, batch))
             optimizer.step(); scheduler.step(); optimizer.zero_grad()
 
+A loop over epochs is `for epoch in run.epochs(N): for step, batch in run.batches(loader):`.
 What prepare() and register_for_checkpointing() were given is kept, and the gradient scaler. Start the script with
 `holdfast run` instead of `accelerate launch`. Not here: DeepSpeed and Megatron-LM, whose engines own their state.
 """
@@ -17,11 +18,14 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+import torch
 from accelerate.data_loader import DataLoaderShard
-from accelerate.utils import synchronize_rng_states
 
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime import rng
+from holdfast.runtime.script.batches import END
 from holdfast.runtime.script.epochs import Epochs
+from holdfast.runtime.script.overlooked import COMMITS
 from holdfast.runtime.script.run import Protected, labelled
 from holdfast.runtime.script.saving import CheckpointRequest
 
@@ -42,8 +46,10 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
         *([accelerator.scaler] if accelerator.scaler is not None else []),
     ]
     disk = CheckpointRequest(named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None))
-    kept = {**labelled([*prepared, *objects]), **named, "accelerator": _Counter(accelerator)}
-    return ProtectedAccelerator(accelerator, kept, every=every, disk=disk)
+    kept = {**labelled([*prepared, *objects]), **named}
+    run = ProtectedAccelerator(accelerator, kept, every=every, disk=disk)
+    run._given = [] if run.step >= COMMITS else [*kept.values(), *accelerator._optimizers]
+    return run
 
 
 class ProtectedAccelerator(Protected):
@@ -51,58 +57,104 @@ class ProtectedAccelerator(Protected):
 
     def __init__(self, accelerator: Accelerator, objects: dict[str, Any], **options: Any) -> None:
         """See protect()."""
-        self._accelerator = accelerator
-        super().__init__(objects, **options)
+        self._accelerator, self._counter = accelerator, _Counter(accelerator)
+        self._epochs: Epochs | None = None
+        self._in_batch = False
+        self._restored_generators: Any = None
+        super().__init__({**objects, "accelerator": self._counter}, **options)
 
     @property
     def batch(self) -> int:
         """See Protected. Here a batch is counted once it is used."""
-        return super().batch + 1
+        return super().batch + self._in_batch
 
-    def batches(self, loader: Any, until: int | None = None) -> Iterator[tuple[int, Any]]:
-        """(number of the step, batch), up to `until` steps in all; `loader` is one that prepare() gave.
-
-        Goes through `loader` again and again, and on from the very next batch after a failure.
-        """
-        if until is None:
-            self._session.refuse(ConfigError("with Accelerate run.batches(loader, until=N) needs `until`"))
-        epochs = self.reads(lambda: follow(loader, self.draw_on))
-        self.draw_on()
+    def _until(self, loader: Any, until: int) -> Iterator[tuple[int, Any]]:
+        epochs = self._follow(loader)
+        self._begins()
+        self._session.lease.describe(until)
         while self.step < until:
-            for batch in loader:
-                yield self.step, batch
-                epochs.used += 1
-                if self._accelerator.sync_gradients:
-                    self._commit(math.nan, keep=self._updated)  # the script may add up gradients by hand
-                    if self.step == until:
-                        break
-            epochs.begin(epochs.epoch + 1)
+            yield from self._epoch_of(loader, epochs, until)
+            if self.step < until:
+                epochs.begin(epochs.epoch + 1)
         self.end()
 
+    def _left_of_epoch(self, loader: Any) -> Iterator[tuple[int, Any]]:
+        epoch, epochs = self._current_epoch(), self._follow(loader)
+        epochs.begin(epoch)
+        self._begins()
+        yield from self._epoch_of(loader, epochs, None)
+        self._end_epoch(epoch)
 
-def follow(loader: Any, draw_on: Callable[[], None]) -> Epochs:
-    """Know the position in a loader that Accelerate has prepared, and set it; `draw_on` as for Epochs.
+    def _follow(self, loader: Any) -> Epochs:
+        if self._epochs is None or self._loader is not loader:
+            self._loader, self._restored_generators = loader, self._generators
+            self._epochs = self.reads(lambda: follow(loader, self._restore_generators, self._device.device))
+            if self._position is not None:
+                loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration
+        return self._epochs
 
-    Raises ConfigError.
+    def _restore_generators(self) -> None:
+        """Once more, because Accelerate may copy rank 0's generators to all ranks when an epoch begins."""
+        if self._restored_generators is not None:
+            rng.restore(self._restored_generators, self._device.device)
+
+    def _epoch_of(self, loader: Any, epochs: Epochs, until: int | None) -> Iterator[tuple[int, Any]]:
+        """What is left of the epoch, or of it up to step `until`."""
+        self._counter.iteration = loader.iteration
+        given = iter(loader)
+        # Only this iterator follows the position: the script may also read the loader itself, for an evaluation.
+        base, loader.base_dataloader = loader.base_dataloader, epochs.loader
+        try:
+            batch = next(given, END)
+        finally:
+            loader.base_dataloader = base
+        if batch is END and not epochs.used:
+            self._session.refuse(ConfigError(f"the loader has nothing for epoch {epochs.epoch}"))
+        if batch is END:  # Accelerate does not count an epoch that seems empty.
+            loader.iteration += 1
+        while batch is not END:
+            step, self._in_batch = self.step, True
+            yield step, self.note_batch(batch)
+            self._use_batch()
+            if self._accelerator.sync_gradients and self.step == step:
+                self._commit(math.nan, keep=self._updated)  # the script may add up gradients by hand
+            if until is not None and self.step >= until:
+                return
+            batch = next(given, END)
+
+    def commit(self, loss: float = math.nan) -> None:
+        """See Protected. In a loop over batches(), the current batch is the last one of the step."""
+        self._use_batch()
+        super().commit(loss)
+
+    def _use_batch(self) -> None:
+        if self._epochs is not None and self._in_batch:
+            self._epochs.used += 1
+        self._in_batch = False
+
+
+def follow(loader: Any, draw_on: Callable[[], None], device: torch.device) -> Epochs:
+    """The position in a loader that Accelerate has prepared. The result's `loader` stands in for its base_dataloader.
+
+    See Epochs for the arguments.
+
+    Raises:
+        ConfigError: It is another kind of loader, or gives nothing.
     """
     if not issubclass(type(loader), DataLoaderShard):
         raise ConfigError(f"batches come from a loader that accelerator.prepare() gave, not from a {type(loader)}")
-    # It would have all ranks shuffle as rank 0 does when an epoch begins; by then we have looked at the generators.
-    if loader.synchronized_generator is not None:
-        synchronize_rng_states(["generator"], loader.synchronized_generator)
-    epochs = Epochs(loader.base_dataloader, draw_on)
-    loader.base_dataloader = epochs.loader
-    return epochs
+    return Epochs(loader.base_dataloader, draw_on, device)
 
 
 class _Counter:
-    """Which batch of a step it is."""
+    """Which batch of a step it is, and which pass over the loader by Accelerate's count."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
+        self.iteration: int | None = None
 
-    def state_dict(self) -> dict[str, int]:
-        return {"step": self._accelerator.step}
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._accelerator.step, "iteration": self.iteration}
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self._accelerator.step = state["step"]
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._accelerator.step, self.iteration = state["step"], state.get("iteration")

@@ -19,11 +19,11 @@ from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.loops.loop import _Loop
-from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.swa_utils import AveragedModel
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import rng
+from holdfast.runtime.script import differences
 from holdfast.runtime.script.adapters import Implicit
 from holdfast.runtime.script.epochs import Epochs
 from holdfast.runtime.script.held import Extra, named_extra, with_held
@@ -57,6 +57,9 @@ class _Keeper(Callback):  # type: ignore[misc]
         self._trainer, self._every, self._extra = trainer, every, extra
         self._counts: dict[str, Any] | None = None
         self._waits, self._loss = True, 0.0
+        self._early: Epochs | None = None
+        loop = trainer.fit_loop
+        self._load_states, loop._load_combined_loader_states = loop._load_combined_loader_states, self._before_iter
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Everything is wrapped and on its device, and no step is done."""
@@ -66,7 +69,12 @@ class _Keeper(Callback):  # type: ignore[misc]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
         kept |= {"trainer": self, "checkpoint hooks": _CheckpointHooks(trainer)}
         self._run = run = Protected(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
-        self._epochs = run.reads(lambda: _follow(loop._combined_loader, run))
+        self._epochs = run.reads(lambda: self._early or self._follow())
+        self._starts_twice = self._early is None or trainer.ckpt_path is not None
+        if self._starts_twice:
+            differences.note("the training loader is started a second time when Lightning continues an earlier fit")
+        elif run.step and not self._epochs.epoch:
+            self._epochs.open()  # As the first time: before the hooks of the first epoch.
         self._committed = trainer.global_step
         self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
         self._convert, trainer.precision_plugin.convert_input = trainer.precision_plugin.convert_input, self._on_batch
@@ -115,6 +123,26 @@ class _Keeper(Callback):  # type: ignore[misc]
             self._commit()
         return self._convert(batch)
 
+    def _before_iter(self) -> None:
+        """Instead of the fit loop's last method before it calls iter() for the first epoch, which draws."""
+        loop = self._trainer.fit_loop
+        del loop._load_combined_loader_states
+        self._load_states()
+        if not loop.restarting and not self._trainer.current_epoch:
+            with suppress(ConfigError):  # on_train_start() reports it.
+                self._early = self._follow()
+        if self._early is not None:
+            self._early.open()
+
+    def _follow(self) -> Epochs:
+        """Put a loader whose position is known in the place of the user's. Raises ConfigError."""
+        loaders = self._trainer.fit_loop._combined_loader
+        if len(loaders.flattened) != 1:
+            raise ConfigError(f"batches come from one loader, not from {len(loaders.flattened)}")
+        epochs = Epochs(loaders.flattened[0], lambda: self._run.draw_on(), self._trainer.strategy.root_device)
+        loaders.flattened = [epochs.loader]
+        return epochs
+
     def _on_run_start(self, fetcher: Any) -> None:
         """Instead of the epoch loop's own method, which follows on its reset() for a new epoch."""
         if self._waits:
@@ -122,7 +150,8 @@ class _Keeper(Callback):  # type: ignore[misc]
             if self._counts is not None:
                 self._count()
                 self._run.rewind()
-            iter(fetcher)  # over our loader
+            if self._counts is not None or self._starts_twice:
+                iter(fetcher)  # over our loader
         self._begin(fetcher)
 
     def state_dict(self) -> dict[str, Any]:
@@ -227,12 +256,3 @@ class _CheckpointHooks(Implicit):
         module.on_load_checkpoint(checkpoint)
         for callback in self._callbacks:
             callback.on_load_checkpoint(trainer, module, checkpoint)
-
-
-def _follow(loaders: CombinedLoader, run: Protected) -> Epochs:
-    """Know the position in what the Trainer reads, and set it. Raises ConfigError."""
-    if len(loaders.flattened) != 1:
-        raise ConfigError(f"batches come from one loader, not from {len(loaders.flattened)}")
-    epochs = Epochs(loaders.flattened[0], run.draw_on)
-    loaders.flattened = [epochs.loader]
-    return epochs

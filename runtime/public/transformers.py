@@ -72,7 +72,10 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
         self._run = run = Protected(with_held(kept, self._extra, self._owners), every=self._every)
-        self._epochs = run.reads(lambda: follow(trainer.callback_handler.train_dataloader, run.draw_on))
+        run.other_loaders.cached = True
+        loader = trainer.callback_handler.train_dataloader
+        self._epochs = run.reads(lambda: follow(loader, run.draw_on, args.device))
+        loader.base_dataloader = self._epochs.loader
         self._committed = state.global_step
         if run.step:
             args.eval_on_start = args.ignore_data_skip = False

@@ -19,6 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from holdfast.proto.errors import ConfigError
 
+from . import differences
+
 
 def fix_buckets(wrapper: DistributedDataParallel) -> None:
     """Give `wrapper` its final buckets. Collective: all ranks of its process group must call it."""
@@ -30,7 +32,10 @@ def fix_buckets(wrapper: DistributedDataParallel) -> None:
     if any(not isinstance(state, (type(None), ProcessGroup)) for _, state in ddp._comm_hooks):
         # A hook's state is kept by bucket, also in checkpoints, and PowerSGD on gloo hangs with several buckets.
         _keep_buckets(ddp)
+        differences.note("DDP keeps its initial gradient bucket, because its communication hook has state")
         return
+    if ddp.process_group.size() > 2:
+        differences.note("DDP's gradient buckets are fixed, so three or more ranks add gradients in another order")
     if not (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued):
         _replace_reducer(ddp)
         return

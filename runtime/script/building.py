@@ -28,6 +28,7 @@ from .. import rng
 from ..device import choose_device, generators
 from ..recovery.rejoin import identity_from_environment
 from ..unfilled import deferred
+from . import differences
 
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
 _READ_NO_VALUES: Final = frozenset(
@@ -215,6 +216,7 @@ def build(make: Callable[[], AnyModule]) -> AnyModule:
     seed = rng.number() if last_seed == first_seed else rng.key(last_seed)  # `make` may seed the generators itself.
     for generator in generators(device).values():
         generator.manual_seed(seed)
+    differences.note("holdfast.build() reseeds torch's generators")
     Built(module, draw, device)
     return cast(AnyModule, module)
 

@@ -35,8 +35,9 @@ from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..recovery.rejoin import Session
 from ..trace.tracer import Tracer
+from . import differences
 from .adapters import layers_of
-from .batches import END, Batches, seed_persistent_workers_apart
+from .batches import END, Batches
 from .buckets import fix_buckets
 from .building import Built, claim
 from .changes import refill
@@ -46,6 +47,7 @@ from .overlooked import COMMITS, overlooked
 from .saving import CheckpointRequest
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
+from .workers import OtherLoaders
 
 FEW_MODULES: Final = 100
 """So many are imported in a tenth of a second."""
@@ -71,6 +73,7 @@ class Protected:
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
+        self.other_loaders = OtherLoaders()
         self._formed: Form | None = None  # what the state was restored by, until the loop goes on
         self._given: list[Any] = []  # to protect(), until we have looked for what was not
         self._loop: Iterator[tuple[int, Any]] | None = None
@@ -126,7 +129,6 @@ class Protected:
 
     def _hook(self, objects: list[Any]) -> None:
         """Hear of updates and wrappers, and keep torch from doing in a process' first steps what it does not later."""
-        seed_persistent_workers_apart()
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
         register_module_module_registration_hook(self._wrapped)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
@@ -164,7 +166,7 @@ class Protected:
         return self._loop
 
     def _until(self, loader: Iterable[Any], until: int) -> Iterator[tuple[int, Any]]:
-        batches = self.reads(lambda: Batches(loader))
+        batches = self.reads(lambda: Batches(loader, self._device.device))
         for step in self.steps(until):
             yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
 
@@ -177,6 +179,7 @@ class Protected:
         if self._turn is not None:
             rng.restore(self._turn, self._device.device)
         self._last = until
+        self.other_loaders.loop_begins()
         for epoch in range(self.epoch, until):
             self._within, self._turn = epoch, rng.capture(self._device.device)
             yield epoch
@@ -184,23 +187,30 @@ class Protected:
         self._session.done()
 
     def _left_of_epoch(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
-        if self._within is None:
-            self._session.refuse(
-                ConfigError("run.batches(loader) needs `until`, or a loop over run.epochs(N) around it")
-            )
+        epoch = self._current_epoch()
         if self._batches is None or self._loader is not loader:
             self._loader = loader
-            self.reads(lambda: Batches(loader))
+            self.reads(lambda: Batches(loader, self._device.device)).counted_by_script = True
         batches = self._batches
         assert batches is not None
-        batches.begin(self._within)
+        batches.begin(epoch)
         self._begins()
         while (batch := self._session.guarded(batches.within)) is not END:
             for step in self._one():
                 yield step, self.note_batch(batch)
+        self._end_epoch(epoch)
+
+    def _current_epoch(self) -> int:
+        if self._within is None:
+            self._session.refuse(
+                ConfigError("run.batches(loader) needs `until`, or a loop over run.epochs(N) around it")
+            )
+        return self._within
+
+    def _end_epoch(self, epoch: int) -> None:
         if self._first:
-            self.say(f"epoch {self._within} has no batch left: of its loop's variables only run.memory is there")
-        if self._within + 1 < self._last:
+            self.say(f"epoch {epoch} has no batch left: of its loop's variables only run.memory is there")
+        if epoch + 1 < self._last:
             self._snapshots.fence()  # what follows may change the state
         else:
             self._snapshots.complete()
@@ -298,6 +308,7 @@ class Protected:
         """The loop goes on; later ones of the script go on from it."""
         self._session.done(over=False)
         self._at_first = dict(self.memory)
+        self.other_loaders.loop_begins()
         self.draw_on()
         self._told, self._generators = True, None
 
@@ -326,6 +337,8 @@ class Protected:
         if others := [name for name in next(self._overlooked, ()) if name not in state.outside.names]:
             self.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
             state.outside.names += others
+        if (line := differences.line()) and not (self._first and self.source in ("memory", "parity")):
+            self.say(line)
         state.outside.look()
         if keep:
             snapshots.fence()  # it is copied, unless nothing has changed since
@@ -373,6 +386,7 @@ class Protected:
         """What the loop remembers, and where it is in the data."""
         data = self._batches.state_dict() if self._batches is not None else self._position
         loop = {"told": self._told, "turn": self._turn, "inexact_since": self._inexact_since}
+        loop["worker_seeds"] = self.other_loaders.state_dict()
         loop["replaced"] = [name for name, first in self._at_first.items() if self.memory.get(name) is not first]
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
@@ -380,6 +394,7 @@ class Protected:
         """Undo state_dict()."""
         for name, kept in state["memory"].items():
             self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
+        self.other_loaders.load_state_dict(state.get("worker_seeds"))
         self._told, self._turn = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)

@@ -250,23 +250,6 @@ def test_ranks_shuffle_apart_or_alike_as_their_generators_are() -> None:
     assert first == alike != apart
 
 
-def test_another_loader_may_draw_from_the_same_generator_meanwhile() -> None:
-    """As evaluation does, which a resumed run has not done."""
-
-    def epochs(evaluations: int) -> list[Any]:
-        rng.seed(CPU, 1)
-        generator = seeded(5)
-        batches, found = Batches(DataLoader(Plain(), batch_size=SIZE, shuffle=True, generator=generator)), []
-        for _ in range(8):
-            found.append(next(batches))
-            for _ in range(evaluations):
-                torch.rand((), generator=generator)
-        assert evaluations or torch.equal(generator.get_state(), seeded(5).get_state())
-        return found
-
-    assert same(epochs(0), epochs(3))
-
-
 # ---- streams ----------------------------------------------------------------------------------------------
 
 

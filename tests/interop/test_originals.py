@@ -1,0 +1,49 @@
+"""A protected script ends with the weights of the script without Holdfast, also if it is killed on the way."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast.runtime.script.differences import HEADLINE
+
+FIXTURE = Path(__file__).parent / "fixtures" / "original_and_protected.py"
+LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
+
+
+@pytest.mark.slow("a job that imports the framework")
+@pytest.mark.parametrize(
+    ("loop", "ranks", "workers"),
+    [
+        ("accelerate", 1, 0),
+        ("lightning", 1, 0),
+        pytest.param("transformers", 1, 0, marks=LONG),
+        pytest.param("plain", 1, 2, marks=LONG),
+        pytest.param("accelerate", 2, 2, marks=LONG),
+        pytest.param("lightning", 1, 2, marks=LONG),
+        pytest.param("lightning", 2, 0, marks=LONG),
+        pytest.param("transformers", 2, 2, marks=LONG),
+    ],
+)
+def test_a_protected_run_with_kills_ends_as_the_original(loop, ranks, workers, tmp_path):
+    if loop != "plain" and importlib.util.find_spec(loop) is None:
+        pytest.skip(f"{loop} is not installed: make test-interop")
+    steps = (2, 6, 12) if loop == "plain" else (2, 4, 8)  # In the first epoch, as the second begins, and in the third.
+    faults = ";".join(f"rank={ranks - 1},step={step},at=commit,kind=kill" for step in steps)
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks), "--faults", faults]
+    command += ["--events", str(events := tmp_path / "events.jsonl"), str(FIXTURE), loop, str(workers), str(tmp_path)]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}
+    ended = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=600, env=environment)
+    output = ended.stdout + ended.stderr
+    assert ended.returncode == 0, output
+    for rank in range(ranks):
+        assert (tmp_path / f"protected-{rank}.json").read_text() == (tmp_path / f"original-{rank}.json").read_text()
+    assert [json.loads(line)["event"] for line in events.read_text().splitlines()].count("recovery") == 3, output
+    for unwanted in (HEADLINE, "not exact", "differs", "was not given", "set back to step"):
+        assert unwanted not in output, output
