@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from holdfast.proto import exits
-from holdfast.proto.errors import HoldfastError
+from holdfast.proto.errors import Effect, HoldfastError
 
 CUT_SHORT: Final = "the file looks like an incomplete download or copy: fetch it again, or `holdfast ckpt repair` it"
 """Advice for a file that begins correctly and ends too early."""
@@ -25,6 +25,8 @@ CUT_SHORT: Final = "the file looks like an incomplete download or copy: fetch it
 
 class CheckpointError(HoldfastError):
     """Base: something about a checkpoint on disk."""
+
+    effect: ClassVar[Effect] = "none"
 
 
 class UsageError(CheckpointError):

@@ -76,3 +76,18 @@ def test_a_new_half_is_in_the_state_empty():
     with pytest.raises(errors.SnapshotIncomplete, match="EMPTY") as caught:
         half.table()
     assert (caught.value.effect, caught.value.handled_by) == ("none", "ckpt")
+
+
+def test_a_placement_takes_an_alignment_and_names_its_encoders():
+    from holdfast.ckpt.memory.placement import HostInfo, Redundancy, SlotInfo, place
+
+    hosts = [HostInfo(host, str(host)) for host in range(2)]
+    placement = place([SlotInfo(0, 0, 100), SlotInfo(1, 1, 100)], hosts, Redundancy(1, 1), 1, align=10)
+    assert placement.chunk == 100
+    assert {stripe.data[0].slot: placement.encoder(stripe.number) for stripe in placement.stripes} == {0: 1, 1: 0}
+
+
+def test_a_checkpoint_error_had_no_effect(tmp_path):
+    with pytest.raises(errors.HoldfastError) as caught:
+        load(tmp_path / "absent")
+    assert (caught.value.effect, errors.PeerLost("gone").effect) == ("none", "unknown")

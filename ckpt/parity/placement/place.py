@@ -55,6 +55,7 @@ def place(
     redundancy: Redundancy,
     number: int,
     *,
+    align: int = ALIGN_BYTES,
     strict: bool = False,
     stages: Mapping[int, int] | None = None,
 ) -> Placement:
@@ -66,14 +67,16 @@ def place(
     ordered = tuple(sorted(slots, key=lambda slot: slot.slot))
     machines = tuple(sorted(hosts, key=lambda host: host.host))
     _check(ordered, machines, number)
+    if align < 1:
+        raise ConfigError(f"placement with align {align}: chunks are multiples of at least 1 byte")
     k, m = redundancy.k, redundancy.m
     if redundancy == NONE or not ordered:
-        return Placement(number, k, m, ALIGN_BYTES, (), ordered, machines, ())
+        return Placement(number, k, m, align, (), ordered, machines, ())
     beside = stages_beside(ordered, stages or {})
     longest = max(slot.nbytes for slot in ordered)
-    groups, chunk = _grouped(ordered, machines, redundancy, beside, longest)
+    groups, chunk = _grouped(ordered, machines, redundancy, beside, longest, align)
     if any(beside.values()) and k > 1:  # a mirror costs the same whoever keeps it
-        plain, coarse = _grouped(ordered, machines, redundancy, {}, longest)
+        plain, coarse = _grouped(ordered, machines, redundancy, {}, longest, align)
         if _parity_bytes(groups, chunk) > _parity_bytes(plain, coarse):
             groups, chunk = plain, coarse
     load: Counter[int] = Counter()
@@ -85,7 +88,7 @@ def place(
     if strict and weak:
         raise ConfigError(weak[0])
     # Images of less than k pages fill no stripe whatever one does, and cost nothing.
-    narrow = _narrow(rows, machines, redundancy) if chunk > ALIGN_BYTES else []
+    narrow = _narrow(rows, machines, redundancy) if chunk > align else []
     close = _close(rows, beside) if redundancy.k == 1 else []
     return Placement(number, k, m, chunk, stripes, ordered, machines, (*weak, *narrow, *close))
 
@@ -96,10 +99,11 @@ def _grouped(
     redundancy: Redundancy,
     beside: Beside,
     longest: int,
+    align: int,
 ) -> tuple[list[HostGroup], int]:
     """Groups, and the chunk size that wastes about least over them."""
     groups = [group for part in parts(slots, hosts, redundancy, beside) for group in part]
-    return groups, _chunk_bytes(groups, longest)
+    return groups, _chunk_bytes(groups, longest, align)
 
 
 def _parity_bytes(groups: Sequence[HostGroup], chunk: int) -> int:
@@ -107,12 +111,12 @@ def _parity_bytes(groups: Sequence[HostGroup], chunk: int) -> int:
     return groups[0].m * chunk * sum(group.shape(chunk)[0] for group in groups)
 
 
-def _chunk_bytes(groups: Sequence[HostGroup], longest: int) -> int:
+def _chunk_bytes(groups: Sequence[HostGroup], longest: int, align: int) -> int:
     """The largest chunk that wastes about least: more, smaller chunks fit unequal images better but round up more."""
     k = groups[0].k
     costs = {}
     for q in range(1, max(4, -(-_CUTS_LEAST // k)) + 1):
-        chunk = max(ALIGN_BYTES, -(-longest // (k * q * ALIGN_BYTES)) * ALIGN_BYTES)
+        chunk = max(align, -(-longest // (k * q * align)) * align)
         costs[chunk] = _parity_bytes(groups, chunk)
     least = min(costs.values())
     return max(chunk for chunk, cost in costs.items() if cost <= 1.01 * least)

@@ -170,6 +170,10 @@ class Placement:
     warnings: tuple[str, ...]
     """What the operator should know before the first failure, a line each."""
 
+    def encoder(self, stripe: int) -> int:
+        """The host that keeps the first parity chunk of a stripe."""
+        return self.stripes[stripe].parity[0]
+
     def parity_on(self, host: int) -> tuple[tuple[int, int], ...]:
         """(stripe, index) of each parity chunk that `host` keeps."""
         return tuple(
