@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from ..universal.errors import UsageError
-from ..universal.tools.adopt import adopt, default_home
+from ..universal.tools.adopt import adopt, covered_files, default_home
 from .arguments import Parser
 from .console import Console, human
 from .source import open_path, resolve
+from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt adopt checkpoints/global_step100
@@ -45,11 +46,14 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "bytes_read": total if arguments.digest else 0,
         "digests": arguments.digest,
         "dry_run": arguments.dry_run,
+        "files": covered_files(checkpoint),
+        "unchecked": as_json(checkpoint.skipped),
     }
+    uncovered = as_lines(checkpoint.skipped, "not covered")
     what = f"{checkpoint.format}, {len(checkpoint.states)} tensors in {pieces} pieces"
     how = f"{human(total)} digested" if arguments.digest else "no digests: --digest adds them"
     if arguments.dry_run:
-        console.result(value, [f"would write {home}: {what}, {how}"])
+        console.result(value, [*uncovered, f"would write {home}: {what}, {how}"])
         return 0
     reached = 0
 
@@ -59,5 +63,5 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
     with console.progress("adopt", total if arguments.digest else 0, lambda: reached):
         adopt(checkpoint, home, digests=arguments.digest, jobs=arguments.jobs, progress=progress)
-    console.result(value, [f"{home}: {what}, {how}"])
+    console.result(value, [*uncovered, f"{home}: {what}, {how}"])
     return 0

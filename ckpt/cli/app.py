@@ -21,6 +21,7 @@ from ..universal.causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
 from .arguments import Parser, make_parser, parse_paths
 from .console import Console
+from .effects import refuse_ignored
 
 VERBS: Final[Mapping[str, tuple[str, str]]] = {
     "inspect": ("inspect", "what is in a checkpoint: headers only"),
@@ -103,6 +104,7 @@ def _run(verb: str, argv: list[str]) -> int:
         parser: Parser = make_parser(verb, about, examples if isinstance(examples, str) else examples[verb])
         module.add(parser)
         arguments = parser.parse_args(argv)
+    refuse_ignored(parser, verb, argv, arguments)
     sources = parse_paths(arguments)
     console = Console(json=arguments.json, verb=verb, progress=not arguments.no_progress)
     with naming_causes(sources):

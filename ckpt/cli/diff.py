@@ -4,7 +4,8 @@
                    ├─▶ per tensor and state: bits, ulps, max |a - b|, cosine ─▶ table, worst first
     B ─────────────┘
 
-With --ulp or --abs a tensor within that distance counts as equal. Metadata is compared unless told otherwise.
+With --ulp or --abs a tensor within that distance counts as equal. Metadata and the files beside the tensors are
+compared unless told otherwise. Every file that is not compared is named.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from dataclasses import asdict
 from typing import Final
 
 from ..universal.errors import UsageError
-from ..universal.read import Reader
-from ..universal.tools.diff import TensorDiff, compare, details
-from ..universal.view import is_optimizer
+from ..universal.file_kinds import kinds_of
+from ..universal.model import Checkpoint
+from ..universal.tools.diff import TensorDiff, compare, details, file_differences
 from .arguments import Parser, add_layout
 from .console import Console, table
-from .source import open_path, open_reader
+from .source import open_reader
+from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt diff run/step-00000100 run/step-00000200
@@ -36,8 +38,8 @@ def add(parser: Parser) -> None:
     parser.add_argument("b", help="another")
     parser.add_argument("--ulp", type=int, default=0, metavar="N", help="equal if at most this many floats apart")
     parser.add_argument("--abs", type=float, default=0.0, metavar="X", help="equal if at most this far apart")
-    parser.add_argument("--weights-only", action="store_true", help="leave out optimizer states")
-    parser.add_argument("--tensors-only", action="store_true", help="do not compare ties, groups, steps, metadata")
+    parser.add_argument("--weights-only", action="store_true", help="compare only weights, buffers and ties")
+    parser.add_argument("--tensors-only", action="store_true", help="do not compare ties, groups, metadata or files")
     parser.add_argument("--common", action="store_true", help="leave out what only one of them has")
     parser.add_argument("--all", action="store_true", help="list equal tensors too")
     parser.add_argument("--no-verify", action="store_true", help="do not check the digests of what is read")
@@ -47,16 +49,19 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.ulp < 0 or not arguments.abs >= 0:
         raise UsageError("a tolerance below zero")
-    with open_reader(arguments, arguments.a) as a, Reader(open_path(arguments.b), verify=not arguments.no_verify) as b:
+    unmapped = argparse.Namespace(no_verify=arguments.no_verify)
+    with open_reader(arguments, arguments.a) as a, open_reader(unmapped, arguments.b) as b:
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
         with console.progress("diff", total, lambda: a.bytes_wanted + b.bytes_wanted):
-            found = compare(a, b, jobs=arguments.jobs)
-        if arguments.weights_only:
-            states = {key: t for r in (a, b) for key, t in r.checkpoint.states.items()}
-            found = [d for d in found if d.key not in states or not is_optimizer(states[d.key])]
+            found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)
         if arguments.common:
             found = [d for d in found if not d.kind.startswith("only_")]
-        other = [] if arguments.tensors_only else list(details(a.checkpoint, b.checkpoint))
+        other = []
+        if not arguments.tensors_only:
+            other += details(a.checkpoint, b.checkpoint, weights_only=arguments.weights_only)
+        if not (arguments.tensors_only or arguments.weights_only):
+            other += file_differences(a, b, common=arguments.common)
+        unchecked = _unchecked(a.checkpoint, b.checkpoint, arguments)
     unequal = [d for d in found if not accepted(d, arguments)]
     same = not unequal and not other
     value = {
@@ -66,9 +71,24 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "counts": dict(Counter(d.kind for d in found)),
         "tensors": [asdict(d) for d in (found if arguments.all else unequal)],
         "other": other,
+        "unchecked": as_json(unchecked),
     }
-    console.result(value, _lines(found, found if arguments.all else unequal, other, same=same))
+    *lines, verdict = _lines(found, found if arguments.all else unequal, other, same=same)
+    console.result(value, [*lines, *as_lines(unchecked), verdict])
     return 0 if same else 1
+
+
+def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:
+    """The files of either checkpoint that were not compared, each with the reason."""
+    found = {**a.skipped, **b.skipped}
+    if arguments.tensors_only or arguments.weights_only:
+        option = "--tensors-only" if arguments.tensors_only else "--weights-only"
+        unread = [name for name in (*a.parsed, *b.parsed) if name.endswith("config.json")]
+        if arguments.weights_only:
+            unread += [name for name, kind in kinds_of([*a.parsed, *b.parsed]).items() if kind == "optimizer"]
+        return found | dict.fromkeys([*a.opaque, *b.opaque, *unread], f"left out by {option}")
+    lone = a.opaque.keys() ^ b.opaque.keys() if arguments.common else ()
+    return found | dict.fromkeys(lone, "only one of them has it")
 
 
 def accepted(diff: TensorDiff, arguments: argparse.Namespace) -> bool:

@@ -10,21 +10,26 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from ..universal.account import Keeps, left_out
+from ..universal.account import Keeps, framework_of, keeps_of, left_out, some
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.tools import weights as kernels
-from ..universal.tools.merge import INT_POLICIES, MERGE_BYTES, Merged, lora_note, same_identity
+from ..universal.tools.adapters import lora_note
+from ..universal.tools.merge import INT_POLICIES, MERGE_BYTES, Merged, same_identity
+from ..universal.tools.merge_base import differing_settings
+from ..universal.tools.metrics import available, metric_of, step_of
 from ..universal.tools.plan import Wanted
+from ..universal.view import is_optimizer
 from . import transfer
 from .arguments import Parser, add_layout, add_writing, floats
 from .console import Console
 from .source import open_reader
+from .targets import note_own_format, target_spec
 
 EXAMPLES: Final = """\
   holdfast ckpt merge run/step-00000100 run/step-00000200 run/step-00000300 --out soup
@@ -33,6 +38,7 @@ EXAMPLES: Final = """\
   holdfast ckpt merge run/step-* --out soup --weights last-k --k 3 --to hf
   holdfast ckpt merge a b c --out soup --weights loss-exp --penalty 2 --values 1.91,1.87,1.85
   holdfast ckpt merge a b c --out soup --weights loss-power --metric trainer.loss
+  holdfast ckpt merge out/checkpoint-* --out adapter --to source --weights loss-exp --metric eval_loss
 
 weights, all scaled to sum 1 (a: --penalty; 0 is uniform):
   uniform       1                                    explicit     --values
@@ -42,17 +48,13 @@ weights, all scaled to sum 1 (a: --penalty; 0 is uniform):
   score-power   score^a"""
 
 
-AVERAGED: Final = Keeps(values=False, texts=False, rest=False)
-"""What a merge can take from its sources."""
-
-
 def add(parser: Parser) -> None:
     parser.add_argument("sources", nargs="+", help="two or more checkpoints of one model, of any formats")
     parser.add_argument("--out", required=True, metavar="TARGET", help="what to make; must not be there yet")
-    parser.add_argument("--to", default="holdfast", metavar="TARGET", help="format, as in convert")
+    parser.add_argument("--to", default="holdfast", metavar="TARGET", help="as in convert; source: the same framework")
     parser.add_argument("--weights", choices=kernels.MODES, default="uniform", help="how much each counts")
     parser.add_argument("--values", type=floats, metavar="X,Y,..", help="weights, losses, steps or scores, in order")
-    parser.add_argument("--metric", default="", metavar="KEY", help="where losses or scores are in the metadata")
+    parser.add_argument("--metric", default="", metavar="KEY", help="the recorded loss or score, such as eval_loss")
     parser.add_argument("--penalty", type=float, default=1.0, metavar="A", help="of the metric kernels (1)")
     parser.add_argument("--beta", type=float, default=0.9, help="of ema (0.9)")
     parser.add_argument("--k", type=int, default=0, help="of last-k")
@@ -91,26 +93,55 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
                 about=about,
             )
         )
-        _notes(merged, readers, arguments, console)
+        spec = target_spec(arguments.to, readers[merged.base].checkpoint)
+        _refuse_idle_options(merged.checkpoint, spec, arguments)
+        for note in _notes(merged, weights, arguments):
+            console.note(note)
+        note_own_format(merged.checkpoint, spec, console)
         parents = tuple(r.checkpoint.id for r in readers if r.checkpoint.id)
         wanted = Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop")
         read = sum(_read_bytes(merged, reader) for reader in readers)
-        out = Path(arguments.out)
-        job = transfer.Transfer(target=out, spec=arguments.to, wanted=wanted, parents=parents, bytes_read=read)
+        job = transfer.Transfer(target=Path(arguments.out), spec=spec, wanted=wanted, parents=parents, bytes_read=read)
         return transfer.run(merged, job, arguments, console)
 
 
-def _notes(merged: Merged, readers: Sequence[Reader], arguments: argparse.Namespace, console: Console) -> None:
-    note = lora_note(merged.checkpoint)
-    if note:
-        console.note(note)
+def _refuse_idle_options(merged: Checkpoint, spec: str, arguments: argparse.Namespace) -> None:
+    """--moments average and --masters need such states in the sources, and room for them in the target."""
+    keeps, tensors = keeps_of(spec.partition(":")[0]), merged.states.values()
+    if arguments.moments == "average" and not (merged.groups or any(map(is_optimizer, tensors))):
+        raise UsageError("--moments average has no effect: the checkpoints have no optimizer states")
+    if arguments.moments == "average" and not keeps.optimizer:
+        raise UsageError(f"--moments average has no effect with --to {spec}, which holds no optimizer")
+    if arguments.masters and not any(tensor.state == "fp32" for tensor in tensors):
+        raise UsageError("--masters has no effect: the checkpoints have no float32 master copies")
+    if arguments.masters and not (keeps.masters or "masters=true" in spec):
+        raise UsageError(
+            f"--masters has no effect with --to {spec}, which holds no master copies",
+            next="add the target's option masters=true to write them as the weights",
+        )
+
+
+def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespace) -> Iterator[str]:
+    every, base = [reader.checkpoint for reader in merged.sources], arguments.sources[merged.base]
+    if arguments.weights != "uniform":
+        yield "weights: " + ", ".join(f"{path} {w:.6g}" for path, w in zip(arguments.sources, weights, strict=True))
+    if note := lora_note(merged.checkpoint):
+        yield note
     if arguments.moments == "average":
-        console.note("averaged moments are a starting point, not the state of any optimizer")
-    elif any(reader.checkpoint.groups for reader in readers):
-        console.note("optimizer states are left out (--moments average keeps an average)")
-    lines = (line for reader in readers for line in left_out(reader.checkpoint, AVERAGED))
-    for line in dict.fromkeys(lines):
-        console.note(line)
+        yield "averaged moments are a starting point, not the state of any optimizer"
+    elif any(one.groups or any(map(is_optimizer, one.states.values())) for one in every):
+        yield "optimizer states are left out (--moments average keeps an average)"
+    if framework_of(merged.checkpoint) or merged.checkpoint.opaque:
+        yield f"everything but the averaged tensors is taken from {base}"
+    if differing := [*differing_settings(every), *merged.differing_files]:
+        yield f"the checkpoints differ in {some(differing)}; {base} decides"
+    if framework_of(merged.checkpoint):
+        files = sorted({name for one in every for name in one.opaque} - merged.checkpoint.opaque.keys())
+        if arguments.moments == "drop":
+            yield f"scheduler, RNG and loop state are left out{': ' + some(files) if files else ''}"
+        return
+    rest = Keeps(values=False, texts=False, rest=False, files=frozenset(["companion"]))
+    yield from dict.fromkeys(line for one in every for line in left_out(one, rest))
 
 
 def _read_bytes(merged: Merged, reader: Reader) -> int:
@@ -152,23 +183,7 @@ def _values(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint], wh
             value = step_of(checkpoint)
         if value is None:
             place = f"at {arguments.metric} " if arguments.metric else ""
-            raise UsageError(f"no {what} {place}in the metadata: give --values or --metric", checkpoint=path)
+            message = f"no {what} {place}in the metadata: give --values or --metric"
+            raise UsageError(message, checkpoint=path, next=available(checkpoint))
         found.append(value)
     return found
-
-
-def metric_of(checkpoint: Checkpoint, key: str) -> float | None:
-    """A number in the metadata, by its dotted place."""
-    value: Any = checkpoint.metadata
-    for part in key.split("."):
-        value = value.get(part) if isinstance(value, dict) else None
-    return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
-
-
-def step_of(checkpoint: Checkpoint) -> float | None:
-    """The step of a checkpoint: the trainer's, else the optimizer's."""
-    for key in ("trainer.step", "trainer.global_step", "trainer.global_steps"):
-        value = metric_of(checkpoint, key)
-        if value is not None:
-            return value
-    return float(max(checkpoint.steps.values())) if checkpoint.steps else None

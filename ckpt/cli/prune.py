@@ -9,36 +9,39 @@ A checkpoint that is removed becomes unreadable in one rename before its first f
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from ..universal.errors import CheckpointError, UsageError
-from ..universal.latest import POINTER, Candidate, committed, plan_prune, prune, read_latest
-from ..universal.model import Checkpoint, TensorState
-from ..universal.open import open_checkpoint
-from ..universal.read import Reader
+from ..universal.disk import Disk
+from ..universal.errors import UsageError
+from ..universal.latest import Candidate, committed, plan_prune, prune
+from ..universal.tools.adopt import default_home
+from ..universal.tools.metrics import available, metric_of
 from ..universal.tools.plan import Wanted
-from ..universal.view import View, is_optimizer
+from ..universal.tools.pruning import DROPS, holds, pruned
+from ..universal.view import View
 from . import transfer
 from .arguments import Parser, add_layout, add_writing
 from .console import Console, human
-from .merge import metric_of, step_of
+from .runs import SavedCheckpoint, list_run
 from .source import open_reader
+from .targets import note_own_format, target_spec
 
 EXAMPLES: Final = """\
   holdfast ckpt prune run/step-00000100 small
   holdfast ckpt prune checkpoints/global_step100 weights --drop optimizer,masters,rng
+  holdfast ckpt prune last.ckpt small.ckpt --to source --drop optimizer,scheduler,training
   holdfast ckpt prune run --keep-last 3 --dry-run
   holdfast ckpt prune run --keep-last 2 --keep-best 3 --metric trainer.loss --best min"""
-DROPS: Final = ("optimizer", "masters", "rng")
 
 
 def add(parser: Parser) -> None:
     parser.add_argument("source", help="a checkpoint; or a run's folder, with --keep-last")
     parser.add_argument("target", nargs="?", help="the smaller checkpoint to make")
-    parser.add_argument("--drop", default="optimizer", metavar="A,B", help="optimizer, masters, rng (optimizer)")
+    parser.add_argument("--drop", default="optimizer", metavar="A,B", help=f"{', '.join(DROPS)} (optimizer)")
+    parser.add_argument("--to", default="holdfast", metavar="TARGET", help="as in convert; source: the same framework")
     parser.add_argument("--keep-last", type=int, metavar="N", help="remove all but the newest N of a run")
     parser.add_argument("--keep-best", type=int, default=0, metavar="N", help="and the best N, by --metric")
     parser.add_argument("--metric", default="", metavar="KEY", help="a number in the metadata, like trainer.loss")
@@ -57,36 +60,22 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     drops = arguments.drop.split(",")
     if not set(drops) <= set(DROPS):
         raise UsageError("not something to drop", drop=arguments.drop, known=list(DROPS))
-    with open_reader(arguments, arguments.source) as reader, Pruned(reader, drops) as pruned:
-        job = transfer.Transfer(target=Path(arguments.target), wanted=Wanted(weights_only=True))
-        return transfer.run(pruned, job, arguments, console)
-
-
-class Pruned(View):
-    """A checkpoint without some of its states."""
-
-    def __init__(self, reader: Reader, drops: Sequence[str]) -> None:
+    with open_reader(arguments, arguments.source, model_names=arguments.to not in (transfer.OURS, "source")) as reader:
         source = reader.checkpoint
-        states = {key: t for key, t in source.states.items() if not _dropped(t, drops, source)}
-        names = {name for name, _ in states}
-        kept = dict(source.completeness)
-        groups, steps = source.groups, source.steps
-        if "optimizer" in drops:
-            groups, steps = (), {}
-            kept["optimizer"] = "absent"
-        if "rng" in drops:
-            kept["rng"] = "absent"
-        aliases = {alias: owner for alias, owner in source.aliases.items() if owner in names}
-        found = replace(source, states=states, aliases=aliases, groups=groups, steps=steps, completeness=kept)
-        super().__init__(found, [reader])
-
-
-def _dropped(tensor: TensorState, drops: Sequence[str], checkpoint: Checkpoint) -> bool:
-    if tensor.state == "rng":
-        return "rng" in drops
-    if tensor.state == "fp32":  # where it is the only value, it is the weight
-        return "masters" in drops and (tensor.name, "weight") in checkpoint.states
-    return is_optimizer(tensor) and "optimizer" in drops
+        absent = [kind for kind in drops if not holds(source, kind)]
+        if absent == drops:
+            raise UsageError(
+                f"--drop {arguments.drop} has no effect: the checkpoint has no such state",
+                next="`holdfast ckpt inspect` lists what it has; `holdfast ckpt convert` copies it",
+            )
+        if absent:
+            console.note(f"there is nothing to drop for {', '.join(absent)}")
+        spec = target_spec(arguments.to, source)
+        note_own_format(source, spec, console)
+        with View(pruned(source, drops), [reader]) as view:
+            wanted = Wanted(weights_only=spec == transfer.OURS)
+            job = transfer.Transfer(target=Path(arguments.target), spec=spec, wanted=wanted)
+            return transfer.run(view, job, arguments, console)
 
 
 # ---- a run's folder -----------------------------------------------------------------------------------------
@@ -100,32 +89,52 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
         raise UsageError("the newest checkpoint always stays: --keep-last 1 or more", keep_last=arguments.keep_last)
     if arguments.keep_best and not arguments.metric:
         raise UsageError("--keep-best needs a --metric")
-    found, sizes = [], {}
-    for path in sorted(folder.iterdir()):
-        if path.name.startswith(".") or path.is_symlink() or not path.is_dir() or not committed(path):
-            continue
-        try:
-            checkpoint = open_checkpoint(path)
-        except CheckpointError as error:
-            console.note(f"{path.name} stays: it cannot be opened ({error.message})")
-            continue
-        step = step_of(checkpoint)
-        if step is None:
-            console.note(f"{path.name} stays: it does not say its step")
-            continue
-        sizes[path.name] = sum(facts.nbytes for facts in checkpoint.files.values())
-        metric = metric_of(checkpoint, arguments.metric) if arguments.metric else None
-        found.append(Candidate(path.name, int(step), metric))
-    protected = {read_latest(folder).name} if (folder / POINTER).is_file() else set()
-    names = plan_prune(
-        found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best, protected=protected
-    )
+    listing = list_run(folder)
+    for name, reason in listing.untouched.items():
+        console.note(f"{name} stays: {reason}")
+    if not listing.series and not listing.untouched:
+        console.note(f"there are no checkpoints directly in {folder}")
+    unwanted = [name for series in listing.series for name in _unwanted(series, arguments, console)]
+    for name in filter(listing.protected.__contains__, unwanted):
+        console.note(f"{name} stays: it is named by {listing.protected[name]}")
+    names = [name for name in unwanted if name not in listing.protected]
+    sizes = {name: _size(folder / name) for name in names}
     if not arguments.dry_run:
-        prune(folder, names)
-    freed = sum(sizes[name] for name in names)
-    kept = [one.name for one in found if one.name not in names]
+        manifests = [home.name for name in names if committed(home := default_home(folder / name))]
+        prune(folder, [*manifests, *names], _FilesAndFolders())
+    freed = sum(sizes.values())
+    kept = [one.name for series in listing.series for one in series if one.name not in names]
     value = {"path": str(folder), "removed": names, "kept": kept, "bytes": freed, "dry_run": arguments.dry_run}
     word = "would remove" if arguments.dry_run else "removed"
     lines = [f"{word} {name} ({human(sizes[name])})" for name in names]
-    console.result(value, [*lines, f"{folder}: {word} {len(names)}, {human(freed)}; {len(kept)} stay"])
+    summary = f"{folder}: {word} {len(names)}, {human(freed)}; {len(kept) + len(listing.untouched)} stay"
+    console.result({**value, "untouched": list(listing.untouched)}, [*lines, summary])
     return 0
+
+
+def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, console: Console) -> list[str]:
+    """The checkpoints of one series that are neither among the newest nor among the best."""
+    key = arguments.metric
+    found = [Candidate(one.name, one.step, metric_of(one.checkpoint, key) if key else None) for one in series]
+    unrated = [one.name for one in found if key and one.metric is None]
+    if len(unrated) == len(found) > arguments.keep_last:
+        message = f"--keep-best has no effect: no checkpoint records {key}; nothing was removed"
+        raise UsageError(message, checkpoint=series[-1].name, next=available(series[-1].checkpoint))
+    if unrated:
+        console.note(f"without {key}, and so not among the best: {', '.join(unrated)}")
+    return plan_prune(found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best)
+
+
+def _size(path: Path) -> int:
+    files = [Path(folder, name) for folder, _, names in os.walk(path) for name in names] if path.is_dir() else [path]
+    return sum(file.lstat().st_size for file in files)
+
+
+class _FilesAndFolders(Disk):
+    """Lightning's checkpoints are single files."""
+
+    def remove_tree(self, path: Path) -> None:
+        if path.is_dir():
+            super().remove_tree(path)
+        else:
+            self.unlink(path)

@@ -4,7 +4,8 @@
     --sample p quick, and about that share of the chunks           1  bytes or structure are wrong
     --full     every byte against its digest                       3  only: something is missing
 
-Repairs nothing. Invariant: with digests, --full finds every changed byte; without them it says so.
+Repairs nothing. Invariant: with digests, --full finds every changed byte; without them it says so. Every
+file that was not checked is named.
 """
 
 from __future__ import annotations
@@ -21,14 +22,16 @@ from typing import Any, Final
 from ..universal.account import notes_of
 from ..universal.chunks import digest, stored_offsets
 from ..universal.errors import CheckpointError
+from ..universal.file_kinds import NO_LOSS
 from ..universal.files import Files
 from ..universal.model import Checkpoint, Slab, TensorState
 from ..universal.open import open_checkpoint
-from ..universal.tools.verify import FileFault, digested, stored_bytes
+from ..universal.tools.verify import FileFault, digested, stored_bytes, unchecked_files
 from ..universal.tools.verify import verify as verify_checkpoint
 from .arguments import Parser, share
 from .console import Console, human
-from .source import open_path, resolve
+from .source import open_reader, resolve
+from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt verify run/step-00000100
@@ -49,22 +52,39 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     path, ours = resolve(arguments.path)
     mode = "quick" if arguments.quick else "sample" if arguments.sample else "full"
-    target: Checkpoint | Path = path if ours else open_path(path)
+    target: Checkpoint | Path = path if ours else _with_all_files(arguments)
     found, read, proven = _verify(target, mode, arguments, console)
     if mode != "quick" and not proven and not found:
         console.note("no digests: only the structure was verified; `holdfast ckpt adopt --digest` adds them")
     for note in notes_of(target) if isinstance(target, Checkpoint) else ():
         console.note(note)
+    unchecked = _unchecked(target, arguments)
+    covered = all(reason in NO_LOSS for reason in unchecked.values())
     value = {
         "path": str(path),
         "mode": mode,
         "ok": not found,
-        "proven": proven and mode == "full" and not found,
+        "proven": proven and covered and mode == "full" and not found,
         "bytes": read,
         "findings": [_as_json(finding) for finding in found],
+        "unchecked": as_json(unchecked),
     }
-    console.result(value, _lines(path, mode, found, read, proven=proven))
+    *lines, verdict = _lines(path, mode, found, read, proven=proven)
+    caveat = "" if covered or found else "; some files were not checked"
+    console.result(value, [*lines, *as_lines(unchecked), verdict + caveat])
     return code_of(found)
+
+
+def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
+    with open_reader(arguments, arguments.path) as reader:
+        return reader.checkpoint
+
+
+def _unchecked(target: Checkpoint | Path, arguments: argparse.Namespace) -> dict[str, str]:
+    try:
+        return unchecked_files(target if isinstance(target, Checkpoint) else _with_all_files(arguments))
+    except CheckpointError:  # a checkpoint that does not open has findings
+        return {}
 
 
 def _verify(

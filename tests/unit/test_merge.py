@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from holdfast.ckpt.universal.errors import CheckpointError, IncompleteError, LossyError, MappingError, UsageError
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools import weights
-from holdfast.ckpt.universal.tools.merge import MERGE_BYTES, Merged, lora_note
+from holdfast.ckpt.universal.tools.adapters import lora_note
+from holdfast.ckpt.universal.tools.merge import MERGE_BYTES, Merged
 from holdfast.ckpt.universal.write.writer import Details
 
 _spec = importlib.util.spec_from_file_location("model_helpers", Path(__file__).parents[1] / "helpers" / "models.py")

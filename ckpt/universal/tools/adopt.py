@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING
 
 from ...threads import threads
 from ..chunks import chunk_bytes_for, digest
-from ..disk import explained, refuse_existing
+from ..disk import explained, local_path, refuse_existing
 from ..errors import CorruptError
 from ..files import Files, probe
 from ..geometry import validate
+from ..inventory import fates
 from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Slab
@@ -48,9 +49,12 @@ def adopt(
 ) -> Checkpoint:
     """Write a manifest over the files of a checkpoint that some reader has opened."""
     root = Path(os.path.abspath(checkpoint.root))
-    target = Path(os.path.abspath(home)) if home is not None else default_home(root)
+    target = Path(os.path.abspath(local_path(home))) if home is not None else default_home(root)
     refuse_existing(target)
     validate(checkpoint)
+    source = checkpoint.metadata.get("source")
+    for file, reason in source.get("damaged", {}).items() if isinstance(source, dict) else ():
+        raise CorruptError(f"a damaged file cannot be adopted: {reason}", file=file, next="restore or remove it")
     if checkpoint.copies:  # which a manifest does not list
         from ..copies import agree
         from ..read import Reader
@@ -81,11 +85,16 @@ def adopt(
     return adopted
 
 
+def covered_files(checkpoint: Checkpoint) -> list[str]:
+    """The files that the manifest lists: all that belong to the checkpoint and can be read."""
+    return [file for file, fate in fates(checkpoint).items() if fate != "left out"]
+
+
 def _facts(checkpoint: Checkpoint, files: Files) -> dict[str, FileFacts]:
     """Sizes and probes of all files; a slab beyond its file is refused."""
     held = checkpoint.by_file()
     facts: dict[str, FileFacts] = {}
-    for path in sorted(held.keys() | {span.file for span in checkpoint.opaque.values()}):
+    for path in covered_files(checkpoint):
         size = files.size(path)
         for tensor, slab in held.get(path, []):
             if slab.span.stop > size:

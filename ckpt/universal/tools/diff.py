@@ -22,11 +22,13 @@ from typing import Any, Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
+from ..account import is_private
 from ..convert import FLOATS, NUMPY, convert
 from ..model import Checkpoint, TensorState
 from ..read import Reader
-from ..view import blocks
+from ..view import blocks, is_optimizer
 
+Tensors = dict[tuple[str, str], TensorState]
 Array = np.ndarray[Any, Any]
 COMPARE_BYTES: Final = 1 << 20
 """Compared at once: the float64 copies that it takes stay in the cache."""
@@ -58,16 +60,38 @@ class TensorDiff:
         return self.name, self.state
 
 
-def compare(a: Reader, b: Reader, *, jobs: int = 1) -> list[TensorDiff]:
-    """All tensors of both, sorted by name. A name that only one of them ties is compared as its owner."""
+def compare(a: Reader, b: Reader, *, jobs: int = 1, weights_only: bool = False) -> list[TensorDiff]:
+    """All tensors of both, sorted by name. A name that only one of them ties is compared as its owner.
+
+    `weights_only` leaves out optimizer states, tensors of no parameter, and master copies that only one of them has.
+    """
     shared = a.checkpoint.aliases.items() & b.checkpoint.aliases.items()
     one, other = (states_of(reader.checkpoint, skip={alias for alias, _ in shared}) for reader in (a, b))
+    one, other = _values_paired(one, other), _values_paired(other, one)
     keys = sorted(one.keys() | other.keys())
+    if weights_only:
+        tensors = one | other
+        keys = [key for key in keys if not (is_optimizer(tensors[key]) or is_private(tensors[key]))]
+        lone = one.keys() ^ other.keys()
+        keys = [key for key in keys if not (key in lone and key[1] == "fp32" and (key[0], "weight") in tensors)]
     with ThreadPoolExecutor(jobs, thread_name_prefix="checkpoint-diff") as pool:
         return list(pool.map(lambda key: _compare(a, b, one.get(key), other.get(key), key), keys))
 
 
-def states_of(checkpoint: Checkpoint, skip: Collection[str]) -> dict[tuple[str, str], TensorState]:
+def _values_paired(own: Tensors, other: Tensors) -> Tensors:
+    """List a buffer, or a master copy that is a parameter's only value, as "weight" where the other format does."""
+    found = dict(own)
+    for name, state in own:
+        if (
+            state in ("buffer", "fp32")
+            and (name, "weight") in other
+            and not ((name, state) in other or (name, "weight") in found)
+        ):
+            found[name, "weight"] = found.pop((name, state))
+    return found
+
+
+def states_of(checkpoint: Checkpoint, skip: Collection[str]) -> Tensors:
     """Tensors by the names that a model would ask for: aliases too, but for those to skip."""
     found = dict(checkpoint.states)
     for alias, owner in checkpoint.aliases.items():
@@ -193,16 +217,36 @@ def _apart(x: Array, y: Array) -> int:
     return int((high - low).max(initial=0))
 
 
-def details(a: Checkpoint, b: Checkpoint) -> Iterator[str]:
-    """What differs besides tensors, a line each: ties, groups, steps, metadata."""
-    for topic, one, other in (("tied", a.aliases, b.aliases), ("step", a.steps, b.steps)):
+def details(a: Checkpoint, b: Checkpoint, *, weights_only: bool = False) -> Iterator[str]:
+    """What differs besides tensors and files, a line each: ties and, unless `weights_only`, steps, groups, metadata."""
+    for topic, one, other in [("tied", a.aliases, b.aliases), *([] if weights_only else [("step", a.steps, b.steps)])]:
         for name in sorted({*one, *other}):
             if one.get(name) != other.get(name):
                 yield f"{topic} {name}: {one.get(name)} and {other.get(name)}"
+    if weights_only:
+        return
     yield from _groups(a, b)
     for topic in sorted({*a.metadata, *b.metadata} - {"source"}):
-        if a.metadata.get(topic) != b.metadata.get(topic):
-            yield f"metadata {topic}: {_where(a.metadata.get(topic), b.metadata.get(topic))}"
+        values = [checkpoint.metadata.get(topic) for checkpoint in (a, b)]
+        if values[0] != values[1] and any(value not in (None, {}, []) for value in values):
+            yield f"metadata {topic}: {_where(*values)}"
+
+
+def same_file(a: Reader, b: Reader, name: str) -> bool:
+    """Whether a copied file that both have has the same bytes."""
+    if a.checkpoint.opaque[name].nbytes != b.checkpoint.opaque[name].nbytes:
+        return False
+    return all(one == other for one, other in zip(a.opaque_blocks(name), b.opaque_blocks(name), strict=True))
+
+
+def file_differences(a: Reader, b: Reader, *, common: bool = False) -> Iterator[str]:
+    """A line for each copied file whose bytes differ or, unless `common`, that only one of them has."""
+    one, other = a.checkpoint.opaque, b.checkpoint.opaque
+    for name in sorted({*one, *other}):
+        if name in one and name in other:
+            yield from () if same_file(a, b, name) else [f"file {name}: the bytes differ"]
+        elif not common:
+            yield f"file {name}: only in {'a' if name in one else 'b'}"
 
 
 def _groups(a: Checkpoint, b: Checkpoint) -> Iterator[str]:

@@ -6,7 +6,8 @@
 
 The result is the same for any order of the arguments, any block size, any layout of the sources. Weights are
 averaged from float32 master copies where all sources have them. Averages of moments are no moments: left out
-unless asked for. Not done here: products of low-rank factors (see lora_note). Invariants:
+unless asked for. Low-rank factors are averaged like any tensor (adapters.py). What is not averaged is in
+merge_base.py. Invariants:
 
 * memory is a few blocks for each job, and does not grow with the model; it grows with N by one block;
 * what cannot be averaged (integers, unknown dtypes) is equal in all sources, or a policy was named.
@@ -15,7 +16,7 @@ unless asked for. Not done here: products of low-rank factors (see lora_note). I
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
 from types import MappingProxyType
@@ -29,9 +30,11 @@ from ..account import is_private
 from ..convert import FLOATS, NUMPY, common, convert
 from ..errors import IncompleteError, LossyError, MappingError, UsageError
 from ..geometry import is_flat
-from ..model import Checkpoint, ParamGroup, Region, TensorState
+from ..model import Checkpoint, Region, TensorState
 from ..read import Reader
 from ..view import View, blocks, is_optimizer
+from .adapters import adapter_conflicts
+from .merge_base import base_of, differing_files, unaveraged, unmerged_weights
 
 IntPolicy = Literal["equal", "max", "min", "heaviest"]
 INT_POLICIES: Final = ("equal", "max", "min", "heaviest")
@@ -63,8 +66,27 @@ class Merged(View):
         """Which state of the sources a tensor of ours is averaged from."""
         self._order: dict[Key, list[int]] = {}
         self._order_lock = threading.Lock()
-        states = self._states([reader.checkpoint for reader in sources], moments=moments, masters=masters)
-        super().__init__(merged_checkpoint(sources, states, moments=moments, about=about), sources)
+        every = [reader.checkpoint for reader in sources]
+        conflicts = adapter_conflicts(every)  # first: another rank is a clearer error than another shape
+        states = self._states(every, moments=moments, masters=masters)
+        self.base: Final = base_of(every, weights)
+        """Index of the source of everything that is not averaged."""
+        rest = unaveraged(every[self.base], every, moments=moments)
+        self.differing_files: Final = differing_files(sources)
+        self.losses: Final = (*conflicts, *unmerged_weights(every, self.differing_files))
+        names = {name for name, _ in states}
+        merged = replace(
+            rest,
+            states={**states, **rest.states},
+            aliases={alias: owner for alias, owner in every[0].aliases.items() if owner in names},
+            metadata={**rest.metadata, "merge": dict(about)},
+        )
+        super().__init__(merged, sources)
+
+    def opaque_blocks(self, name: str) -> Iterator[bytes]:
+        """The base's copy of a file, if it has one."""
+        base = self.sources[self.base]
+        return base.opaque_blocks(name) if name in base.checkpoint.opaque else super().opaque_blocks(name)
 
     def _states(self, all_of: list[Checkpoint], *, moments: bool, masters: bool) -> dict[Key, TensorState]:
         first = all_of[0]
@@ -95,7 +117,9 @@ class Merged(View):
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
         """The sum of one region. Large ones are done by flat blocks."""
         item = ITEM_BYTES[tensor.dtype]
-        if is_flat(region):
+        if tensor.key not in self._from:
+            self.sources[self.base].read(*tensor.key, region, out)
+        elif is_flat(region):
             low, high = region
             for start, stop in blocks(tensor, low, high, nbytes=MERGE_BYTES):
                 self._fill(tensor, (start, stop), out[(start - low) * item : (stop - low) * item])
@@ -199,65 +223,6 @@ def _same(other: Checkpoint, tensor: TensorState) -> TensorState:
     if found.dtype != tensor.dtype and not (found.dtype in FLOATS and tensor.dtype in FLOATS):
         raise MappingError("one tensor with two dtypes", **where, expected=tensor.dtype, found=found.dtype)
     return found
-
-
-def merged_checkpoint(
-    sources: Sequence[Reader], states: dict[Key, TensorState], *, moments: bool, about: Mapping[str, Any]
-) -> Checkpoint:
-    """What a merge is besides its tensors: not a state to train on from, unless moments were asked for."""
-    first = sources[0].checkpoint
-    names = {name for name, _ in states}
-    ties = [set(reader.checkpoint.aliases.items()) for reader in sources]
-    if any(tied != ties[0] for tied in ties[1:]):
-        differing = min(pair for tied in ties for pair in tied if any(pair not in other for other in ties))
-        raise MappingError("a parameter that is tied in some of the checkpoints only", name=differing[0])
-    every = [reader.checkpoint for reader in sources]
-    metadata = {
-        key: first.metadata[key]
-        for key in ("model_config", "source")
-        if key in first.metadata and all(one.metadata.get(key) == first.metadata[key] for one in every)
-    }
-    metadata["merge"] = dict(about)
-    groups, steps = _optimizer(every) if moments else ((), {})
-    return Checkpoint(
-        root=first.root,
-        format="merged",
-        states=states,
-        aliases={alias: owner for alias, owner in first.aliases.items() if owner in names},
-        groups=groups,
-        steps=steps,
-        metadata=metadata,
-        completeness={
-            "rng": "absent",
-            "data": "absent",
-            "scheduler": "absent",
-            "optimizer": "remapped" if moments else "absent",
-        },
-    )
-
-
-def _optimizer(every: Sequence[Checkpoint]) -> tuple[tuple[ParamGroup, ...], dict[str, int | float]]:
-    """Groups, which are the same in all but for learning rates; and each parameter's latest step."""
-    newest = max(every, key=lambda one: (max(one.steps.values(), default=0), one.id))
-    for one in every:
-        if [group.params for group in one.groups] != [group.params for group in newest.groups]:
-            raise MappingError("optimizer groups that hold different parameters", checkpoint=str(one.root))
-    steps: dict[str, int | float] = {}
-    for one in every:
-        for name, step in one.steps.items():
-            steps[name] = max(steps.get(name, step), step)
-    return newest.groups, steps
-
-
-def lora_note(checkpoint: Checkpoint) -> str:
-    """What to know if the tensors are low-rank factors; "" if they are not."""
-    names = {name.lower() for name, _ in checkpoint.states}
-    if any("lora_a" in name for name in names) and any("lora_b" in name for name in names):
-        return (
-            "low-rank factors: the average of A and of B is not the average of B times A; "
-            "for that, merge checkpoints into which the factors were folded"
-        )
-    return ""
 
 
 def same_identity(sources: Sequence[Reader]) -> bool:

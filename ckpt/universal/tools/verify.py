@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from ...threads import threads
 from ..copies import differing
+from ..disk import local_path
 from ..errors import CheckpointError, CorruptError
 from ..files import Files, probe
 from ..geometry import validate
+from ..inventory import fates
 from ..manifest import COMMIT, MANIFEST
 from ..model import Checkpoint, FileFacts, Slab, TensorState
 from ..open import check_file, load
@@ -59,6 +61,30 @@ def digested(checkpoint: Checkpoint) -> bool:
     return all(slab.digests or not slab.span.nbytes for slab in slabs)
 
 
+def unchecked_files(checkpoint: Checkpoint) -> dict[str, str]:
+    """The files under the checkpoint of which verification sees neither digests nor tensors, each with the reason."""
+    found, held = dict(checkpoint.skipped), checkpoint.by_file()
+    for file, fate in fates(checkpoint).items() if checkpoint.foreign else ():
+        facts = checkpoint.files.get(file)
+        if file in found or file in held or (facts is not None and facts.rest):
+            continue
+        if facts is not None:
+            found[file] = "adopted without digests: only the size and the first and last bytes are known"
+        elif checkpoint.home is not None:
+            found[file] = "not in the manifest; remove the manifest and adopt again to cover it"
+        elif fate == "copied":
+            found[file] = "no digests"
+    return found
+
+
+def damaged_files(checkpoint: Checkpoint) -> list[FileFault]:
+    """The files beside the tensors that the reader of a framework's folder could not parse."""
+    source = checkpoint.metadata.get("source")
+    damaged = source.get("damaged") if checkpoint.foreign and isinstance(source, dict) else None
+    pairs = damaged.items() if isinstance(damaged, dict) else ()
+    return [FileFault(str(file), 0, 0, "", "", "structure", str(reason)) for file, reason in pairs]
+
+
 def stored_bytes(checkpoint: Checkpoint) -> int:
     """Payload bytes that have digests."""
     return sum(s.span.nbytes for tensor in checkpoint.states.values() for s in tensor.slabs if s.digests)
@@ -74,7 +100,7 @@ def verify(
     """The faults of a checkpoint, sorted; [] if there are none."""
     findings: list[FileFault] = []
     if not isinstance(checkpoint, Checkpoint) or checkpoint.format == "holdfast" or checkpoint.home is not None:
-        home = checkpoint.home or checkpoint.root if isinstance(checkpoint, Checkpoint) else Path(checkpoint)
+        home = checkpoint.home or checkpoint.root if isinstance(checkpoint, Checkpoint) else local_path(checkpoint)
         try:
             checkpoint = load(home, lambda error: findings.append(_from_error(error, "")))
         except CheckpointError as error:
@@ -85,6 +111,7 @@ def verify(
             validate(checkpoint)
         except CheckpointError as error:
             findings.append(_from_error(error, ""))
+    findings += damaged_files(checkpoint)
     findings += _Pass(checkpoint, mode, progress, jobs).run()
     if mode == "full" and checkpoint.copies and not findings:
         findings += _copies(checkpoint)
@@ -136,6 +163,7 @@ class _Pass:
         self._findings: list[FileFault] = []
         self._lock = threading.Lock()
         self._slabs = checkpoint.by_file()
+        self._copied = {span.file for span in checkpoint.opaque.values()}
         self._advance = counting(progress, stored_bytes(checkpoint))
 
     def run(self) -> list[FileFault]:
@@ -177,7 +205,7 @@ class _Pass:
             if (self._full or rest <= QUICK_REST_BYTES_MAX) and rest_digest(files, path, whole, size) != facts.rest:
                 low, high = gaps(whole, size)[0] if rest else (0, size)
                 self._add(path, low, high, None, "digest", "a digest differs in bytes outside of all tensors")
-            elif path.endswith(".safetensors") and self._checkpoint.home is None:
+            elif path.endswith(".safetensors") and self._checkpoint.home is None and path not in self._copied:
                 self._header(path, whole)
         if facts.probe and size == facts.nbytes and probe(files, path, size) != facts.probe:
             self._add(path, 0, 0, None, "digest", "not the file that was adopted: its first or last bytes differ")

@@ -1,0 +1,139 @@
+"""Finds the checkpoints in a run's folder that `prune --keep-last` may remove, and says why the others stay.
+
+Removing is irreversible, so anything doubtful stays. A folder that holds Holdfast checkpoints is a Holdfast run, and
+nothing else in it is touched. Otherwise the candidates are a framework's numbered checkpoints. Those whose names differ
+in more than their numbers are separate series, each of which keeps its own newest.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path, PurePath
+from typing import Any, Final
+
+from ..formats.configs import read_json
+from ..formats.frameworks.folders import TRAINER_STATE
+from ..formats.registry import detect
+from ..universal.account import framework_of
+from ..universal.errors import CheckpointError
+from ..universal.file_kinds import kinds_of
+from ..universal.latest import POINTER, committed, read_latest
+from ..universal.model import Checkpoint
+from ..universal.tools.metrics import step_of
+from .source import open_path
+
+_NUMBER: Final = r"(?<==)-?(nan|inf|\d+(\.\d+)?(e[-+]?\d+)?)|\d+(\.\d+)?"
+_NUMBERED_FOLDER: Final = r"checkpoint[-_](\d{1,15})"
+"""How transformers and Accelerate name their folders."""
+_MARKED: Final = r"(?i)(?<![a-z])(last|best|final)(?![a-z])"
+
+
+@dataclass(frozen=True, slots=True)
+class SavedCheckpoint:
+    name: str
+    step: int
+    checkpoint: Checkpoint
+
+
+@dataclass(slots=True)
+class RunListing:
+    """The content of a run's folder."""
+
+    series: list[list[SavedCheckpoint]] = field(default_factory=list)
+    """The candidates, oldest first."""
+    protected: dict[str, str] = field(default_factory=dict)
+    """Names that something points to, with what does."""
+    untouched: dict[str, str] = field(default_factory=dict)
+    """Checkpoints that are no candidates, with the reason."""
+
+
+def list_run(folder: Path) -> RunListing:
+    """Open the headers of every checkpoint in `folder`."""
+    listing, opened = RunListing(), {}
+    entries = [path for path in sorted(folder.iterdir()) if not path.name.startswith(".")]
+    own_run = any(committed(path) and path.suffix != ".holdfast" and not path.is_symlink() for path in entries)
+    for path in entries:
+        if path.is_symlink():
+            if (target := Path(os.path.realpath(path))).is_relative_to(folder.resolve()) and target != folder.resolve():
+                listing.protected[target.relative_to(folder.resolve()).parts[0]] = f"the link {path.name}"
+            continue
+        try:
+            found = _open_candidate(path, own_run=own_run)
+        except CheckpointError as error:
+            found = f"it cannot be opened ({error.message})"
+        if isinstance(found, str):
+            listing.untouched[path.name] = found
+        elif found is not None:
+            opened[path.name] = found
+    groups: dict[str, dict[str, Checkpoint]] = {}
+    for name, checkpoint in opened.items():
+        groups.setdefault("" if own_run else re.sub(_NUMBER, "#", name), {})[name] = checkpoint
+    listing.series = [_ordered(group, listing.untouched, foreign=not own_run) for group in groups.values()]
+    listing.series = [series for series in listing.series if series]
+    if own_run and (folder / POINTER).is_file():
+        listing.protected[read_latest(folder).name] = POINTER
+    for newest in (series[-1] for series in listing.series):
+        listing.protected |= dict.fromkeys(_best_names(newest.checkpoint), f"{newest.name}, as the best checkpoint")
+    return listing
+
+
+def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
+    """The checkpoint if it may be removed, or the reason why not. None for what is no checkpoint."""
+    if committed(path):
+        checkpoint = open_path(path)
+        if checkpoint.home is not None:
+            return None  # the manifest of an adopted checkpoint shares that checkpoint's fate
+        return checkpoint if own_run else None
+    numbered = path.is_dir() and re.fullmatch(_NUMBERED_FOLDER, path.name)
+    if not numbered and not ((path.is_dir() or path.suffix in (".ckpt", ".pt", ".pth")) and detect(path)):
+        return None
+    if own_run:
+        return "it is not a complete checkpoint of this Holdfast run"
+    if not re.search(r"\d", path.name) or re.search(_MARKED, path.name):
+        return "its name is not one of a numbered series"
+    checkpoint = open_path(path, adopted=False)
+    if numbered or framework_of(checkpoint):
+        return checkpoint
+    return f"checkpoints of the format {checkpoint.format} are not pruned"
+
+
+def _ordered(group: dict[str, Checkpoint], untouched: dict[str, str], *, foreign: bool) -> list[SavedCheckpoint]:
+    """One series by step. Adds those whose step is unknown, or that may be half written, to `untouched`."""
+    numbers = {name: re.fullmatch(_NUMBERED_FOLDER, name) if foreign else None for name in group}
+    steps = {name: int(number[1]) if number else step_of(group[name]) for name, number in numbers.items()}
+    untouched |= {name: "it does not say its step" for name, step in steps.items() if step is None}
+    found = [SavedCheckpoint(name, int(step), group[name]) for name, step in steps.items() if step is not None]
+    complete: list[SavedCheckpoint] = []
+    for one in sorted(found, key=lambda one: (one.step, one.name)):
+        # Frameworks write file after file. Counting an unfinished folder could remove the last one that resumes.
+        lacking = _parts(complete[-1].checkpoint) - _parts(one.checkpoint) if foreign and complete else set()
+        if lacking:
+            untouched[one.name] = f"it may be unfinished, and does not count: it has no {', '.join(sorted(lacking))}"
+        else:
+            complete.append(one)
+    return complete
+
+
+def _parts(checkpoint: Checkpoint) -> set[str]:
+    """The kinds of training state that are there and intact."""
+    damaged = checkpoint.metadata.get("source", {}).get("damaged", ())
+    broken = {f"{kind} state" for kind in kinds_of(damaged).values()}
+    found = {f"{topic} state" for topic, kept in checkpoint.completeness.items() if kept != "absent"}
+    return (found - broken) | ({TRAINER_STATE} & checkpoint.opaque.keys())
+
+
+def _best_names(newest: Checkpoint) -> Iterator[str]:
+    """The checkpoints that the framework will load as the best ones when this run resumes or ends."""
+    client = newest.metadata.get("client")
+    callbacks = client.get("callbacks") if isinstance(client, dict) else None
+    states: list[Any] = list(callbacks.values()) if isinstance(callbacks, dict) else []
+    if newest.foreign and TRAINER_STATE in newest.opaque:
+        states.append(read_json(newest.root, TRAINER_STATE))
+    for state in filter(lambda state: isinstance(state, dict), states):
+        # Without a monitored metric, Lightning calls the previous checkpoint the best one.
+        path = state.get("best_model_path") if state.get("monitor") else state.get("best_model_checkpoint")
+        if isinstance(path, str):
+            yield PurePath(path).name

@@ -1,0 +1,70 @@
+"""Whether PEFT adapters can be averaged. Pure.
+
+An adapter's tensors mean something only under its configuration: the same factors with another `lora_alpha` or
+`use_rslora` are another update, although every shape agrees.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from ..account import CONFIGS
+from ..errors import MappingError
+from ..model import Checkpoint
+
+_BOOKKEEPING: Final = frozenset({"peft_version", "inference_mode", "auto_mapping"})
+_PROVENANCE: Final = frozenset({"base_model_name_or_path", "revision", "lora_dropout"})
+"""May differ between adapters that fit together: one base model has many paths, and dropout acts only in training."""
+_SETS: Final = frozenset({"target_modules", "exclude_modules", "modules_to_save", "feedforward_modules"})
+"""PEFT saves these in arbitrary order."""
+
+FACTORS: Final = (
+    "LoRA factors are averaged separately: the update is (sum of w*B)(sum of w*A), and the average of A and of B does "
+    "not give the average of the products B*A. The difference is small only if the adapters are close, as within one "
+    "run; for the average of the products, merge each adapter into its base model first"
+)
+
+
+def lora_note(checkpoint: Checkpoint) -> str:
+    """What a user must know about an average of low-rank factors; "" if the checkpoint has none."""
+    names = [name.lower() for name, _ in checkpoint.states]
+    return FACTORS if any("lora_a" in name or "lora_embedding_a" in name for name in names) else ""
+
+
+def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:
+    """The differences between the adapters' configurations that a user may accept with --allow-lossy.
+
+    Raises:
+        MappingError: They differ in a setting that changes what the tensors mean, or only some have a configuration.
+    """
+    configs = [_config(one) for one in every]
+    places = [str(one.root) for one in every]
+    if any(configs) and not all(configs):
+        raise MappingError(
+            "only some of the checkpoints have an adapter configuration",
+            without=places[configs.index({})],
+            next="restore its adapter_config.json, or leave it out",
+        )
+    lines = []
+    for key in sorted({key for config in configs for key in config} - _BOOKKEEPING):
+        values = [_setting(config, key) for config in configs]
+        other = next((index for index, value in enumerate(values) if value != values[0]), None)
+        if other is None:
+            continue
+        first, second = (f"{configs[index].get(key)!r} in {places[index]}" for index in (0, other))
+        lines.append(f"the adapters differ in {key}: {first}, {second}")
+        if key not in _PROVENANCE:
+            raise MappingError(lines[-1], next="merge each adapter into its base model, and average those models")
+    return lines
+
+
+def _config(checkpoint: Checkpoint) -> dict[str, Any]:
+    found = (checkpoint.metadata.get(topic) for topic in reversed(CONFIGS))
+    return next((config for config in found if isinstance(config, dict) and "peft_type" in config), {})
+
+
+def _setting(config: dict[str, Any], key: str) -> Any:
+    """A setting that an older PEFT did not write equals one that is switched off."""
+    value = config.get(key) or None
+    return sorted(map(str, value)) if key in _SETS and isinstance(value, list) else value

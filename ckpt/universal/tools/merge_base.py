@@ -1,0 +1,124 @@
+"""Everything of a merge that is not averaged: configuration, companion files, and a framework's own values.
+
+These come from one source, the base: the newest one with a non-zero weight. The choice does not depend on the order of
+the sources. Training state (scheduler, RNG, loop counters) is taken only together with averaged optimizer states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+from ..account import CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
+from ..errors import MappingError
+from ..file_kinds import ALL_KINDS, kinds_of
+from ..inventory import without
+from ..model import Checkpoint, Kept
+from ..read import Reader
+from .diff import same_file
+from .metrics import step_of
+
+_WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth")
+
+
+def base_of(every: Sequence[Checkpoint], weights: Sequence[float]) -> int:
+    """The index of the base."""
+
+    def order(index: int) -> tuple[object, ...]:
+        one = every[index]
+        files = str(one.root.resolve()), sorted(one.by_file())
+        return weights[index] != 0, step_of(one) or 0.0, weights[index], one.id, files
+
+    return max(range(len(every)), key=order)
+
+
+def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) -> Checkpoint:
+    """The result of the merge without its averaged tensors."""
+    _refuse_other_structure(every, moments=moments)
+    resumable = moments and bool(framework_of(base))
+    rest = without(base, {"tensors"} if resumable else ALL_KINDS - {"companion"})
+    topics = (*CONFIGS, FRAMEWORK, "client", "scheduler") if framework_of(base) else CONFIGS
+    metadata = {topic: rest.metadata[topic] for topic in topics if topic in rest.metadata}
+    if isinstance(base.metadata.get("source"), dict):
+        metadata["source"] = _source(base, every, optimizer=moments)
+    if resumable and (step := step_of(base)) is not None:
+        metadata["trainer"] = {"step": int(step)}  # the base's metrics do not describe the average
+    completeness: dict[str, Kept] = {
+        topic: rest.completeness.get(topic, "absent") if resumable else "absent" for topic in ("rng", "scheduler")
+    }
+    others = {name: one.opaque[name] for one in every for name in _of_kind(one, "companion")}
+    return Checkpoint(
+        root=base.root,
+        format="merged",
+        states={
+            key: replace(t, slabs=()) for key, t in rest.states.items() if t.role == "opaque" and framework_of(base)
+        },
+        groups=base.groups if moments else (),
+        steps=_latest_steps(every) if moments else {},
+        metadata=metadata,
+        completeness={**completeness, "data": "absent", "optimizer": "remapped" if moments else "absent"},
+        opaque={**others, **rest.opaque},
+        skipped={name: why for one in every for name, why in one.skipped.items() if not name.startswith("../")},
+    )
+
+
+def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> None:
+    ties = [set(one.aliases.items()) for one in every]
+    if differing := set.union(*ties) - set.intersection(*ties):
+        raise MappingError("a parameter that is tied in some of the checkpoints only", name=min(differing)[0])
+    for one in every if moments else ():
+        if [group.params for group in one.groups] != [group.params for group in every[0].groups]:
+            raise MappingError("optimizer groups that hold different parameters", checkpoint=str(one.root))
+
+
+def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -> dict[str, Any]:
+    """How the base's files were laid out, with what no reader understood in any of the sources."""
+    found = {key: value for key, value in base.metadata["source"].items() if key not in ("notes", "damaged", UNREAD)}
+    described = [one.metadata["source"] for one in every if isinstance(one.metadata.get("source"), dict)]
+    if unread := sorted({str(line) for source in described for line in source.get(UNREAD, ())}):
+        found[UNREAD] = unread
+    if notes := [note for note in notes_of(base) if optimizer or "optimizer" not in note]:
+        found["notes"] = notes
+    return found
+
+
+def _latest_steps(every: Sequence[Checkpoint]) -> dict[str, int | float]:
+    steps: dict[str, int | float] = {}
+    for name, step in (pair for one in every for pair in one.steps.items()):
+        steps[name] = max(steps.get(name, step), step)
+    return steps
+
+
+def _of_kind(checkpoint: Checkpoint, kind: str) -> list[str]:
+    return [name for name, its in kinds_of(checkpoint.opaque).items() if its == kind]
+
+
+def differing_files(sources: Sequence[Reader]) -> list[str]:
+    """The companion files whose content is not the same in all sources that have them."""
+    found = []
+    for name in sorted({name for reader in sources for name in _of_kind(reader.checkpoint, "companion")}):
+        first, *others = (reader for reader in sources if name in reader.checkpoint.opaque)
+        if not all(same_file(first, other, name) for other in others):
+            found.append(name)
+    return found
+
+
+def unmerged_weights(every: Sequence[Checkpoint], differing: Sequence[str]) -> Iterator[str]:
+    """Lines on files that hold weights and cannot be averaged, for which a merge needs --allow-lossy."""
+    if unread := sorted({name for one in every for name in _of_kind(one, "tensors")}):
+        yield f"files with weights that are not read are left out: {some(unread)}"
+    if copied := [name for name in differing if PurePosixPath(name).suffix in _WEIGHT_SUFFIXES]:
+        yield f"files with weights that differ are copied from one checkpoint, not averaged: {some(copied)}"
+
+
+def differing_settings(every: Sequence[Checkpoint]) -> list[str]:
+    """The keys of config.json, or of Lightning's hyperparameters, that are not the same in all sources."""
+    tables: list[Mapping[str, Any]] = []
+    for one in every:
+        client = one.metadata.get("client")
+        own = client.get("hyper_parameters") if isinstance(client, dict) else None
+        tables += [table for table in (one.metadata.get("model_config"), own) if isinstance(table, dict)][:1]
+    keys = {key for table in tables for key in table} - {"transformers_version", "_name_or_path"}
+    return sorted(key for key in keys if any(table.get(key) != tables[0].get(key) for table in tables))

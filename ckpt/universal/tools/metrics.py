@@ -1,0 +1,46 @@
+"""The step and the metrics that a checkpoint records, as `merge` and `prune` look them up. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from ..model import Checkpoint
+
+_TRAINER_STEPS: Final = ("trainer.step", "trainer.global_step", "trainer.global_steps")
+_CLIENT_STEPS: Final = ("client.global_step", "client.step")
+
+
+def metric_of(checkpoint: Checkpoint, key: str) -> float | None:
+    """The number at a dotted path of the metadata. The prefix "trainer." may be left out."""
+    found = _lookup(checkpoint.metadata, key)
+    return _lookup(checkpoint.metadata.get("trainer"), key) if found is None else found
+
+
+def _lookup(value: Any, key: str) -> float | None:
+    """A metric's own name may contain dots, so every way to split `key` is tried."""
+    if not isinstance(value, Mapping):
+        return None
+    if type(value.get(key)) in (int, float):
+        return float(value[key])
+    inner = (_lookup(value.get(key[:at]), key[at + 1 :]) for at, char in enumerate(key) if char == ".")
+    return next((number for number in inner if number is not None), None)
+
+
+def step_of(checkpoint: Checkpoint) -> float | None:
+    """The trainer's step, or else the optimizer's, or else the one that a script saved beside its weights."""
+    trainer, client = ([_lookup(checkpoint.metadata, key) for key in keys] for keys in (_TRAINER_STEPS, _CLIENT_STEPS))
+    candidates = [*trainer, max(checkpoint.steps.values(), default=None), *client]
+    return next((float(step) for step in candidates if step is not None), None)
+
+
+def available(checkpoint: Checkpoint) -> str:
+    """Advice for a user whose metric was not found: the metrics that the checkpoint does record."""
+    trainer = checkpoint.metadata.get("trainer")
+    trainer = trainer if isinstance(trainer, Mapping) else {}
+    earlier = trainer.get("last_logged")
+    names = [str(name) for name, value in trainer.items() if type(value) in (int, float)]
+    text = f"--metric can be one of {', '.join(names)}" if names else "it records no metrics for its step"
+    if isinstance(earlier, Mapping) and earlier:
+        text += f"; logged at an earlier step only: {', '.join(f'last_logged.{name}' for name in earlier)}"
+    return text
