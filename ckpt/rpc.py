@@ -515,7 +515,10 @@ class Client:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._closed = False
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        except OSError as error:  # no free descriptor: callers retry after PeerLost
+            raise PeerLost(f"cannot connect to the {what}", reason=str(error)) from error
         self._channel = Channel(sock, timeout_s, limits)
         try:
             sock.settimeout(hello_s)

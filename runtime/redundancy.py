@@ -65,7 +65,7 @@ class ParityClient:
                 self._page = self._connected().page()
             placement, step = self._page.read()
             self._look(self._page.alarms())
-        except HoldfastError as error:
+        except (HoldfastError, OSError) as error:  # mapping the page takes a descriptor
             self._lost(error)
             return 0, NO_STEP
         return max(0, placement), STEP_MAX if step >= NO_DUTY else step
@@ -149,7 +149,7 @@ class ParityClient:
             self._missed = False
         return self._client
 
-    def _lost(self, error: HoldfastError) -> None:
+    def _lost(self, error: Exception) -> None:
         if not self._missed:  # it is asked at every step, and may take a moment to be there again
             log.warning("no protector: %s", error)
         self._missed = True
