@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..universal.account import notes_of
+from ..universal.causes import ordinary_cause
 from ..universal.chunks import digest, stored_offsets
 from ..universal.errors import CheckpointError
 from ..universal.file_kinds import NO_LOSS
@@ -54,6 +55,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     mode = "quick" if arguments.quick else "sample" if arguments.sample else "full"
     target: Checkpoint | Path = path if ours else _with_all_files(arguments)
     found, read, proven = _verify(target, mode, arguments, console)
+    root = target.root if isinstance(target, Checkpoint) else target
+    for file in dict.fromkeys(fault.file for fault in found if fault.kind != "unexpected"):
+        if cause := ordinary_cause(root / file):
+            console.note(f"{file} is {cause}")
     if mode != "quick" and not proven and not found:
         console.note("no digests: only the structure was verified; `holdfast ckpt adopt --digest` adds them")
     for note in notes_of(target) if isinstance(target, Checkpoint) else ():

@@ -5,7 +5,9 @@ Readers only know that bytes are wrong. Files are examined here after a failure,
 
 from __future__ import annotations
 
+import codecs
 import contextlib
+import io
 import os
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -15,6 +17,7 @@ from typing import Final
 from holdfast.proto.inputs.causes import cause_of
 
 from .errors import CheckpointError, CorruptError, IncompleteError, StorageError, UnsafeError, UsageError
+from .manifest import COMMIT, MANIFEST
 
 _PAYLOAD: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp", ".metadata", ".index.json")
 _UNRECOGNISED: Final = ("not a checkpoint", "no such file")
@@ -29,13 +32,29 @@ def naming_causes(paths: Sequence[Path]) -> Iterator[None]:
         yield
     except (CorruptError, IncompleteError, StorageError, UnsafeError, UsageError) as error:
         for file in () if "symptom" in error.fields else _suspects(error, paths):
-            if cause := cause_of(file):
+            if cause := ordinary_cause(file):
                 what, _, advice = cause.partition("; ")
                 error.message, error.fields = f"{file} is {what}", {**error.fields, "symptom": error.message}
                 error.fields["next"] = advice or "give another file"
                 error.args = (error.message,)
                 break
         raise
+
+
+def ordinary_cause(file: Path) -> str | None:
+    """As `cause_of`, for a file of a checkpoint."""
+    return cause_of(file) or _resaved(file)
+
+
+def _resaved(file: Path) -> str | None:
+    """Holdfast's own text files are checked by digest, so a conversion of their line ending makes them look damaged."""
+    if file.name in (COMMIT, MANIFEST) or file.parent.name == "state":
+        with contextlib.suppress(OSError), file.open("rb") if file.is_file() else io.BytesIO() as stream:
+            head = stream.read(3)
+            stream.seek(-2, os.SEEK_END)
+            if head == codecs.BOM_UTF8 or (head.startswith(b"{") and stream.read() == b"\r\n"):
+                return "changed by an editor or by Git's line ending conversion; copy the checkpoint again unchanged"
+    return None
 
 
 def _suspects(error: CheckpointError, paths: Sequence[Path]) -> Iterator[Path]:

@@ -17,7 +17,7 @@ from collections import Counter
 from typing import Any, Final
 
 from holdfast.proto.inputs import limits
-from holdfast.proto.inputs.text import decode, too_deep
+from holdfast.proto.inputs.text import decode, json_mistake, too_deep
 
 from .errors import CorruptError, UsageError
 
@@ -55,6 +55,8 @@ def parse(data: bytes, label: str) -> Any:
     """The value of some JSON, duplicate keys refused; `label` names it in errors."""
     try:
         value = json.loads(data.decode(), object_pairs_hook=lambda pairs: _object(pairs, label))
+    except json.JSONDecodeError as error:
+        raise CorruptError("not JSON", file=label, reason=json_mistake(error)) from error
     except (ValueError, RecursionError) as error:
         raise CorruptError("not JSON", file=label, reason=str(error)[:200]) from error
     if too_deep(value):

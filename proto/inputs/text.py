@@ -91,7 +91,7 @@ def parse_json(text: str) -> Any:
     try:
         value = json.loads(text, object_pairs_hook=_object)
     except json.JSONDecodeError as error:
-        raise InputError(f"not JSON at line {error.lineno}, column {error.colno}: {_mistake(error)}") from None
+        raise InputError(f"not JSON at {json_mistake(error)}") from None
     except ValueError:
         raise InputError("it has a number with thousands of digits") from None
     except RecursionError:
@@ -125,6 +125,11 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
         raise InputError(f"the key {excerpt(key)} occurs twice in one object; remove one")
     return found
+
+
+def json_mistake(error: json.JSONDecodeError) -> str:
+    """Say where a JSON text is wrong, and name the mistake if it is a common one."""
+    return f"line {error.lineno}, column {error.colno}: {_mistake(error)}"
 
 
 def _mistake(error: json.JSONDecodeError) -> str:

@@ -144,6 +144,23 @@ def test_a_bad_row_of_failure_domains_is_named(text, said, monkeypatch):
         job_options(run_arguments("--failure-domain racks"))
 
 
+@pytest.mark.parametrize("verb", ["inspect", "verify"])
+@pytest.mark.parametrize(
+    ("files", "damage", "said"),
+    [
+        ("MANIFEST.json", lambda data: data.replace(b"\n", b"\r\n"), "line ending conversion"),
+        ("COMMIT", lambda data: b"\xef\xbb\xbf" + data, "changed by an editor"),
+        ("weights/*", lambda data: POINTER.encode(), "Git LFS pointer"),
+    ],
+)
+def test_what_git_does_to_a_holdfast_checkpoint_is_named(verb, files, damage, said, capsys):
+    assert main(["ckpt", "convert", "~/model", "copy"]) == 0
+    for file in Path("copy").glob(files):
+        file.write_bytes(damage(file.read_bytes()))
+    assert main(["ckpt", verb, "copy"]) == 1
+    assert said in capsys.readouterr().err
+
+
 def test_a_torn_line_of_a_record_is_reported(capsys):
     line = json.dumps({"event": "checkpoint_written", "seconds": 2, "bytes": 10**9})
     Path("record").write_text("\n".join([line, line[:30], line]))
