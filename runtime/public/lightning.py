@@ -247,7 +247,8 @@ class _CheckpointHooks(Implicit):
             return
         trainer, module, unpacker = self._trainer, self._trainer.lightning_module, Unpacker()
         checkpoint: dict[str, Any] = {"state_dict": {}}
-        with suppress(Exception):  # It may read attributes that only training creates.
+        # The hooks may read attributes that only training creates.
+        with suppress(AttributeError, LookupError, TypeError, ValueError, RuntimeError):
             checkpoint = self._saved()[1]
         checkpoint |= unpacker.unpack(state["added"], dict(checkpoint), "the checkpoint")
         weights = checkpoint.setdefault("state_dict", {})

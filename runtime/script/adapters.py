@@ -7,14 +7,16 @@ hooks.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ..sharded import local_of
 from .values import GENERATORS, Packer, Unpacker
 
 
@@ -23,6 +25,20 @@ class Implicit:
 
     missing: Sequence[str] = ()
     """What the last load_state_dict() could not restore."""
+
+    def growth_bytes(self) -> int:
+        """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
+        return 0
+
+
+def trained_bytes(parameters: Iterable[torch.Tensor]) -> int:
+    """The size of this rank's part of those parameters that are not frozen."""
+    return sum(local_of(one).nbytes for one in parameters if one.requires_grad)
+
+
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Of all its groups."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def adapted(thing: Any) -> Any:
@@ -88,12 +104,15 @@ class OptimizerExtras(Implicit):
             or not all(isinstance(key, torch.Tensor) for key in outer.state)
         )
 
+    def growth_bytes(self) -> int:
+        """A wrapper may keep a copy of the weights, as Lookahead does."""
+        return trained_bytes(parameters_of(self._layers[-1])) if len(self._layers) > 1 else 0
+
     def _tensors(self) -> dict[tuple[int, str], torch.Tensor]:
         inner = self._layers[-1]
-        parameters = [parameter for group in inner.param_groups for parameter in group["params"]]
         return {
             (number, str(key)): value
-            for number, parameter in enumerate(parameters)
+            for number, parameter in enumerate(parameters_of(inner))
             for key, value in inner.state.get(parameter, {}).items()
             if isinstance(value, torch.Tensor)
         }
@@ -148,6 +167,12 @@ class HookStates(Implicit):
 
     def _states(self) -> list[Any]:
         return [state for wrapper in self._wrappers for _, state in getattr(wrapper, "_comm_hooks", ())]
+
+    def growth_bytes(self) -> int:
+        """An error as large as the gradients, and their compressed form."""
+        if all(isinstance(state, (type(None), ProcessGroup)) for state in self._states()):
+            return 0
+        return 2 * sum(trained_bytes(wrapper.parameters()) for wrapper in self._wrappers)
 
     def state_dict(self) -> dict[str, Any]:
         """Empty without hooks."""

@@ -18,7 +18,7 @@ from holdfast.proto.errors import ConfigError
 
 from ..arenas import DTYPES
 from ..sharded import local_of
-from .adapters import Implicit, bare
+from .adapters import Implicit, bare, parameters_of, trained_bytes
 from .fingerprints import MIN_SAMPLES, sample
 from .names import Registered
 from .run import labelled
@@ -60,15 +60,15 @@ def with_held(
         raise ConfigError(f"cannot protect an extra object under the name {taken[0]!r}, which is taken: choose another")
     found = {**kept, **named}
     owned = {id(one) for module in found.values() if isinstance(module, nn.Module) for one in module.parameters()}
-    groups = [group for one in found.values() if isinstance(one, Optimizer) for group in one.param_groups]
-    given = {id(one) for one in found.values()}
-    if loose := [one for group in groups for one in group["params"] if id(one) not in owned | given]:
+    owned |= {id(one) for one in found.values()}
+    optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
+    if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
         found["trained"] = holder = nn.Module()
         holder._parameters.update({str(number): one for number, one in enumerate(loose)})
-    return {**found, "held": Held(owners, [*found.values(), *elsewhere])}
+    return {**found, "held": HeldObjects(owners, [*found.values(), *elsewhere])}
 
 
-class Held(Implicit):
+class HeldObjects(Implicit):
     """See the module's docstring."""
 
     def __init__(self, owners: Callable[[], Mapping[str, Any]], protected: Collection[Any]) -> None:
@@ -94,6 +94,13 @@ class Held(Implicit):
         if name not in self._modules or self._modules[name].module is not module:
             self._modules[name] = _HeldModule(module, self._known)
         return self._modules[name]
+
+    def growth_bytes(self) -> int:
+        """What optimizers will keep, and the large modules of callbacks, which are mostly moving averages."""
+        found = self._found()
+        trained = sum(trained_bytes(parameters_of(one)) for one in found.values() if isinstance(one, Optimizer))
+        copies = [one for name, one in self._modules.items() if not name.startswith(("trainer ", "accelerator "))]
+        return 3 * trained + sum(one.unstored_bytes() for one in copies)
 
     def state_dict(self) -> dict[str, Any]:
         """By the attribute that holds each."""
@@ -142,6 +149,9 @@ class _HeldModule:
     def _tensors(self) -> dict[str, torch.Tensor]:
         found = {name: local_of(one) for name, place in self._places.items() if (one := place.get()) is not None}
         return {name: one.detach() for name, one in found.items() if one.dtype in DTYPES and not one.is_meta}
+
+    def unstored_bytes(self) -> int:
+        return 0 if self._first is None else sum(tensor.nbytes for tensor in self._tensors().values())
 
     def _samples(self) -> torch.Tensor:
         """Updates through `.data`, as moving averages make them, leave no trace but the values."""

@@ -105,7 +105,8 @@ class Protected:
             built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
             own = {**objects, "run": self}
             ranks = {"rank": identity.rank, "world_size": identity.world_size}
-            self._state = state = ScriptState(own, device=device.device, near=others.near if others else None, **ranks)
+            near, parity = others.near if others else None, bool(identity.protector)
+            self._state = state = ScriptState(own, device=device.device, near=near, parity=parity, **ranks)
             self._compute = numerics_identity(None, device.device)
             tell = session.holds if others is None else others.holds
             self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)

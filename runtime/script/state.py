@@ -48,6 +48,8 @@ from .flags import Attributes, Flags, WaitingGradients
 from .names import Registered, is_a, named
 
 log = logging.getLogger(__name__)
+MIRRORED_BYTES: Final = 3 << 20
+"""Ranks that share a snapshot mirror their other tensors to another host in one message, which holds 4 MiB."""
 _TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -80,9 +82,10 @@ class ScriptState:
         world_size: int,
         device: torch.device,
         near: Collection[int] | None = None,
+        parity: bool = False,
     ) -> None:
         """`objects`: modules, optimizers, and what has state_dict() and load_state_dict(), by name; `near`: ranks whose
-        snapshots this one can read; None: all.
+        snapshots this one can read; None: all; `parity`: whether other hosts may hold parity of them.
 
         Raises ConfigError, one line, for what cannot be kept.
         """
@@ -119,12 +122,17 @@ class ScriptState:
         self._kept_attributes: dict[str, float] = {}
         self._first_groups = self._group_counts()
         self._loaded: _Loaded | None = None
+        self._growth_bytes = sum(one.growth_bytes() for one in self._others.values() if isinstance(one, Implicit))
+        own_bytes = self._growth_bytes
         for name, value in self._others.items():
             _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
             for path, tensor in tensors:
                 _check(path, tensor)
                 if is_sharded(tensor):
                     raise ConfigError(f"{path} is a DTensor: give the module that it belongs to")
+                own_bytes += tensor.nbytes
+        if parity and own_bytes > MIRRORED_BYTES:
+            self.keep_separately()
         blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
 
     # ---- registering --------------------------------------------------------------------------------
@@ -278,7 +286,7 @@ class ScriptState:
         return [group for optimizer in self._trainers.values() for group in optimizer.param_groups]
 
     def keep_separately(self) -> None:
-        """The replicas differ, as they do between two averagings of local SGD: stop sharing their snapshots."""
+        """Stop sharing snapshots with replicas: they differ, as in local SGD, or have too much state of their own."""
         if not self._separate:
             self._separate = True
             self._settle()
@@ -345,6 +353,9 @@ class ScriptState:
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """What the optimizers will keep after their first step (optimizer.py); `at_most`: gradients that pile up."""
         piled = [self._entry(name, "gradient", p) for name, p in self._still.items() if at_most and p.requires_grad]
+        if at_most and self._growth_bytes and self._entries and len(self._peers) == 1:
+            room = torch.empty((), dtype=torch.uint8).expand(self._growth_bytes)
+            piled.append(Entry(self._entries[0].name, "growth of other state", room))
         return [*piled, *(entry for kept in self._kept for entry in kept.future_entries(at_most=at_most))]
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -76,3 +77,18 @@ def test_sharded_state_survives_the_host_of_the_coordinator_and_of_the_store(hos
     assert (model.outcome(model.end), model.steps.recent["step"][-1]) == ("finished", STEPS)
     assert [one.kind for one in model.outages] == ["host lost"]
     assert [hosts for _, hosts in model.tolerance][:2] == [1, 0]
+
+
+@pytest.mark.slow("three hosts start, then all ranks, and an unbroken run")
+@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="HOLDFAST_LONG=20 runs it")
+@pytest.mark.parametrize("kind", ["PowerSGD", "tensor"])
+def test_parity_covers_state_of_a_rank_that_grows_or_is_large(hosts: Hosts, tmp_path: Path, kind: str) -> None:
+    job = begin(hosts, "--own-state", kind)
+    wait_for(lambda: 12 in open_run(str(job.folder)).model.steps.recent["step"], DEADLINE_S, "step 12")
+    hosts[1].kill()
+    wait_for(lambda: count(job, "recovery") == 1, DEADLINE_S, "the recovery of rank 1")
+    ended = end(job, 1)
+    assert same(ended, run(tmp_path, arguments=("--own-state", kind))), ended.output
+    (recovery,) = ended.of("recovery")
+    assert recovery["resume_step"] > 3, "the hook's state is complete after step 3"
+    assert recovery["outcome"] != "differs"

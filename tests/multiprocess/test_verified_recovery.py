@@ -15,11 +15,12 @@ import warm  # noqa: E402
 KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
 
 
-def run(folder, kind, *options):
+def run(folder, kind, *options, every="1"):
     """The final weights of both ranks, the recoveries and the output."""
     folder.mkdir()
     command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--events", "events"]
     command += [*options, str(HELPERS / "scripts" / "hidden_state.py"), "--kind", kind, "--steps", "20", "--out", "out"]
+    command += ["--every", every]
     process = warm.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=folder
     )
@@ -45,7 +46,7 @@ def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verifie
 
 @pytest.mark.parametrize("every", ["1", "5"])
 def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, every):
-    _, (first, _), output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, "--snapshot-every", every)
+    _, (first, _), output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, every=every)
     step = first["resume_step"] + 1
     assert (first["outcome"], first["exact"], first["differs"]["step"]) == ("differs", False, step), output
     assert f"done, NOT exact since step {step}" in output

@@ -211,3 +211,38 @@ def test_what_a_callback_has_not_created_again_is_named():
 def test_an_extra_object_cannot_replace_a_main_one():
     with pytest.raises(ConfigError, match="'model', which is taken"):
         held.with_held({"model": nn.Linear(1, 1)}, held.named_extra((), {"model": nn.Linear(1, 1)}), dict)
+
+
+def test_lightnings_checkpoint_hooks_get_back_what_they_added():
+    lightning = pytest.importorskip("lightning")
+    from holdfast.lightning import _CheckpointHooks
+
+    class Module(lightning.LightningModule):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["queue"] = self.queue
+            checkpoint["state_dict"]["centre"] = self.centre
+
+        def on_load_checkpoint(self, checkpoint):
+            self.queue, self.centre = checkpoint["queue"], checkpoint["state_dict"].pop("centre")
+
+    class Best(lightning.Callback):
+        value = 9.0
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            checkpoint["best"] = self.value
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            self.value = checkpoint["best"]
+
+    def script():
+        module, best = Module(), Best()
+        trainer = lightning.Trainer(accelerator="cpu", barebones=True, callbacks=[best])
+        trainer.strategy.connect(module)
+        return module, best, _CheckpointHooks(trainer)
+
+    module, best, old = script()
+    assert "AttributeError" in old.state_dict()["failed"], "a hook that raises does not end the training"
+    module.queue, module.centre, best.value = deque([np.ones(1)], maxlen=4), torch.tensor(2.0), 0.5
+    module, best, new = script()
+    new.load_state_dict(stored(old.state_dict()))
+    assert (module.queue, module.queue.maxlen, module.centre, best.value) == (deque([1.0]), 4, 2.0, 0.5)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
@@ -55,6 +56,7 @@ def main() -> None:
     parser.add_argument("--saves", type=Path, help="the script's own folder for checkpoints, of each 40th step")
     parser.add_argument("--bucket-mb", type=float, help="DDP's bucket_cap_mb")
     parser.add_argument("--build", action="store_true", help="construct the model with holdfast.build()")
+    parser.add_argument("--own-state", choices=("PowerSGD", "tensor"), help="state that each rank has for itself")
     arguments = parser.parse_args()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
@@ -86,7 +88,10 @@ def main() -> None:
 
     loader = DataLoader(data, batch_size=8, sampler=sampler, num_workers=arguments.workers, collate_fn=collate)
     disk = {"checkpoint_dir": arguments.saves, "checkpoint_every": 40} if arguments.saves else {}
-    run = holdfast.protect(wrapped, optimizer, scheduler, **disk)
+    if arguments.own_state == "PowerSGD":
+        wrapped.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
+    large = [torch.ones(5 << 20, dtype=torch.uint8)] if arguments.own_state == "tensor" else []
+    run = holdfast.protect(wrapped, optimizer, scheduler, *large, **disk)
     arguments.out.mkdir(parents=True, exist_ok=True)
     told = (arguments.out / f"told{rank}").open("w")
 

@@ -16,6 +16,7 @@ import holdfast
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind")
 parser.add_argument("--steps", type=int)
+parser.add_argument("--every", type=int)
 parser.add_argument("--out", type=Path)
 arguments = parser.parse_args()
 kind = arguments.kind
@@ -30,16 +31,16 @@ if kind == "PowerSGD":
     model.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
 averager = PeriodicModelAverager(period=5)
 
-run = holdfast.protect(model, optimizer, *([] if kind == "forgotten" else [simulator]))
+run = holdfast.protect(model, optimizer, *([] if kind == "forgotten" else [simulator]), every=arguments.every)
 for step in run.steps(arguments.steps):
     local = kind == "local SGD" and step >= 4
     with model.no_sync() if local else contextlib.nullcontext():
         model(torch.from_numpy(simulator.random((4, 16))).float()).square().mean().backward()
     optimizer.step()
-    optimizer.zero_grad()
     if local:
         averager.step = step
         averager.average_parameters(model.parameters())
+    optimizer.zero_grad()
 
 arguments.out.mkdir(exist_ok=True)
 (arguments.out / f"{rank}.json").write_text(json.dumps([one.tolist() for one in model.parameters()]))
