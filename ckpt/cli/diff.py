@@ -11,6 +11,7 @@ compared unless told otherwise. Every file that is not compared is named.
 from __future__ import annotations
 
 import argparse
+import contextlib
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -19,6 +20,7 @@ from typing import Final
 from ..universal.errors import UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
+from ..universal.model_names import under_model_names
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences
 from .arguments import Parser, add_layout
 from .console import Console, table
@@ -50,7 +52,11 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.ulp < 0 or not arguments.abs >= 0:
         raise UsageError("a tolerance below zero")
     unmapped = argparse.Namespace(no_verify=arguments.no_verify)
-    with open_reader(arguments, arguments.a) as a, open_reader(unmapped, arguments.b) as b:
+    with contextlib.ExitStack() as stack:
+        sides = ((arguments, arguments.a), (unmapped, arguments.b))
+        a, b = (stack.enter_context(open_reader(*side)) for side in sides)
+        if not arguments.layout and _needs_model_names(a.checkpoint, b.checkpoint):
+            a, b = (stack.enter_context(open_reader(*side, model_names=True)) for side in sides)
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
         with console.progress("diff", total, lambda: a.bytes_wanted + b.bytes_wanted):
             found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)
@@ -76,6 +82,13 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     *lines, verdict = _lines(found, found if arguments.all else unequal, other, same=same)
     console.result(value, [*lines, *as_lines(unchecked), verdict])
     return 0 if same else 1
+
+
+def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
+    """Whether one has a Trainer's layer numbers and the other the model's own names, as its export does."""
+    if a.states.keys() & b.states.keys():
+        return False
+    return bool(under_model_names(a).states.keys() & under_model_names(b).states.keys())
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:

@@ -22,6 +22,7 @@ from ..universal.errors import CheckpointError
 from ..universal.file_kinds import kinds_of
 from ..universal.latest import POINTER, committed, read_latest
 from ..universal.model import Checkpoint
+from ..universal.tools.damage import damaged_files
 from ..universal.tools.metrics import step_of
 from .source import open_path
 
@@ -119,7 +120,7 @@ def _ordered(group: dict[str, Checkpoint], untouched: dict[str, str], *, foreign
 
 def _parts(checkpoint: Checkpoint) -> set[str]:
     """The kinds of training state that are there and intact."""
-    damaged = checkpoint.metadata.get("source", {}).get("damaged", ())
+    damaged = damaged_files(checkpoint)
     broken = {f"{kind} state" for kind in kinds_of(damaged).values()}
     found = {f"{topic} state" for topic, kept in checkpoint.completeness.items() if kept != "absent"}
     return (found - broken) | ({TRAINER_STATE} & checkpoint.opaque.keys())

@@ -19,6 +19,8 @@ from safetensors.torch import load_file, save_file
 
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.tensors import load
+from holdfast.ckpt.universal.model import TensorState
+from holdfast.ckpt.universal.write.writer import Details, Writer
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 TOKENS = torch.randint(32, (16, 6), generator=torch.Generator().manual_seed(0))
@@ -254,6 +256,14 @@ def test_a_pruned_lightning_file_loads_and_has_no_optimizer(saved, tmp_path, ckp
     assert_average(found.state_dict(), [torch.load(source)["state_dict"]], [1])
 
 
+def test_a_damaged_optimizer_can_be_pruned_away(saved, tmp_path, ckpt):
+    folder = copy_of(series(saved / "trainer")[0], tmp_path)
+    os.truncate(folder / "optimizer.pt", 100)
+    assert "optimizer.pt" in ckpt("prune", folder, tmp_path / "out", "--to", "source", "--drop", "rng", code=1)
+    ckpt("prune", folder, tmp_path / "out", "--to", "source")
+    assert set(os.listdir(folder)) - set(os.listdir(tmp_path / "out")) == {"optimizer.pt"}
+
+
 def test_optimizers_that_match_no_parameter_are_pruned_too(tmp_path, ckpt):
     stray = torch.nn.Linear(5, 7)
     optimizer = torch.optim.Adam(stray.parameters())
@@ -382,3 +392,14 @@ def test_the_weights_of_any_conversion_equal_those_of_its_source(saved, tmp_path
     source = series(saved / "lightning")[0]
     ckpt("convert", source, tmp_path / "out", "--to", target, "--allow-lossy")
     assert ckpt("diff", source, tmp_path / "out", "--weights-only")["counts"] == {"same": len(load(source))}
+
+
+def test_the_checkpoint_of_a_split_model_equals_its_export(tmp_path, ckpt):
+    with Writer(tmp_path / "ours") as writer:
+        states = [TensorState("0.w", "weight", "F32", (1,)), TensorState("1.n", "buffer", "F32", (1,), role="buffer")]
+        writer.begin(states)
+        for tensor in states:
+            writer.put(*tensor.key, tensor.name.encode() + b"?")
+        writer.commit(Details(metadata={"model_names": {"aliases": {}}}))
+    ckpt("export", tmp_path / "ours", tmp_path / "out")
+    assert ckpt("diff", tmp_path / "out", tmp_path / "ours")["counts"] == {"same": 2}

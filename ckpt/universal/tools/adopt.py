@@ -28,6 +28,7 @@ from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Slab
 from ..write.output import Folder
+from .damage import damaged_files
 
 if TYPE_CHECKING:
     from .scan import Progress
@@ -52,8 +53,7 @@ def adopt(
     target = Path(os.path.abspath(local_path(home))) if home is not None else default_home(root)
     refuse_existing(target)
     validate(checkpoint)
-    source = checkpoint.metadata.get("source")
-    for file, reason in source.get("damaged", {}).items() if isinstance(source, dict) else ():
+    for file, reason in damaged_files(checkpoint).items():
         raise CorruptError(f"a damaged file cannot be adopted: {reason}", file=file, next="restore or remove it")
     if checkpoint.copies:  # which a manifest does not list
         from ..copies import agree

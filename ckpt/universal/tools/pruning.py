@@ -7,16 +7,18 @@ from dataclasses import replace
 from typing import Any, Final
 
 from ..account import tensors_in
+from ..file_kinds import kinds_of
 from ..inventory import without
 from ..model import Checkpoint, TensorState
 from ..view import is_optimizer
+from .damage import damaged_files
 
 DROPS: Final = ("optimizer", "masters", "rng", "scheduler", "training")
 
 
 def pruned(source: Checkpoint, drops: Collection[str]) -> Checkpoint:
     """`source` without the tensors, values and files of these DROPS."""
-    found = without(source, drops)
+    found = _without_damaged(without(source, drops), drops)
     if "optimizer" in drops:
         found = _without_optimizer_values(found)
         found = replace(found, groups=(), steps={}, completeness={**found.completeness, "optimizer": "absent"})
@@ -28,10 +30,21 @@ def pruned(source: Checkpoint, drops: Collection[str]) -> Checkpoint:
 def holds(source: Checkpoint, kind: str) -> bool:
     """Whether dropping `kind` would remove anything."""
     before, after = (
-        (one.states, one.opaque, one.groups, one.steps, one.metadata.get("client"), one.metadata.get("scheduler"))
+        (one.states, one.opaque, one.skipped, one.groups, one.steps, *map(one.metadata.get, ("client", "scheduler")))
         for one in (source, pruned(source, [kind]))
     )
     return before != after
+
+
+def _without_damaged(checkpoint: Checkpoint, drops: Collection[str]) -> Checkpoint:
+    """A damaged file that the user asks to drop is no obstacle."""
+    damaged = damaged_files(checkpoint)
+    gone = {name for name, kind in kinds_of(damaged).items() if kind in drops}
+    if not gone:
+        return checkpoint
+    source = {**checkpoint.metadata["source"], "damaged": {n: why for n, why in damaged.items() if n not in gone}}
+    skipped = {name: why for name, why in checkpoint.skipped.items() if name not in gone}
+    return replace(checkpoint, skipped=skipped, metadata={**checkpoint.metadata, "source": source})
 
 
 def _dropped(tensor: TensorState, drops: Collection[str], checkpoint: Checkpoint) -> bool:

@@ -32,6 +32,7 @@ from ..open import check_file, load
 from ..read import Reader
 from ..stheader import read_header
 from ..write.journal import FILE_NAME as JOURNAL
+from .damage import damaged_files
 from .scan import Progress, counting, gaps, rest_digest, scan
 
 if TYPE_CHECKING:
@@ -74,15 +75,7 @@ def unchecked_files(checkpoint: Checkpoint) -> dict[str, str]:
             found[file] = "not in the manifest; remove the manifest and adopt again to cover it"
         elif fate == "copied":
             found[file] = "no digests"
-    return found
-
-
-def damaged_files(checkpoint: Checkpoint) -> list[FileFault]:
-    """The files beside the tensors that the reader of a framework's folder could not parse."""
-    source = checkpoint.metadata.get("source")
-    damaged = source.get("damaged") if checkpoint.foreign and isinstance(source, dict) else None
-    pairs = damaged.items() if isinstance(damaged, dict) else ()
-    return [FileFault(str(file), 0, 0, "", "", "structure", str(reason)) for file, reason in pairs]
+    return {file: reason for file, reason in found.items() if file not in damaged_files(checkpoint)}
 
 
 def stored_bytes(checkpoint: Checkpoint) -> int:
@@ -111,7 +104,7 @@ def verify(
             validate(checkpoint)
         except CheckpointError as error:
             findings.append(_from_error(error, ""))
-    findings += damaged_files(checkpoint)
+    findings += [FileFault(file, 0, 0, "", "", "structure", why) for file, why in damaged_files(checkpoint).items()]
     findings += _Pass(checkpoint, mode, progress, jobs).run()
     if mode == "full" and checkpoint.copies and not findings:
         findings += _copies(checkpoint)
