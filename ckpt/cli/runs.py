@@ -95,6 +95,8 @@ def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
         return "it is not a complete checkpoint of this Holdfast run"
     if not re.search(r"\d", path.name) or re.search(_MARKED, path.name):
         return "its name is not one of a numbered series"
+    if path.is_dir() and any(re.fullmatch(_NUMBERED_FOLDER, name) for name in os.listdir(path)):
+        return "it is the folder of a run, with checkpoints of its own"
     checkpoint = open_path(path, adopted=False)
     if numbered or framework_of(checkpoint):
         return checkpoint

@@ -306,10 +306,12 @@ def test_what_is_pointed_to_or_named_apart_stays(saved, tmp_path, ckpt):
     run = copy_of(saved / "trainer", tmp_path)
     for name in ("final", "backup-1", "checkpoint-1"):
         shutil.copytree(run / "checkpoint-2", run / name)
+    shutil.copytree(run / "checkpoint-2", run / "backup-0")
+    (run / "backup-0" / "checkpoint-9").mkdir()
     (run / "keep").symlink_to("checkpoint-4")
     edit_json(run / "checkpoint-6" / "trainer_state.json", best_model_checkpoint="elsewhere/checkpoint-2")
     found = ckpt("prune", run, "--keep-last", 1)
-    assert (found["removed"], found["untouched"]) == (["checkpoint-1"], ["final"])
+    assert (found["removed"], found["untouched"]) == (["checkpoint-1"], ["backup-0", "final"])
 
 
 def test_in_a_holdfast_run_a_frameworks_folders_are_named_and_left_alone(saved, tmp_path, ckpt):
