@@ -344,6 +344,10 @@ class RunModel:
                 text = f"step {event['step']:,}: {event['bytes'] / 1e6:,.1f} MB in {event['seconds']:.2f} s"
                 self.checkpoints.append(LogLine(time, "checkpoint", text))
                 self.checkpoint_count += 1
+            case "protection_missing":
+                self.log.append(LogLine(time, "protection missing", f"step {event['step']:,}: {event['cause']}"))
+            case "protection_restored":
+                self.log.append(LogLine(time, "protection restored", f"step {event['step']:,}"))
             case "checkpoint_failed" | "replica_mismatch":
                 self.log.append(LogLine(time, kind.replace("_", " "), f"step {event['step']}: {event['reason']}"))
 

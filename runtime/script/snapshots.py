@@ -67,6 +67,7 @@ class ScriptSnapshots(Snapshots):
         self._spared: CopyJob | None = None  # the waiting job, if a spare buffer has taken it
         self.reporter = Reporter(owner, session, device, tell)
         self._superseded: list[int] = []  # halves with steps that this generation recomputes
+        self._mixed = NO_STEP  # the step that was left out because the replicas differed
         self._keep = Keep()
         self._late = False  # a decision did not come soon: none is waited for until one has come
 
@@ -104,6 +105,7 @@ class ScriptSnapshots(Snapshots):
 
     def _go_on(self) -> None:
         if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
+            self._mixed = self._waiting.step
             self._leave_out()  # shares of different states would restore none of them
         steps = {half: step for half, step in enumerate(self.steps()) if half != self._former}
         half = free_half(steps, self._keep) if self._waiting is not None else None
@@ -126,7 +128,10 @@ class ScriptSnapshots(Snapshots):
             self.begin(step, must=True)
         while self.enabled and self._keep.decided < step:
             with self._gate:
-                before, waiting = self._keep, self._waiting
+                before, waiting, mixed, self._mixed = self._keep, self._waiting, self._mixed, NO_STEP
+            if mixed == step:
+                self.begin(step, must=True)
+                continue
             if waiting is None:
                 self.whole()
             self.reporter.holds(self._holds(step if waiting is None else waiting.step - 1, last=True))
