@@ -52,7 +52,7 @@ demo-neighbours: venv  ## killed stages rebuilt from their neighbours, no snapsh
 # file share their unbroken runs. The files with jobs first, so that none of them is left over for the end.
 test: venv  ## what a change can break, in minutes
 	$(BIN)/pytest -q -n 4 --dist loadfile --no-loadscope-reorder --durations 10 \
-		tests/multiprocess tests/sim tests/unit tests/property $(ARGS)
+		tests/compatibility tests/multiprocess tests/sim tests/unit tests/property $(ARGS)
 
 # The sources as they are come before what is installed: nothing is built after an edit.
 try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test_keep.py -k half'
@@ -85,7 +85,7 @@ LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python benchmarks/checkpoint_fault
 LONG_resumes = $(call WITHIN,4,20) $(BIN)/python benchmarks/resume_matrix.py \
 	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
 LONG_hosts = $(call WITHIN,6,120) $(BIN)/python benchmarks/host_losses.py $(call SIZED,--codes 2+2 --sample 4)
-LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 2) $(CHAOS_TESTS)
+LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
 LONG_soak = $(call WITHIN,8,60) $(BIN)/python benchmarks/soak.py $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(BIN)/python benchmarks/patience.py --minutes $(call SIZED,0.5,20)

@@ -199,9 +199,9 @@ blind, DCP reader: a chunk's own strides are ignored
 blind, Hugging Face reader: the index no longer says which tensors must be there, nor which file's copy counts
     ckpt/formats/safetensors.py ─▶ unit/test_sources_as_they_come.py
     for entry in header.entries} | places ─▶ for entry in header.entries}
-blind, data loader: seeds of worker batches count from 0 again after a resume in mid-epoch
-    runtime/script/batches.py ─▶ unit/test_batches.py
-    at, at.taken), at.taken) ─▶ at, at.taken))
+data loader: batches go to other workers after a resume in mid-epoch
+    runtime/script/indexed.py ─▶ unit/test_original_data.py
+    self._to_send.pop(n % workers, {}) ─▶ self._to_send.pop((n - first) % workers, {})
 blind, RNG: numpy's cached second Gaussian is dropped on restore
     runtime/rng.py ─▶ unit/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
