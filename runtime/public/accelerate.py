@@ -28,6 +28,7 @@ from holdfast.runtime.script.epochs import Epochs
 from holdfast.runtime.script.overlooked import COMMITS
 from holdfast.runtime.script.run import Protected, labelled
 from holdfast.runtime.script.saving import CheckpointRequest
+from holdfast.runtime.steps import CPU
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -88,7 +89,7 @@ class ProtectedAccelerator(Protected):
     def _follow(self, loader: Any) -> Epochs:
         if self._epochs is None or self._loader is not loader:
             self._loader, self._restored_generators = loader, self._generators
-            self._epochs = self.reads(lambda: follow(loader, self._restore_generators, self._device.device))
+            self._epochs = self.reads(lambda: _position_in(loader, self._restore_generators, self._device.device))
             if self._position is not None:
                 loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration
         return self._epochs
@@ -133,14 +134,20 @@ class ProtectedAccelerator(Protected):
         self._in_batch = False
 
 
-def follow(loader: Any, draw_on: Callable[[], None], device: torch.device) -> Epochs:
-    """The position in a loader that Accelerate has prepared. The result's `loader` stands in for its base_dataloader.
+def follow(loader: Any, draw_on: Callable[[], None], device: torch.device = CPU) -> Epochs:
+    """Make every pass over a loader that Accelerate has prepared continue from a known position, and return that.
 
     See Epochs for the arguments.
 
     Raises:
         ConfigError: It is another kind of loader, or gives nothing.
     """
+    epochs = _position_in(loader, draw_on, device)
+    loader.base_dataloader = epochs.loader
+    return epochs
+
+
+def _position_in(loader: Any, draw_on: Callable[[], None], device: torch.device) -> Epochs:
     if not issubclass(type(loader), DataLoaderShard):
         raise ConfigError(f"batches come from a loader that accelerator.prepare() gave, not from a {type(loader)}")
     return Epochs(loader.base_dataloader, draw_on, device)

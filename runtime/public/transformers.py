@@ -75,7 +75,6 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
         self._epochs = run.reads(lambda: follow(loader, run.draw_on, args.device))
-        loader.base_dataloader = self._epochs.loader
         self._committed = state.global_step
         if run.step:
             args.eval_on_start = args.ignore_data_skip = False

@@ -47,3 +47,38 @@ def test_a_protected_run_with_kills_ends_as_the_original(loop, ranks, workers, t
     assert [json.loads(line)["event"] for line in events.read_text().splitlines()].count("recovery") == 3, output
     for unwanted in (HEADLINE, "not exact", "differs", "was not given", "set back to step"):
         assert unwanted not in output, output
+
+
+FORGETFUL = """
+import torch, holdfast.accelerate
+from accelerate import Accelerator
+
+accelerator = Accelerator(cpu=True)
+model = holdfast.build(lambda: torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
+data = torch.utils.data.TensorDataset(torch.arange(6.0).view(3, 2))
+data.set_epoch = lambda epoch: None
+loader = torch.utils.data.DataLoader(data, num_workers=1, persistent_workers=True)
+model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+run = holdfast.accelerate.protect(accelerator)
+for step, (x,) in run.batches(loader, until=5):
+    print(step, run.epoch, run.batch, int(x[0, 0]))
+    accelerator.backward(model(x).sum())
+    optimizer.step()
+    scheduler.step()
+    if step == 1:
+        run.commit(0.5)
+"""
+
+
+@pytest.mark.slow("imports Accelerate")
+def test_accelerate_names_a_forgotten_scheduler_and_one_line_has_all_reasons_for_a_difference():
+    if importlib.util.find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed: make test-interop")
+    ended = subprocess.run([sys.executable, "-c", FORGETFUL], capture_output=True, text=True, timeout=600)
+    assert ended.stdout.splitlines() == ["0 0 0 0", "1 0 1 2", "2 0 2 4", "3 1 0 0", "4 1 1 2"], ended.stderr
+    assert "protect() was not given StepLR:" in ended.stderr
+    (line,) = [line for line in ended.stderr.splitlines() if HEADLINE in line]
+    assert "holdfast.build()" in line
+    assert "set_epoch() of TensorDataset" in line
