@@ -509,6 +509,7 @@ class Membership:
             return []
         recovery, verifier = resumed.recovery, self._verifier
         if self.together:
+            recovery.differed_at = self.exactness.since if self.exactness.differed else 0
             self.exactness.heard(recovery.compared(verifier.verified, verifier.difference))
             self.exactness.differed |= verifier.difference is not None
         self.recoveries += not recovery.planned

@@ -48,6 +48,8 @@ class Recovery:
     recomputed: list[int] | None = None
     """Steps of a script that were recomputed with the same result; None where a Trainer owns the whole step."""
     difference: Difference | None = None
+    differed_at: int = 0
+    """The step in which an earlier recovery of this script differed. Equal steps prove nothing after that."""
 
     @property
     def outcome(self) -> str:
@@ -59,7 +61,8 @@ class Recovery:
     @property
     def why_not_exact(self) -> str:
         """Empty if no difference is known."""
-        return "; ".join(filter(None, (self.inexact.told, str(self.difference or ""))))
+        earlier = f"an earlier recovery of this script differed in step {self.differed_at}" if self.differed_at else ""
+        return "; ".join(filter(None, (self.inexact.told, str(self.difference or earlier))))
 
     def _verdict(self) -> str:
         if self.outcome == "restored":

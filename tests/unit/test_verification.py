@@ -108,6 +108,8 @@ def test_reproducing_a_wrong_step_does_not_make_the_run_exact_again():
     assert job.restart(5) == 5
     job.step(6, weights=0)
     assert job.membership.status()["exactness"]["inexact_since"] == 6
+    assert [event["outcome"] for event in job.events()] == ["differs", "differs"]
+    assert job.line.endswith("NOT exact: an earlier recovery of this script differed in step 6")
 
 
 def test_a_difference_after_the_report_is_reported_by_itself():
