@@ -95,33 +95,35 @@ class Protected:
         """Whether we hear when the loop begins; of one that only calls commit() we do not."""
         self._updated = True
         """Whether an optimizer has stepped since the last state that was kept, if there are any."""
-        try:
-            if session.trainer > 1:
-                raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
-            self._device = device = choose_device(None, session.identity.local_rank)
-            self._others = others = self._meet(disk or CheckpointRequest())
-            session.check_faults()
-            identity = session.identity
-            built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
-            own = {**objects, "run": self}
-            ranks = {"rank": identity.rank, "world_size": identity.world_size}
-            near, parity = others.near if others else None, bool(identity.protector)
-            self._state = state = ScriptState(own, device=device.device, near=near, parity=parity, **ranks)
-            self._compute = numerics_identity(None, device.device)
-            tell = session.holds if others is None else others.holds
-            self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
-            self._snapshots.reserve()
-            self._tracer = Tracer.from_environment(state, self._snapshots)
-            self._memory = Memory(state, self._snapshots, session)
-            self._checkpoints = Checkpoints(state, session)
-            self._hook(list(objects.values()))
-            session.on_keep(self._kept)
-            if others is not None:
-                others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
-            session.begin()
-            self._join(built)
-        except ConfigError as error:
-            session.refuse(error)
+        session.guarded(lambda: self._set_up(objects, every, disk or CheckpointRequest()))
+
+    def _set_up(self, objects: dict[str, Any], every: int, disk: CheckpointRequest) -> None:
+        """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
+        session = self._session
+        if session.trainer > 1:
+            raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
+        self._device = device = choose_device(None, session.identity.local_rank)
+        self._others = others = self._meet(disk)
+        session.check_faults()
+        identity = session.identity
+        built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
+        own = {**objects, "run": self}
+        ranks = {"rank": identity.rank, "world_size": identity.world_size}
+        near, parity = others.near if others else None, bool(identity.protector)
+        self._state = state = ScriptState(own, device=device.device, near=near, parity=parity, **ranks)
+        self._compute = numerics_identity(None, device.device)
+        tell = session.holds if others is None else others.holds
+        self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
+        self._snapshots.reserve()
+        self._tracer = Tracer.from_environment(state, self._snapshots)
+        self._memory = Memory(state, self._snapshots, session)
+        self._checkpoints = Checkpoints(state, session)
+        self._hook(list(objects.values()))
+        session.on_keep(self._kept)
+        if others is not None:
+            others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
+        session.begin()
+        self._join(built)
 
     def _kept(self, keep: Keep) -> None:
         """The coordinator's answer to a snapshot (any thread). What it found goes into checkpoints with the state."""
