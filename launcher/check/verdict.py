@@ -19,7 +19,7 @@ KINDS: Final = {
     "optimizer": "an optimizer",
     "scheduler": "a scheduler",
 }
-GENERATORS: Final = {"python": "Python's random", "numpy": "numpy.random"}
+GENERATORS: Final = {"python": "Python's random", "numpy": "numpy.random", "torch": "torch's default generator"}
 SEED_ADVICE: Final = (
     "Seed every generator that training uses, and call torch.use_deterministic_algorithms(True) on a GPU. Look also "
     "for a dependence on the time, on the order of a set, or on files that an earlier run has written."

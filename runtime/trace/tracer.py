@@ -96,9 +96,9 @@ class Tracer:
             self._hook.remove()
         self._hook = None
 
-    def _write(self, event: Literal["commit", "resume"], **digests: Any) -> None:
-        who = {"rank": self._rank, "incarnation": self._incarnation, "trainer": self._trainer}
-        record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **who, **digests)
+    def _write(self, event: Literal["commit", "resume"], **fields: Any) -> None:
+        fields |= {"rank": self._rank, "incarnation": self._incarnation, "trainer": self._trainer}
+        record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **fields)
         with self._path.open("a", encoding="ascii") as file:
             file.write(record.encode())
 

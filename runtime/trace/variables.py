@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
+import logging
 import sys
 import sysconfig
 import traceback
@@ -26,6 +27,7 @@ from holdfast.proto.trace import Variable, VariableKind
 from ..owner import Entry
 from .values import combined, container_items, generator_digest, is_of, plain_tensor, simple_digest
 
+log = logging.getLogger(__name__)
 DEPTH: Final = 4
 VARIABLES_MAX: Final = 20_000
 PER_ROOT_MAX: Final = 4000
@@ -69,13 +71,17 @@ def _locals(frame: types.FrameType) -> dict[str, Any]:
     return found
 
 
-@functools.cache
-def _is_own(name: str | None) -> bool:
+def _is_own(name: object) -> bool:
     """Whether a module is part of the user's program, and not of Python, Holdfast or an installed package."""
-    package = (name or "holdfast").partition(".")[0]
+    return type(name) is str and _is_own_module(name)
+
+
+@functools.cache
+def _is_own_module(name: str) -> bool:
+    package = name.partition(".")[0]
     if package in ("__main__", (vars(sys.modules["__main__"]).get("__package__") or "").partition(".")[0]):
         return package != "holdfast"
-    module = sys.modules.get(name or "")
+    module = sys.modules.get(name)
     path = vars(module).get("__file__") if type(module) is types.ModuleType else None
     installed = not isinstance(path, str) or "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
     return package != "holdfast" and not installed
@@ -84,7 +90,7 @@ def _is_own(name: str | None) -> bool:
 def _attributes(value: Any) -> dict[str, Any]:
     """The instance's dictionary and slots, read through the interpreter's own descriptors."""
     found: dict[str, Any] = {}
-    for name, descriptor in _descriptors(type(value)):
+    for name, descriptor in _descriptors(value):
         try:
             held = descriptor.__get__(value)
         except AttributeError:
@@ -93,8 +99,13 @@ def _attributes(value: Any) -> dict[str, Any]:
     return found
 
 
+def _descriptors(value: Any) -> list[tuple[str, Any]]:
+    kind: Any = type(value)
+    return _descriptors_of_class(kind)
+
+
 @functools.cache
-def _descriptors(kind: type) -> list[tuple[str, Any]]:
+def _descriptors_of_class(kind: Any) -> list[tuple[str, Any]]:
     return [
         (name, descriptor)
         for base in kind.__mro__
@@ -140,8 +151,8 @@ def _state_attributes(value: Any) -> dict[str, Any]:
     if is_of(value, torch.nn.Module):
         held = {name: part for name, part in held.items() if name not in _MODULE_INTERNALS}
         transient = everything.get("_non_persistent_buffers_set", ())
-        held |= {name: part for name, part in everything.get("_buffers", {}).items() if name in transient}
-        held |= everything.get("_modules", {})
+        held |= {name: part for name, part in _pairs(everything.get("_buffers")) if name in transient}
+        held |= dict(_pairs(everything.get("_modules")))
     elif is_of(value, torch.optim.Optimizer):
         held = {name: part for name, part in held.items() if name not in _OPTIMIZER_INTERNALS}
     return held
@@ -195,7 +206,11 @@ class _Search:
                 break
             name, value, depth, own, in_module = waiting.popleft()
             is_module = is_of(value, torch.nn.Module)
-            kind, digest, children = self._describe(value, submodule=in_module and is_module)
+            try:
+                kind, digest, children = self._describe(value, submodule=in_module and is_module)
+            except Exception as error:  # An object of any class may be here, and must not end the script.
+                log.debug("cannot inspect %s: %r", name, error)
+                continue
             if kind != "value":
                 if self._depths.get(id(value), (-1,))[0] >= depth:
                     continue
@@ -239,7 +254,7 @@ class _Search:
         if self._weight_shapes.total() > 1 and self._weight_shapes <= shapes:
             return "weights", combined(map(_digest, tensors)), []  # a copy of the weights, such as an average
         named = is_of(value, dict) and all(type(key) is str and key.isidentifier() for key, _ in items)
-        holds_objects = any(_descriptors(type(item)) and not is_of(item, torch.Tensor) for _, item in items[:1])
+        holds_objects = any(_descriptors(item) and not is_of(item, torch.Tensor) for _, item in items[:1])
         if 0 < length <= EXPANDED_MAX and (named or (holds_objects and is_of(value, (list, tuple)))):
             return "container", combined([str(length)]), [(f"[{key!r}]", item) for key, item in items]
         return "value", combined(itertools.islice(_flattened(value), ITEMS_MAX)), []

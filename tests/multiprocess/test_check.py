@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -70,6 +71,35 @@ def test_unprotected_state_is_flagged_and_named(check, kind):
     assert (checked.code, result["deterministic"], result["reproduced"]) == (1, True, False)
     assert checked.causes[0] == LOST[kind]
     assert (result["difference"] is None) == (kind == "ema")
+    outcomes = [event["outcome"] for event in checked.events("recovery")]
+    assert outcomes
+    assert set(outcomes) <= {"verified", "restored", "differs"}
+    assert not re.search(r"(?<!NOT )(?<!not )\bexact\b", (checked.folder / "kept/killed/log.txt").read_text())
+
+
+TRAINER = """
+import holdfast, torch
+from torch import nn
+
+data = torch.utils.data.TensorDataset(torch.linspace(0, 1, 256).view(64, 4), torch.ones(64, 1))
+trainer = holdfast.Trainer(
+    layers=[lambda: nn.Linear(4, 4), lambda: nn.Linear(4, 1)], loss=nn.functional.mse_loss, data=data,
+    optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.01), microbatch_size=2, microbatches=2,
+)
+trainer.memory["best"], smoothed = 9.0, 9.0
+for step in trainer.steps(until=1_000_000):
+    smoothed += 0.1 * (step.run().loss - smoothed)
+    trainer.memory["best"] = min(trainer.memory["best"], smoothed)
+open("final.txt", "w")
+"""
+
+
+@long
+def test_a_variable_that_a_trainers_memory_depends_on_is_named(check, tmp_path):
+    (tmp_path / "train.py").write_text(TRAINER)
+    checked = check("--json", *SHORT, "--", "--nproc-per-node", 2, "train.py")
+    assert (checked.code, checked.result["difference"]["names"], checked.causes) == (1, ["memory.best"], ["smoothed"])
+    assert not (tmp_path / "final.txt").exists()
 
 
 def test_a_loop_that_only_commits_has_its_lost_variable_named_in_the_report(check):
@@ -92,6 +122,35 @@ def test_times_and_logging_raise_no_alarm_and_the_real_run_is_left_alone(check, 
     for name in ("memory.log[*].seconds", "memory.restarts", "printed_loss in main()"):
         assert name in "\n".join(result["notes"])
     assert {path.name for path in tmp_path.iterdir()} <= {"kept", f"holdfast-{os.getuid()}"}
+
+
+EPOCHS = """
+import holdfast, torch
+from torch import nn
+
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1))
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+data = torch.utils.data.TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
+loader = torch.utils.data.DataLoader(data, batch_size=4, shuffle=True, num_workers=1)
+run = holdfast.protect(model, optimizer, scheduler)
+for epoch in run.epochs(1000):
+    for step, (x, y) in run.batches(loader):
+        nn.functional.mse_loss(model(x), y).backward()
+        if run.batch % 2:
+            optimizer.step()
+            optimizer.zero_grad()
+    scheduler.step()
+"""
+
+
+@long
+def test_epochs_with_accumulation_and_a_loader_process_pass_when_cut_short_between_two_updates(check, tmp_path):
+    (tmp_path / "train.py").write_text(EPOCHS)
+    checked = check("--json", "--steps", 23, "--", "train.py")
+    assert (checked.code, checked.result["steps"]) == (0, 23), checked.out
+    assert "not in memory" not in (tmp_path / "kept/killed/log.txt").read_text()
 
 
 def test_an_unseeded_script_is_not_deterministic(check):
@@ -183,4 +242,5 @@ def test_an_interrupt_ends_the_job_and_removes_its_files(tmp_path, number):
 )
 def test_an_example_that_recovers_exactly_passes(check, script, arguments):
     checked = check("--json", "--", "--nproc-per-node", 2, EXAMPLES / script, *arguments)
-    assert (checked.code, checked.result["steps"], len(checked.result["kills"])) == (0, 24, 4), checked.out
+    steps = 21 if script in ("protect_lightning.py", "protect_transformers.py") else 24  # three epochs end sooner
+    assert (checked.code, checked.result["steps"], len(checked.result["kills"])) == (0, steps, 4), checked.out

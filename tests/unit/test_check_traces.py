@@ -257,6 +257,8 @@ def test_the_search_runs_no_user_code_and_is_bounded(script):
         "cycle.append(cycle); vars(wide).update({f'a{i}': i for i in range(10**5)})\n"
         "freed = torch.ones(10**6); freed.untyped_storage().resize_(0)\n"
         "odd = [torch.ones(2, device='meta'), torch.eye(2).to_sparse(), torch.ones(0), np.array([lazy]), 10**5000]\n"
+        "class Unhashable(type): __hash__ = None\n"
+        "strange = Unhashable('Strange', (), {})()\n"
         "system, secret = random.SystemRandom(), 'hunter2'\n"
         "def train(local=3): return look()\n"
         "calls.clear(); found = train()"
