@@ -405,3 +405,11 @@ def test_the_checkpoint_of_a_split_model_equals_its_export(tmp_path, ckpt):
         writer.commit(Details(metadata={"model_names": {"aliases": {}}}))
     ckpt("export", tmp_path / "ours", tmp_path / "out")
     assert ckpt("diff", tmp_path / "out", tmp_path / "ours")["counts"] == {"same": 2}
+
+
+def test_the_order_in_which_peft_saved_its_target_modules_is_no_difference(saved, tmp_path, ckpt):
+    copies = [copy_of(series(saved / "lora")[0], tmp_path, name) for name in "abc"]
+    for copy, modules in zip(copies, (["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"]), strict=True):
+        edit_json(copy / "adapter_config.json", target_modules=modules)
+    assert ckpt("diff", copies[0], copies[1])["same"]
+    assert "target_modules" in ckpt("diff", copies[0], copies[2], code=1)["other"][0]

@@ -48,7 +48,8 @@ def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:
         )
     lines = []
     for key in sorted({key for config in configs for key in config} - _BOOKKEEPING):
-        values = [_setting(config, key) for config in configs]
+        # A setting that an older PEFT did not write equals one that is switched off.
+        values = [config.get(key) or None for config in configs]
         other = next((index for index, value in enumerate(values) if value != values[0]), None)
         if other is None:
             continue
@@ -59,12 +60,17 @@ def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:
     return lines
 
 
+def canonical_config(value: Any) -> Any:
+    """An adapter's configuration with its sets sorted; any other value unchanged."""
+    if not _is_config(value):
+        return value
+    return value | {key: sorted(map(str, value[key])) for key in _SETS if isinstance(value.get(key), list)}
+
+
+def _is_config(value: Any) -> bool:
+    return isinstance(value, dict) and "peft_type" in value
+
+
 def _config(checkpoint: Checkpoint) -> dict[str, Any]:
     found = (checkpoint.metadata.get(topic) for topic in reversed(CONFIGS))
-    return next((config for config in found if isinstance(config, dict) and "peft_type" in config), {})
-
-
-def _setting(config: dict[str, Any], key: str) -> Any:
-    """A setting that an older PEFT did not write equals one that is switched off."""
-    value = config.get(key) or None
-    return sorted(map(str, value)) if key in _SETS and isinstance(value, list) else value
+    return next((canonical_config(config) for config in found if _is_config(config)), {})

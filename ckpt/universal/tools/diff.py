@@ -27,6 +27,7 @@ from ..convert import FLOATS, NUMPY, convert
 from ..model import Checkpoint, TensorState
 from ..read import Reader
 from ..view import blocks, is_optimizer
+from .adapters import canonical_config
 
 Tensors = dict[tuple[str, str], TensorState]
 Array = np.ndarray[Any, Any]
@@ -227,9 +228,9 @@ def details(a: Checkpoint, b: Checkpoint, *, weights_only: bool = False) -> Iter
         return
     yield from _groups(a, b)
     for topic in sorted({*a.metadata, *b.metadata} - {"source"}):
-        values = [checkpoint.metadata.get(topic) for checkpoint in (a, b)]
+        values = [canonical_config(checkpoint.metadata.get(topic)) for checkpoint in (a, b)]
         if values[0] != values[1] and any(value not in (None, {}, []) for value in values):
-            yield f"metadata {topic}: {_where(*values)}"
+            yield f"metadata {topic}: {_where(values[0], values[1])}"
 
 
 def same_file(a: Reader, b: Reader, name: str) -> bool:
