@@ -102,7 +102,7 @@ class StandIn:
 
     def indices(self) -> Iterator[Any]:
         """Begin an epoch as torch does: ask the sampler for an iterator, and draw a base seed for new workers."""
-        items = iter(sampler := items_of(self._loader))
+        items: Iterator[Any] = iter(sampler := items_of(self._loader))
         if self.seed is not None:
             self._base_seed = self.seed
             return items

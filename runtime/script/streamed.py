@@ -150,11 +150,11 @@ class Streamed:
     @contextmanager
     def _reading(self, number: int) -> Iterator[None]:
         log, self._number = self._log, number
-        if not log.separated and self._is_prefetcher(number):
-            if log.is_full(number, None):
+        if log.is_full(number, self._length):
+            if log.separated or not self._is_prefetcher(number):
+                log.isolate()
+            elif log.is_full(number, None):  # A prefetcher loses nothing by using all the room first.
                 log.separate()
-        elif log.is_full(number, self._length):
-            log.isolate()
         if number <= 0:
             log.pin(number)
         with log.reading(number), seeded_by(self), self._standing_in():
