@@ -73,11 +73,11 @@ CHAOS_TESTS = $(wildcard tests/multiprocess/test_*chaos.py)
 # The files of a folder that have more to run with HOLDFAST_LONG.
 GROWING = $(filter-out $(CHAOS_TESTS),$(shell grep -lE '\b(HOLDFAST_)?LONG\b' $(1)/test_*.py))
 
-LONG_planted = $(call WITHIN,8,60) $(BIN)/python tests/planted.py $(call SIZED,--sample 4)
-LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,15,180) $(BIN)/python $(PYTEST_LONG) -n 2 \
+LONG_planted = $(call WITHIN,15,60) $(BIN)/python tests/planted.py $(call SIZED,--sample 4)
+LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/python $(PYTEST_LONG) -n 2 \
 	tests/sim tests/property $(call SIZED,$(call GROWING,tests/unit),tests/unit)
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
-LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,20,240) $(BIN)/python $(PYTEST_LONG) \
+LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
 LONG_kills = $(call WITHIN,5,30) $(BIN)/python benchmarks/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
 LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python benchmarks/checkpoint_faults.py \

@@ -59,6 +59,23 @@ def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp
     assert disk.refused == 1, "later writes make room first"
 
 
+@pytest.mark.parametrize(("free", "refused"), [(1000, 0), (1 << 30, 1)])
+def test_room_is_made_before_the_write_if_free_space_shows_the_need(
+    free: int,
+    refused: int,
+    shelf: Shelf,  # noqa: F811
+    page: SaverPage,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("holdfast.ckpt.saver.room.free_bytes", lambda path: free)
+    disk = Quota(tmp_path / "runs", 2)
+    run = Run(shelf, page, disk.folder, disk, keep=2)
+    train(run, shelf, range(10, 40, 10))
+    run.end()
+    assert (list(committed_steps(disk.folder)), disk.refused) == ([20, 30], refused)
+
+
 def test_the_only_checkpoint_stays(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:  # noqa: F811
     disk = Quota(tmp_path / "runs", 1)
     run = Run(shelf, page, disk.folder, disk, keep=1)
