@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)
         if arguments.common:
             found = [d for d in found if not d.kind.startswith("only_")]
-        other = []
+        other: list[str] = []
         if not arguments.tensors_only:
             other += details(a.checkpoint, b.checkpoint, weights_only=arguments.weights_only)
         if not (arguments.tensors_only or arguments.weights_only):
