@@ -156,9 +156,13 @@ class Job(ElasticMembership):
             return []
         homes = [index for index in range(self.book.reserved) for _ in range(self.book.all[index].capacity)]
         for record, index in zip(self.ranks.values(), homes, strict=False):
-            if not record.pid and not record.host and not record.incarnation:
+            if not record.host and not record.incarnation:
                 record.host = index
         return self._start_all(now_ns) if self._starts and self._can_start() else []
+
+    def _all_joined(self) -> bool:
+        """Ranks may reach a restarted coordinator before their agents have said which hosts they are on."""
+        return not self._awaits_founders() and super()._all_joined()
 
     def _can_start(self) -> bool:
         return not self._awaits_founders() and super()._can_start()

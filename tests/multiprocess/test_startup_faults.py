@@ -88,8 +88,10 @@ def test_a_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit_with_a
         codes = job.wait(left, DEADLINE_S)
         said = [[line for line in job.output(host).splitlines() if "holdfast: error:" in line] for host in left]
         print("OUTCOME", case, codes, said)
+        # A rank that dies before protect(), also of a broken process group, fails its host as under torchrun.
+        rank_fails = what == "rank" or (script == "protect" and what in ("host", "agent"))
         for code, lines in zip(codes, said, strict=True):
-            assert (code, len(lines)) in [(0, 0), (75, 1), *([(1, 1)] if what == "rank" else [])], job.output()
+            assert (code, len(lines)) in [(0, 0), (75, 1), *([(1, 1)] if rank_fails else [])], job.output()
         assert case not in ALWAYS or set(codes) == {ALWAYS[case]}, job.output()
         if 0 in codes:
             assert len([*(tmp_path / "out").glob("*.json")]) == 2, "both ranks have trained to the end"

@@ -71,6 +71,11 @@ def test_any_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit() ->
         assert all(ends[kind, "gave up"] for kind in ("kill", "power")), ends
 
 
+@pytest.mark.parametrize("seed", [427, 862, 1157])
+def test_ranks_may_reach_a_restarted_coordinator_before_their_agents(seed: int) -> None:
+    assert outcome(seed) == "done"
+
+
 def test_a_slow_start_without_a_fault_is_not_given_up() -> None:
     for seed in range(10):
         world = simulate(seed, lambda _: Scenario(hosts=3, start_ns=25 * S))
