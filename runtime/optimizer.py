@@ -88,7 +88,7 @@ class OptimizerState:
         """Settings of the parameter groups, with the names of their parameters."""
         return [
             {
-                **{key: value for key, value in group.items() if key not in ("params", "param_names")},
+                **{key: value for key, value in group.items() if _is_setting(key, value)},
                 "names": [name for p in group["params"] for name in self._names[id(p)]],
             }
             for group in self.optimizer.param_groups
@@ -154,6 +154,13 @@ class OptimizerState:
 def is_torchs(optimizer: torch.optim.Optimizer) -> bool:
     """Whether it is one of torch's own: what these keep follows from parameters and gradients alone."""
     return type(optimizer).__module__.startswith("torch.optim.")
+
+
+def _is_setting(key: str, value: Any) -> bool:
+    """Types, devices and functions in a group are configuration that the restarted script passes again."""
+    return key not in ("params", "param_names") and not (
+        isinstance(value, (torch.dtype, torch.device)) or callable(value)
+    )
 
 
 def _same(these: list[Any], those: list[Any]) -> bool:

@@ -65,6 +65,8 @@ class Recovery:
         return "; ".join(filter(None, (self.inexact.told, str(self.difference or earlier))))
 
     def _verdict(self) -> str:
+        if self.outcome == "restored" and not self.resume_step:
+            return "restored: there was no snapshot yet, so the script started again"
         if self.outcome == "restored":
             return "restored: the protected state is back, and no step could be compared"
         if self.outcome == "verified" and (steps := self.recomputed):

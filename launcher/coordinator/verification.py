@@ -107,7 +107,10 @@ class Verifier:
         return len(self._record.get(step, ())) == self._ranks > 0
 
     def _comparable(self, resume_step: int) -> list[int]:
-        return [step for step in sorted(self._record) if step > resume_step and self._is_recorded(step)]
+        """The recorded steps that follow; none if the record starts much later, as it does after an old checkpoint."""
+        later = [step for step in sorted(self._record) if step > resume_step and self._is_recorded(step)]
+        follows = resume_step in self._record or (bool(later) and later[0] - resume_step <= COMPARED_STEPS)
+        return later if follows else []
 
     def _shows_update(self, step: int) -> bool:
         """Equal fingerprints prove nothing if the samples missed the update, as they may for a sparse embedding."""

@@ -15,11 +15,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import nan
-from typing import Any
+from typing import Any, Final
 
-from lightning.pytorch import Callback, LightningModule, Trainer
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer, __version__
 from lightning.pytorch.loops.loop import _Loop
 from torch.optim.swa_utils import AveragedModel
+from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import rng
@@ -30,14 +32,23 @@ from holdfast.runtime.script.held import Extra, named_extra, with_held
 from holdfast.runtime.script.run import Protected, labelled
 from holdfast.runtime.script.values import Packer, Unpacker
 
+_MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module()))
+_TENSORS: Final = (torch.Tensor, torch.nn.Parameter)
+
 
 def fit(
-    trainer: Trainer, module: LightningModule, *loaders: Any, every: int = 1, extra: Extra = (), **options: Any
+    trainer: Trainer,
+    module: LightningModule,
+    *loaders: Any,
+    every: int = 1,
+    extra: Extra = (),
+    checkpoint_hooks: bool = True,
+    **options: Any,
 ) -> None:
     """Run `trainer.fit(module, *loaders, **options)` so that it resumes from memory after a failure.
 
     The modules, optimizers and random generators that the callbacks hold are protected, and so is what the module and
-    the callbacks add in on_save_checkpoint(). Those hooks are called at every snapshot.
+    the callbacks add in on_save_checkpoint().
 
     Args:
         trainer: A lightning.Trainer.
@@ -45,16 +56,17 @@ def fit(
         loaders: Passed to `trainer.fit()`, like `options`.
         every: Steps between snapshots. A failure redoes the steps since.
         extra: Further objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
+        checkpoint_hooks: Whether to call on_save_checkpoint() at snapshots. Turn it off for hooks that write files.
     """
-    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra)))
+    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra), checkpoint_hooks))
     trainer.fit(module, *loaders, **options)
 
 
 class _Keeper(Callback):  # type: ignore[misc]
     """Tells holdfast where the Trainer is, and the Trainer where the job is."""
 
-    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
-        self._trainer, self._every, self._extra = trainer, every, extra
+    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], calls_hooks: bool) -> None:
+        self._trainer, self._every, self._extra, self._calls_hooks = trainer, every, extra, calls_hooks
         self._counts: dict[str, Any] | None = None
         self._waits, self._loss = True, 0.0
         self._early: Epochs | None = None
@@ -67,7 +79,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
-        kept |= {"trainer": self, "checkpoint hooks": _CheckpointHooks(trainer)}
+        self._hooks = _CheckpointHooks(trainer, enabled=self._calls_hooks)
+        kept |= {"trainer": self, "checkpoint hooks": self._hooks}
         self._run = run = Protected(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
         self._epochs = run.reads(lambda: self._early or self._follow())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None
@@ -114,6 +127,7 @@ class _Keeper(Callback):  # type: ignore[misc]
     def _commit(self) -> None:
         if self._trainer.global_step != self._committed:
             self._committed, loss, self._loss = self._trainer.global_step, self._loss, 0.0
+            self._hooks.committing()
             self._run.commit(float(loss))
 
     def _on_batch(self, batch: Any) -> Any:
@@ -202,58 +216,88 @@ def _is_lightnings(thing: Any) -> bool:
 
 
 class _CheckpointHooks(Implicit):
-    """What the user's on_save_checkpoint() hooks add to a checkpoint or replace in it."""
+    """The keys that the user's on_save_checkpoint() hooks add to a checkpoint.
 
-    def __init__(self, trainer: Trainer) -> None:
+    A hook may also write files. So none is called before the state is restored, and hooks that have never added a key
+    are called only at steps 1, 2, 4, 8 and so on of a process.
+    """
+
+    def __init__(self, trainer: Trainer, *, enabled: bool) -> None:
         self._trainer = trainer
         self._callbacks = [one for one in trainer.callbacks if not _is_lightnings(one.on_save_checkpoint)]
-        self._active = bool(self._callbacks) or not _is_lightnings(trainer.lightning_module.on_save_checkpoint)
+        overridden = bool(self._callbacks) or not _is_lightnings(trainer.lightning_module.on_save_checkpoint)
+        self._active, self._adds = enabled and overridden, False
+        self._commits = self._due = 0
 
-    def _saved(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """A checkpoint of this rank before and after the hooks. It refers to the live tensors."""
+    def committing(self) -> None:
+        """A step is about to be committed."""
+        self._commits += 1
+        self._due = self._due or 1
+
+    def growth_bytes(self) -> int:
+        """Hooks mostly store the tensors and modules that their owners have as plain attributes."""
+        if not self._active:
+            return 0
+        owners = [self._trainer.lightning_module, *self._callbacks]
+        plain = [one for owner in owners for name, one in vars(owner).items() if name not in _MODULE_ATTRIBUTES]
+        leaves = tree_leaves([list(one.parameters()) if isinstance(one, torch.nn.Module) else one for one in plain])
+        return (1 << 20) + sum(one.numel() * one.element_size() for one in leaves if type(one) in _TENSORS)
+
+    def _checkpoint(self) -> dict[str, Any]:
+        """This rank's checkpoint before the hooks. Unlike Lightning's it needs no collective, and copies nothing."""
         trainer, module = self._trainer, self._trainer.lightning_module
-        before = {
+        return {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
+            "pytorch-lightning_version": __version__,
             "state_dict": module.state_dict(),
+            "loops": trainer._checkpoint_connector._get_loops_state_dict(),
             "callbacks": {one.state_key: one.state_dict() for one in self._callbacks},
             "optimizer_states": [one.state_dict() for one in trainer.optimizers],
             "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
             "hyper_parameters": dict(module.hparams),
         }
-        after = {**before, "state_dict": dict(before["state_dict"])}
-        for callback in self._callbacks:
-            callback.on_save_checkpoint(trainer, module, after)
-        module.on_save_checkpoint(after)
-        return before, after
+
+    def _saved(self, before: dict[str, Any]) -> dict[str, Any]:
+        trainer, after = self._trainer, {**before, "state_dict": dict(before["state_dict"])}
+        with rng.preserved(trainer.strategy.root_device):
+            for callback in self._callbacks:
+                callback.on_save_checkpoint(trainer, trainer.lightning_module, after)
+            trainer.lightning_module.on_save_checkpoint(after)
+        return after
 
     def state_dict(self) -> dict[str, Any]:
         """The keys that the hooks add, at the top and in the module's state_dict."""
-        if not self._active:
+        if not self._active or not (self._adds or 0 < self._due <= self._commits):
             return {}
+        self._due = 2 * self._commits
         try:
-            with rng.preserved(self._trainer.strategy.root_device):
-                before, after = self._saved()
-        except Exception as error:  # The hooks expect a complete checkpoint, and must not end the training.
-            return {"failed": f"what on_save_checkpoint() adds (it raised {error!r})"}
-        weights = {key: one for key, one in after.get("state_dict", {}).items() if key not in before["state_dict"]}
-        added = {key: one for key, one in after.items() if key not in before}
-        return {"added": Packer().pack(added), "weights": Packer().pack(weights)} if added or weights else {}
+            after = self._saved(before := self._checkpoint())
+            weights = {key: one for key, one in after.get("state_dict", {}).items() if key not in before["state_dict"]}
+            added = {key: one for key, one in after.items() if key not in before}
+            state = {"added": Packer().pack(added), "weights": Packer().pack(weights)} if added or weights else {}
+        except Exception as error:  # A hook that expects more of a checkpoint must not end the training.
+            state = {"failed": f"what on_save_checkpoint() adds (it raised {error!r})"}
+        self._adds = self._adds or bool(state)
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Call on_load_checkpoint() with the restored state and those keys."""
-        if "failed" in state:
-            self.missing = [state["failed"]]
+        if not self._active or "failed" in state:
+            self.missing = [state["failed"]] if self._active else []
             return
         trainer, module, unpacker = self._trainer, self._trainer.lightning_module, Unpacker()
-        checkpoint: dict[str, Any] = {"state_dict": {}}
-        # The hooks may read attributes that only training creates.
+        checkpoint, self._adds = self._checkpoint(), True
+        # This gives the objects to restore into. The hooks may read attributes that only training creates.
         with suppress(AttributeError, LookupError, TypeError, ValueError, RuntimeError):
-            checkpoint = self._saved()[1]
-        checkpoint |= unpacker.unpack(state["added"], dict(checkpoint), "the checkpoint")
-        weights = checkpoint.setdefault("state_dict", {})
-        weights |= unpacker.unpack(state["weights"], dict(weights), "the checkpoint's state_dict")
+            checkpoint = self._saved(checkpoint)
+        try:
+            checkpoint |= unpacker.unpack(state["added"], dict(checkpoint), "the checkpoint")
+            weights = checkpoint.setdefault("state_dict", {})
+            weights |= unpacker.unpack(state["weights"], dict(weights), "the checkpoint's state_dict")
+            module.on_load_checkpoint(checkpoint)
+            for callback in self._callbacks:
+                callback.on_load_checkpoint(trainer, module, checkpoint)
+        except Exception as error:
+            unpacker.missing.append(f"what on_load_checkpoint() restores (it raised {error!r})")
         self.missing = unpacker.missing
-        module.on_load_checkpoint(checkpoint)
-        for callback in self._callbacks:
-            callback.on_load_checkpoint(trainer, module, checkpoint)

@@ -81,6 +81,11 @@ def layers_of(optimizer: Any) -> list[Any]:
     return [optimizer] if inner is None else [optimizer, *layers_of(inner)]
 
 
+def active_layers(optimizer: Any) -> list[Any]:
+    """As layers_of(), without Accelerate's wrapper, which only forwards calls."""
+    return [one for one in layers_of(optimizer) if not type(one).__module__.startswith("accelerate.")]
+
+
 def bare(optimizer: Any) -> Optimizer:
     """The innermost optimizer, which has the state of the parameters."""
     innermost: Optimizer = layers_of(optimizer)[-1]
@@ -91,9 +96,7 @@ class OptimizerExtras(Implicit):
     """What an optimizer's own state_dict() returns. The per-parameter tensors are stored elsewhere, and only named."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        layers = layers_of(optimizer)
-        # Accelerate's wrapper only forwards both methods.
-        self._layers = [one for one in layers[:-1] if not type(one).__module__.startswith("accelerate.")] + layers[-1:]
+        self._layers = active_layers(optimizer)
 
     def _has_extras(self) -> bool:
         outer = self._layers[0]

@@ -10,7 +10,7 @@ from the optimizers' settings, because scripts keep wall-clock times among them.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
@@ -21,7 +21,7 @@ import xxhash
 
 from holdfast.proto.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
 
-from ..arenas import bytes_of
+from ..arenas import DTYPES, bytes_of
 from ..device import Device
 from ..owner import Entry
 
@@ -68,7 +68,8 @@ class Fingerprinter:
     def __init__(self, device: Device) -> None:
         self._device = device
         self._batches: list[torch.Tensor] = []
-        self._views: tuple[object, Samples] = None, {}
+        self._viewed: tuple[object, list[int]] = None, []
+        self._views: Samples = {}
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint, unless that has enough batches already."""
@@ -89,14 +90,15 @@ class Fingerprinter:
             others: Entries of the step's snapshot, if it has one. Its buffers and metadata tensors are included.
             groups: The parameter groups of all optimizers.
         """
-        if self._views[0] is not state:
-            self._views = state, _views(state)
-        parts: Samples = defaultdict(list, {**self._views[1], BATCH: self._batches})
+        addresses = [entry.tensor.data_ptr() for entry in state]
+        if self._viewed[0] is not state or self._viewed[1] != addresses:
+            self._viewed, self._views = (state, addresses), _views(state)
+        parts: Samples = defaultdict(list, {**self._views, BATCH: self._batches})
         self.skip()
         named = [(part, entry) for entry in others if (part := part_of(entry))]
         for part, entry in sorted(named, key=lambda one: one[1].name):
             tensor = entry.tensor
-            parts[part].append(sample(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
+            parts[part].append(_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
         gathered = {part: _gather(views) for part, views in parts.items() if views}
         settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
         known = {OPTIMIZER_SETTINGS: xxhash.xxh3_64_intdigest(repr(settings).encode())}
@@ -111,6 +113,13 @@ class Fingerprinter:
         for tensor in tensors:
             hasher.update(bytes_of(tensor.cpu()))
         return hasher.intdigest()
+
+
+def _by_index(tensor: torch.Tensor, count: int) -> torch.Tensor:
+    """As sample(), but the same for every memory layout: an object may get its tensors back in another one."""
+    if tensor.is_contiguous():
+        return sample(tensor, count)
+    return tensor.take(torch.arange(0, tensor.numel(), tensor.numel() // count | 1, device=tensor.device))
 
 
 def _views(state: Sequence[Entry]) -> Samples:
@@ -135,9 +144,17 @@ def _tensors(batch: Any, depth: int = 3) -> Iterator[torch.Tensor]:
     if type(batch) is np.ndarray and batch.dtype.kind in "biuf":
         yield torch.from_numpy(np.frombuffer(batch.flat[: 4 * MIN_SAMPLES].tobytes(), np.uint8).copy())
     elif type(batch) is torch.Tensor:
-        if batch.layout is torch.strided and not (batch.is_nested or batch.is_quantized or batch.is_complex()):
+        if batch.layout is torch.strided and batch.dtype in DTYPES and not (batch.is_nested or batch.is_meta):
             yield batch.detach()
-    elif depth and isinstance(batch, (Mapping, list, tuple)):
-        items = (batch[key] for key in sorted(batch, key=str)) if isinstance(batch, Mapping) else batch
-        for item in islice(items, BATCH_TENSORS):
+    elif depth:
+        for item in islice(_items(batch), BATCH_TENSORS):
             yield from _tensors(item, depth - 1)
+
+
+def _items(container: Any) -> Iterator[Any]:
+    """By the methods of the built-in base class: those of a subclass may compute, or raise."""
+    container = container.data if isinstance(container, UserDict) else container
+    if isinstance(container, dict):
+        yield from (item for _, item in sorted(dict.items(container), key=lambda pair: str(pair[0])))
+    elif isinstance(container, (list, tuple)):
+        yield from list.__iter__(container) if isinstance(container, list) else tuple.__iter__(container)

@@ -7,22 +7,24 @@ changed: until then the restarted script recreates it, and a frozen teacher cost
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from holdfast.proto.errors import ConfigError
 
-from ..arenas import DTYPES
 from ..sharded import local_of
 from .adapters import Implicit, bare, parameters_of, trained_bytes
 from .fingerprints import MIN_SAMPLES, sample
-from .names import Registered
 from .run import labelled
-from .values import GENERATORS, Packer, Unpacker, has_state, is_empty
+from .values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
+
+log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 16 << 20
 WIDE: Final = 32
@@ -64,7 +66,7 @@ def with_held(
     optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
     if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
         found["trained"] = holder = nn.Module()
-        holder._parameters.update({str(number): one for number, one in enumerate(loose)})
+        vars(holder)["_parameters"].update({str(number): one for number, one in enumerate(loose)})
     return {**found, "held": HeldObjects(owners, [*found.values(), *elsewhere])}
 
 
@@ -92,7 +94,7 @@ class HeldObjects(Implicit):
 
     def _module(self, name: str, module: nn.Module) -> _HeldModule:
         if name not in self._modules or self._modules[name].module is not module:
-            self._modules[name] = _HeldModule(module, self._known)
+            self._modules[name] = _HeldModule(module, self._known, replaces=name in self._modules)
         return self._modules[name]
 
     def growth_bytes(self) -> int:
@@ -104,15 +106,27 @@ class HeldObjects(Implicit):
 
     def state_dict(self) -> dict[str, Any]:
         """By the attribute that holds each."""
-        packed = {name: Packer().pack(thing) for name, thing in self._found().items()}
-        return {name: one for name, one in packed.items() if not is_empty(one)}
+        packed = {name: _packed(name, thing) for name, thing in self._found().items()}
+        return {name: one for name, one in packed.items() if one is not None and not is_empty(one)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """An object that a callback creates later is restored when the loop resumes."""
         unpacker, found = Unpacker(), self._found()
         for name, packed in state.items():
-            unpacker.unpack(packed, found.get(name), name)
+            try:
+                unpacker.unpack(packed, found.get(name), name)
+            except Exception as error:  # The user has not asked for this object, so it must not end the job.
+                unpacker.missing.append(f"{name} ({error!r})")
         self.missing = unpacker.missing
+
+
+def _packed(name: str, thing: Any) -> Any:
+    """None if its state_dict() is not the usual one. Verification then finds out whether its state matters."""
+    try:
+        return Packer().pack(thing)
+    except Exception as error:
+        log.debug("%s is not protected: %r", name, error)
+        return None
 
 
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
@@ -133,22 +147,23 @@ def _is_stateful(thing: Any) -> bool:
 class _HeldModule:
     """The parameters and persistent buffers of a module that no protected module has."""
 
-    def __init__(self, module: nn.Module, known: Collection[int]) -> None:
+    def __init__(self, module: nn.Module, known: Collection[int], *, replaces: bool) -> None:
+        """`replaces`: another module was in its place, so a restarted script would not recreate this one."""
         self.module = module
         self._places = {
-            f"{path}.{key}": Registered(held, key)
+            f"{path}.{key}": (part, key)
             for path, part in module.named_modules()
             if id(part) not in known
-            for held in map(vars(part).__getitem__, ("_parameters", "_buffers"))
-            for key, tensor in held.items()
-            if tensor is not None and id(tensor) not in known and key not in part._non_persistent_buffers_set
+            for key, tensor in (*part._parameters.items(), *part._buffers.items())
+            if id(tensor) not in known and key not in part._non_persistent_buffers_set
         }
-        tensors = self._tensors().values()
-        self._first = self._samples() if sum(tensor.nbytes for tensor in tensors) > SMALL_BYTES else None
+        large = sum(tensor.nbytes for tensor in self._tensors().values()) > SMALL_BYTES
+        self._first = self._samples() if large and not replaces else None
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        found = {name: local_of(one) for name, place in self._places.items() if (one := place.get()) is not None}
-        return {name: one.detach() for name, one in found.items() if one.dtype in DTYPES and not one.is_meta}
+        there = {name: getattr(part, key, None) for name, (part, key) in self._places.items()}
+        found = {name: local_of(one) for name, one in there.items() if one is not None and not is_lazy(one)}
+        return {name: one.detach() for name, one in found.items() if is_storable(one)}
 
     def unstored_bytes(self) -> int:
         return 0 if self._first is None else sum(tensor.nbytes for tensor in self._tensors().values())
@@ -165,7 +180,14 @@ class _HeldModule:
         return self._tensors()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        for name, tensor in self._tensors().items():
-            if name in state and state[name].shape == tensor.shape:
-                self._first = None
-                tensor.copy_(state[name])
+        """Raises LookupError or RuntimeError if the module is of another shape."""
+        self._first = None
+        for name, kept in state.items():
+            part, key = self._places[name]
+            there = getattr(part, key)
+            if is_lazy(there):
+                there.materialize(kept.shape)
+            if key in part._buffers and (there is None or local_of(there).shape != kept.shape):
+                setattr(part, key, kept)  # a buffer may start as None, or grow
+            else:
+                local_of(there).detach().copy_(kept)

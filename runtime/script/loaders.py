@@ -18,6 +18,11 @@ from ..order import items_of, nested, of_torch
 from ..steps import CPU
 from .draws import KINDS, of_process
 
+READ_AGAIN: Final = (
+    "does not tell its position: its epoch is read again up to there, and goes on as before if it gives the same each "
+    "time"
+)
+"""The one doubt that an equal batch settles. A lost generator may change only one sample in a thousand."""
 LOOKED_AT_MOST: Final = 5000
 ITEMS_MOST: Final = 64
 WRAPPERS_MAX: Final = 4
@@ -161,10 +166,7 @@ def keeper_of(loader: Any) -> Any:
 def unsure(loader: Any, keeper: Any) -> str:
     """Why a loader without indices may give other batches after a restart; or empty."""
     if keeper is None:
-        return (
-            f"a {name_of(loader)} does not tell its position: its epoch is read again up to there, and goes on as "
-            "before if it gives the same each time"
-        )
+        return f"a {name_of(loader)} {READ_AGAIN}"
     if getattr(loader, "num_workers", None):
         return f"the state of a {name_of(loader)} does not hold the random generators of its worker processes"
     for sampler in nested(loader)[1:]:

@@ -43,6 +43,7 @@ from .building import Built, claim
 from .changes import refill
 from .epochs import Epochs
 from .foreign import Foreign, connect
+from .loaders import READ_AGAIN
 from .overlooked import COMMITS, overlooked
 from .saving import CheckpointRequest
 from .snapshots import ScriptSnapshots
@@ -234,7 +235,8 @@ class Protected:
                 self._position["own"] = None  # of another share of the data
             self._session.guarded(lambda: batches.load_state_dict(self._position))
             if batches.exact:
-                self._session.doubt(self.step, f"other data may come after step {self.step}: {batches.exact}")
+                report = self._session.doubt if batches.exact.endswith(READ_AGAIN) else self._session.inexact
+                report(self.step, f"other data may come after step {self.step}: {batches.exact}")
         return batches
 
     def note_batch(self, batch: Batch) -> Batch:

@@ -42,7 +42,7 @@ from ..optimizer import OptimizerState, is_torchs
 from ..outside import Outside
 from ..owner import Entry, Tensors, needed
 from ..sharded import is_sharded, local_of, replicas_of, start_of
-from .adapters import HookStates, Implicit, OptimizerExtras, adapted, bare
+from .adapters import HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
 from .changes import Watch, fingerprint
 from .flags import Attributes, Flags, WaitingGradients
 from .names import Registered, is_a, named
@@ -99,6 +99,7 @@ class ScriptState:
         objects = {name: adapted(value) for name, value in objects.items()}
         self._modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         self._trainers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
+        self._only_torchs = all(is_torchs(one) for name in self._trainers for one in active_layers(objects[name]))
         self._others = {n: v for n, v in objects.items() if n not in self._modules and n not in self._trainers}
         for name, value in self._others.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
@@ -236,7 +237,7 @@ class ScriptState:
                 ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
                 replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
         differ = self._named.buffers or self._moving or self._thawed or self._separate
-        if differ or not all(map(is_torchs, self._trainers.values())):
+        if differ or not self._only_torchs:
             return alone
         found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self._parameters.values()}
         return found.pop() if len(found) == 1 else alone

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory.metadata import is_numpys
 
@@ -39,6 +40,13 @@ class _TooLarge(Exception):
 def has_state(thing: Any) -> bool:
     """Whether it has state_dict() and load_state_dict()."""
     return all(callable(getattr(type(thing), name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def is_storable(tensor: torch.Tensor) -> bool:
+    """Whether a snapshot can store this tensor as it is."""
+    if is_lazy(tensor) or is_sharded(tensor) or hasattr(tensor, "__tensor_flatten__"):
+        return False
+    return tensor.dtype in DTYPES and tensor.layout is torch.strided and not tensor.is_meta
 
 
 def generator_state(generator: Any) -> Any:
@@ -80,8 +88,7 @@ class Packer:
         if id(value) in self._references:
             return "reference", self._references[id(value)]
         if isinstance(value, torch.Tensor):
-            storable = value.dtype in DTYPES and value.layout is torch.strided and not value.is_meta
-            return ("tensor", value.detach(), value.device.type) if storable and not is_sharded(value) else _UNCHANGED
+            return ("tensor", value.detach(), value.device.type) if is_storable(value) else _UNCHANGED
         if type(value) is np.ndarray and value.dtype.kind in "biufc":
             data = torch.from_numpy(np.frombuffer(value.tobytes(), np.uint8).copy())
             return "array", data, value.dtype.str, list(value.shape)

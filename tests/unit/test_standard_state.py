@@ -9,7 +9,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
@@ -233,16 +235,94 @@ def test_lightnings_checkpoint_hooks_get_back_what_they_added():
 
         def on_load_checkpoint(self, trainer, module, checkpoint):
             self.value = checkpoint["best"]
+            assert "fit_loop" in checkpoint["loops"]
 
     def script():
         module, best = Module(), Best()
         trainer = lightning.Trainer(accelerator="cpu", barebones=True, callbacks=[best])
         trainer.strategy.connect(module)
-        return module, best, _CheckpointHooks(trainer)
+        return module, best, _CheckpointHooks(trainer, enabled=True)
 
     module, best, old = script()
+    assert old.state_dict() == {}, "no hook sees the initial weights of a restarted process"
+    old.committing()
     assert "AttributeError" in old.state_dict()["failed"], "a hook that raises does not end the training"
     module.queue, module.centre, best.value = deque([np.ones(1)], maxlen=4), torch.tensor(2.0), 0.5
     module, best, new = script()
     new.load_state_dict(stored(old.state_dict()))
     assert (module.queue, module.queue.maxlen, module.centre, best.value) == (deque([1.0]), 4, 2.0, 0.5)
+    assert new.missing == []
+
+
+def test_a_lightning_hook_that_adds_nothing_is_called_less_and_less():
+    lightning = pytest.importorskip("lightning")
+    from holdfast.lightning import _CheckpointHooks
+
+    class Exports(lightning.LightningModule):
+        def on_save_checkpoint(self, checkpoint):
+            called.append(step)
+
+    called, trainer = [], lightning.Trainer(accelerator="cpu", barebones=True)
+    trainer.strategy.connect(Exports())
+    hooks = _CheckpointHooks(trainer, enabled=True)
+    for step in range(1, 20):  # noqa: B007
+        hooks.committing()
+        assert hooks.state_dict() == {}
+    assert called == [1, 2, 4, 8, 16]
+
+
+def holding(**attributes):
+    owner = SimpleNamespace(**attributes)
+    return owner, protect(held.with_held({}, {}, lambda: {"trainer": owner}))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_unusual_held_objects_are_restored_or_passed_over():
+    class NeedsArgument:
+        def state_dict(self, prefix):
+            return {}
+
+        load_state_dict = state_dict
+
+    def script(seed):
+        torch.manual_seed(seed)
+        queue = nn.Module()
+        queue.register_buffer("items", None)
+        queue.register_buffer("graph", torch.eye(2).to_sparse())
+        return holding(
+            scripted=torch.jit.script(nn.Linear(2, 2)), lazy=nn.LazyLinear(2), queue=queue, odd=NeedsArgument()
+        )
+
+    (old, old_state), (new, new_state) = script(0), script(1)
+    old.queue.items, x = torch.ones(3), torch.ones(2)
+    expected = old.lazy(old.scripted(x))
+    restart(old_state, new_state)
+    assert torch.equal(new.lazy(new.scripted(x)), expected)
+    assert (new.queue.items.tolist(), new_state.unrestored()) == ([1, 1, 1], [])
+
+
+def test_a_large_module_that_is_replaced_by_a_copy_is_stored(monkeypatch):
+    monkeypatch.setattr(held, "SMALL_BYTES", 1)
+    (old, old_state), (new, new_state) = holding(target=nn.Linear(2, 2)), holding(target=nn.Linear(2, 2))
+    old.target = nn.Linear(2, 2)
+    restart(old_state, new_state)
+    assert torch.equal(new.target.weight, old.target.weight)
+
+
+def test_a_dtype_among_an_optimizers_settings_is_left_to_the_script():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD([{"params": model.parameters(), "momentum_dtype": torch.bfloat16}], lr=0.1)
+    state = protect({"model": model, "optimizer": optimizer})
+    restart(state, state)
+    assert optimizer.param_groups[0]["momentum_dtype"] is torch.bfloat16
+
+
+@pytest.mark.parametrize(("kind", "peers"), [(torch.optim.SGD, (0, 1)), (Slow, (0,))])
+def test_replicas_share_a_snapshot_only_if_no_code_of_the_user_updates_them(kind, peers):
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    try:
+        model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), init_sync=False)
+        objects = {"model": model, "optimizer": kind(model.parameters())}
+        assert ScriptState(objects, rank=0, world_size=2, device=torch.device("cpu")).peers() == peers
+    finally:
+        dist.destroy_process_group()

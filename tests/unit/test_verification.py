@@ -137,6 +137,14 @@ def test_without_a_comparison_the_outcome_is_restored_and_the_line_does_not_say_
     assert "verified" not in job.line
 
 
+def test_a_recovery_from_an_old_checkpoint_is_reported_at_once():
+    job = Job()
+    job.train(*range(100, 150))
+    assert job.restart(disk=[100]) == 100
+    job.step(101)
+    assert [event["outcome"] for event in job.events()] == ["restored"]
+
+
 def test_a_step_is_given_up_only_once():
     job = Job()
     job.train(4, 5, 6)
@@ -243,3 +251,22 @@ def test_parts_have_the_names_of_the_users_objects_and_leave_out_timings():
     assert sorted(first) == ["batch", "ema", "optimizer settings", "random generators", "run.memory"]
     second = fingerprint([], others, batch | {"path": "another one"}, [{"lr": 0.2, "params": []}])
     assert [part for part in first if first[part] != second[part]] == ["optimizer settings"]
+
+
+def test_the_layout_of_an_objects_tensor_and_the_storage_behind_optimizer_state_do_not_matter():
+    average = torch.randn(8, 16, 8, 8)
+    layouts = [average, average.contiguous(memory_format=torch.channels_last)]
+    first, second = (fingerprint([], [Entry("user.ema.0", "extra", one)]) for one in layouts)
+    assert first == second
+    entries, fingerprinter = [Entry("w", "momentum", torch.zeros(4))], Fingerprinter(CpuDevice())
+    fingerprinter.take(entries, (), ())
+    entries[0].tensor.data = torch.ones(4)
+    assert fingerprinter.take(entries, (), ())() == fingerprint(entries)
+
+
+def test_no_code_of_a_batch_runs_and_a_tensor_without_data_is_passed_over():
+    class Rows(dict):
+        __iter__ = __getitem__ = items = keys = None
+
+    x = torch.ones(2)
+    assert fingerprint([], batch=Rows(x=x, y=torch.empty(2, device="meta"))) == fingerprint([], batch=[x])

@@ -66,7 +66,7 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
 
 def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> None:
     ties = [set(one.aliases.items()) for one in every]
-    if differing := ties[0].union(*ties) - ties[0].intersection(*ties):
+    if differing := {tie for one in ties for tie in one if not all(tie in other for other in ties)}:
         raise MappingError("a parameter that is tied in some of the checkpoints only", name=min(differing)[0])
     for one in every if moments else ():
         if [group.params for group in one.groups] != [group.params for group in every[0].groups]:
