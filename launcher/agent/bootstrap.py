@@ -27,6 +27,7 @@ from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
 
 from ..processes import tell
+from .store import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
 
 KEY: Final = "holdfast/bootstrap"
 PHASE: Final = "holdfast/phase"
@@ -36,7 +37,6 @@ ALONE, AWAITED = b"alone", b"awaited"
 """As PLAIN, on a single host; another host has come, and the ranks are to start again with it."""
 PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
-RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
 ELSEWHERE: Final = ("198.51.100.1:9", "[2001:db8::1]:9")
 """Addresses for documentation (RFC 5737, RFC 3849): the route to them is the default route."""
 
@@ -109,30 +109,36 @@ def receive(store: Any) -> Bootstrap:
     return told
 
 
-def running(endpoint: str, *, spare: bool = False) -> Bootstrap | None:
+def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) -> Bootstrap | None:
     """The job that already runs at this rendezvous, if there is one that takes spares; waits until that is known.
 
-    A job that is ALONE is asked to start again, unless by a `spare`. Raises ConfigError if the job is out of reach.
+    A job that is ALONE is asked to start again, unless by a `spare`. Raises ConfigError if the job is out of reach,
+    and TryAgain if the rendezvous accepts a connection and then does not answer for `timeout_s`.
     """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     try:
         host, port = split(endpoint, RENDEZVOUS_PORT)
-        with socket.create_connection((host, port), CONNECT_S):
-            pass
-        store = TCPStore(host, port, is_master=False, timeout=timedelta(seconds=CONNECT_S))
-        if not store.check([KEY]):
-            return None
-        if store.get(PHASE) == PLAIN:
+        await_answer(endpoint, CONNECT_S, timeout_s)
+        with deadline(endpoint, timeout_s):
+            store = TCPStore(host, port, is_master=False, timeout=timedelta(seconds=CONNECT_S))
+            if not store.check([KEY]):
+                return None
+            phase = store.get(PHASE)
+        if phase == PLAIN:
             tell(f"a job runs at {endpoint}: this host joins when its ranks protect their state, or start again")
         with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would not hear signals
-            while (phase := store.get(PHASE)) not in (MANAGED, MEETING):
+            while phase not in (MANAGED, MEETING):
                 if phase == ALONE and not spare:
                     # Not by torch's wait list: ranks that protect their state just then would leave us there for good.
-                    store.compare_set(PHASE, ALONE.decode(), AWAITED.decode())
+                    with deadline(endpoint, timeout_s):
+                        store.compare_set(PHASE, ALONE.decode(), AWAITED.decode())
                 if readable(line, PHASE_POLL_S):
                     return None  # the job has ended
-        return receive(store) if phase == MANAGED else None
+                with deadline(endpoint, timeout_s):
+                    phase = store.get(PHASE)
+        with deadline(endpoint, timeout_s):
+            return receive(store) if phase == MANAGED else None
     except (OSError, ValueError, RuntimeError):
         return None
 
@@ -178,8 +184,8 @@ def _public_address() -> str:
 
 def await_name(endpoint: str, patience_s: float) -> None:
     """Return once the endpoint's name resolves, or after so many seconds; whoever uses it next reports the error."""
-    deadline, told = time.monotonic() + patience_s, False
-    while time.monotonic() < deadline:
+    until, told = time.monotonic() + patience_s, False
+    while time.monotonic() < until:
         try:
             socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT))
             return
@@ -198,7 +204,11 @@ def endpoint_of(arguments: argparse.Namespace) -> str:
 
 
 def place(arguments: argparse.Namespace) -> None:
-    """Tell torch's rendezvous what it would otherwise guess from host names, which need not resolve anywhere."""
+    """Tell torch's rendezvous what it would otherwise guess from host names, which need not resolve anywhere.
+
+    Also bounds its first connection, which the c10d backend makes before there is an agent to guard it.
+    """
+    bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf))
     endpoint = endpoint_of(arguments)
     arguments.local_addr = own_address(arguments.local_addr or "", endpoint)
     if arguments.rdzv_backend == "c10d" and "is_host" not in arguments.rdzv_conf:

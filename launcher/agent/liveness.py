@@ -2,22 +2,44 @@
 
 A refused connection proves to other hosts that the agent is dead. A coordinator in charge that probes the port also
 leaves its address. Anyone can connect, so that address is only a hint (AgentProtocol.on_probed).
+
+Until a rank protects its state, an agent that exits because its script has ended leaves a farewell at the other ports,
+so that the other hosts do not take it for lost.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hmac
 import socket
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Literal
 
 from holdfast.ckpt.sockets import listen
+from holdfast.proto.address import split
 
 from .loop import Loop
 
 ADDRESS_BYTES: Final = 300
 READ_S: Final = 1.0
 PENDING_MAX: Final = 16
+
+Ending = Literal["finished", "failed"]
+
+
+def farewell(token: str, ending: Ending) -> str:
+    """The message for that ending, which only a host with the job's token can write."""
+    return hmac.new(token.encode(), f"farewell {ending}".encode(), "sha256").hexdigest()
+
+
+def refuses(address: str, timeout_s: float, message: str = "") -> bool:
+    """Whether the process of that port is certainly gone: silence proves nothing. A live one gets `message`."""
+    try:
+        with socket.create_connection(split(address), timeout_s) as connection:
+            connection.sendall(message.encode())
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 class LivenessPort:

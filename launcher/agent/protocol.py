@@ -135,6 +135,10 @@ class AgentProtocol:
         """Why the job cannot start any more; empty while it can."""
         return deadlines.overdue(now_ns, self.cluster, heard_ns=self._heard_ns, managed=self.last_beat.managed)
 
+    def lost_host(self, now_ns: int, deadlines: StartupDeadlines) -> str:
+        """Which host of the rendezvous is known to be gone; empty if none is."""
+        return deadlines.lost_host(now_ns, self.cluster, heard_ns=self._heard_ns)
+
     def notice(self) -> Notice:
         """The answer to this host's stop notice. A refusal of another host counts: the coordinator may have stopped."""
         answers = {host.index: host.notice for host in self.cluster.hosts if not host.lost}

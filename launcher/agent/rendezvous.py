@@ -34,6 +34,7 @@ from ..client import ControlClient
 from ..options import JobOptions
 from ..processes import tell
 from .bootstrap import CONNECT_S, Bootstrap, own_address
+from .liveness import refuses
 from .localrun import RunningHost
 from .rendezvous_file import RendezvousFile, Round
 
@@ -121,7 +122,7 @@ class FileRendezvous:
     def _is_stale(self, found: Round) -> bool:
         silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s
         # The lobby closes once the file names the next port: refusals count only if it still says the same.
-        return silent or (all(map(_refuses, found.doors)) and self._read() == found)
+        return silent or (all(refuses(door, CONNECT_S / 4) for door in found.doors) and self._read() == found)
 
     def _check_time(self, what: str) -> None:
         if time.monotonic() > self._deadline:
@@ -255,12 +256,3 @@ class Lobby:
         """Whoever has no seat looks at the file again."""
         for one in (self._listener, *self._unknown, *self.waiting):
             one.close()
-
-
-def _refuses(address: str) -> bool:
-    """Whether that process is certainly gone: silence proves nothing."""
-    try:
-        socket.create_connection(split(address), CONNECT_S / 4).close()
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False

@@ -124,6 +124,16 @@ class CoordinatorSession:
         with self._changed:
             return self._protocol.overdue(time.monotonic_ns(), deadlines)
 
+    def lost_host(self, deadlines: StartupDeadlines) -> str:
+        """Which host of the rendezvous is known to be gone; empty if none is."""
+        with self._changed:
+            return self._protocol.lost_host(time.monotonic_ns(), deadlines)
+
+    @property
+    def hosts(self) -> tuple[Host, ...]:
+        """All hosts that have connected to the coordinator, this one and lost ones too."""
+        return self._protocol.cluster.hosts
+
     def probed(self, leader: str) -> None:
         """A caller of the liveness port says that the coordinator in charge listens at `leader`."""
         with self._changed:

@@ -98,6 +98,11 @@ class Signs:
             self._active_ns = clock_ns
 
 
+def processor_ns(pid: int) -> int:
+    """Processor time that the process and its descendants have used."""
+    return sum(stat.ticks for stat in _family(pid)) * _TICK_NS
+
+
 def _family(pid: int) -> list[ProcStat]:
     """The process and all below it."""
     found, waiting = [], [pid]

@@ -38,7 +38,7 @@ from ..messages import Host
 from ..processes import as_typed, become_subreaper, kill_leaders, tell
 from .bootstrap import Bootstrap
 from .child import LocalJob, Service
-from .liveness import LivenessPort
+from .liveness import Ending, LivenessPort, farewell
 from .localrun import LocalRun
 from .loop import Loop
 from .memory_folder import KEPT, MemoryFolder
@@ -129,6 +129,8 @@ class HostServices:
         self._session: CoordinatorSession | None = None
         self._preemption = Preemption(run.options.preemption_file, run.options.preemption_command)
         self._liveness_port: LivenessPort | None = None
+        self.endings: set[Ending] = set()
+        """How the script has ended on other hosts, from their farewells."""
         self.memory: MemoryFolder | None = None
         self._closed = self._handed_over = self._idle = False
         self._deadline: float | None = None  # of a run that is stopped
@@ -305,7 +307,7 @@ class HostServices:
     def _make_session(self) -> CoordinatorSession:
         options, site = self.run.options, self.site
         if site.several:
-            self._liveness_port = LivenessPort(self._loop, site.address, lambda leader: self.session.probed(leader))
+            self._liveness_port = LivenessPort(self._loop, site.address, self._probed)
         me = Host(
             index=site.index,
             name=self.name,
@@ -322,6 +324,12 @@ class HostServices:
             on_fenced=lambda: self.supervisor.fence("this host was given up by the others"),
         )
         return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
+
+    def _probed(self, message: str) -> None:
+        for ending in ("finished", "failed"):
+            if message == farewell(self.token, ending):
+                self.endings.add(ending)
+        self.session.probed(message)
 
     def _connect(self, supervisor: Supervisor) -> None:
         """Tell supervisor and services of each other, and start the standbys."""

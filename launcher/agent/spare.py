@@ -24,6 +24,7 @@ from .bootstrap import Bootstrap, own_address, running
 from .localrun import LocalRun
 from .site import HostServices, Site
 from .starter import Program, python_argv
+from .store import join_timeout_s
 
 POLL_S: Final = 0.1
 WAIT_S: Final = 1.0
@@ -36,11 +37,12 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
     from torch.distributed.run import parse_min_max_nnodes
 
     several = parse_min_max_nnodes(arguments.nnodes)[1] > 1
+    timeout_s = join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf)
     if arguments.join:
         bootstrap = _ask(arguments.join)
     elif arguments.spare:
-        bootstrap = _await_job(run.options.endpoint)
-    elif several and (found := running(run.options.endpoint)) is not None:
+        bootstrap = _await_job(run.options.endpoint, timeout_s)
+    elif several and (found := running(run.options.endpoint, timeout_s=timeout_s)) is not None:
         bootstrap = found
     else:
         return False
@@ -48,9 +50,9 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
     return True
 
 
-def _await_job(endpoint: str) -> Bootstrap:
+def _await_job(endpoint: str, timeout_s: float) -> Bootstrap:
     told = False
-    while (found := running(endpoint, spare=True)) is None:
+    while (found := running(endpoint, spare=True, timeout_s=timeout_s)) is None:
         if not told:
             tell(f"a spare: waits for the job of the rendezvous {endpoint}")
             told = True

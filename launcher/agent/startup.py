@@ -40,15 +40,9 @@ class StartupDeadlines:
         """
         if cluster.members:
             return ""
-        silence_ns = now_ns - max(heard_ns, self._began_ns)
-        if silence_ns > max(COORDINATOR_NS, 2 * self._lease_ns):
-            return f"the first host's coordinator has been silent for {silence_ns / 1e9:.0f} s"
-        met = {host.index: host for host in cluster.hosts if host.index < self._hosts}
-        missing = [str(index) for index in range(self._hosts) if index not in met]
-        waited_ns = now_ns - self._began_ns
-        if cluster.hosts and missing and waited_ns > max(ARRIVAL_NS, self._wait_ns):
-            return f"host {', '.join(missing)} did not connect within {waited_ns / 1e9:.0f} s (--host-wait)"
-        lost = [host for host in met.values() if host.lost]
+        if reason := self._unheard(now_ns, cluster, heard_ns):
+            return reason
+        lost = [host for host in cluster.hosts if host.index < self._hosts and host.lost]
         if managed or not lost:
             return ""  # the coordinator gives the ranks of a lost host to the others
         self._lost_ns = now_ns if self._lost_ns is None else self._lost_ns
@@ -58,3 +52,22 @@ class StartupDeadlines:
             f"host {lost[0].index} ({lost[0].name}) was lost ({lost[0].lost}), and no rank has reached protect() or "
             f"a Trainer within {self._wait_ns / 1e9:g} s (--host-wait), so they probably wait for its ranks"
         )
+
+    def lost_host(self, now_ns: int, cluster: ClusterState, *, heard_ns: int) -> str:
+        """Which host of the rendezvous is known to be gone, and why; empty if none is."""
+        live = {host.liveness_port for host in cluster.hosts if not host.lost}  # one that is back has a new number
+        for host in cluster.hosts:
+            if host.index < self._hosts and host.lost and host.liveness_port not in live:
+                return f"host {host.index} ({host.name}) was lost ({host.lost})"
+        return self._unheard(now_ns, cluster, heard_ns)
+
+    def _unheard(self, now_ns: int, cluster: ClusterState, heard_ns: int) -> str:
+        silence_ns = now_ns - max(heard_ns, self._began_ns)
+        if silence_ns > max(COORDINATOR_NS, 2 * self._lease_ns):
+            return f"the first host's coordinator has been silent for {silence_ns / 1e9:.0f} s"
+        met = {host.index for host in cluster.hosts}
+        missing = [str(index) for index in range(self._hosts) if index not in met]
+        waited_ns = now_ns - self._began_ns
+        if cluster.hosts and missing and waited_ns > max(ARRIVAL_NS, self._wait_ns):
+            return f"host {', '.join(missing)} did not connect within {waited_ns / 1e9:.0f} s (--host-wait)"
+        return ""

@@ -1,15 +1,12 @@
 """Enforces the deadlines of the start-up (startup.py) on torch's main thread, from a thread of its own.
 
-torch's store client has no timeout that holds against a server that is frozen or without power: every call blocks for
-ever. The guard therefore shuts down this process's connections to the rendezvous, which makes the call raise, and
-replaces that error by the real reason.
+The guard interrupts calls to the rendezvous (store.py), and replaces their error by the real reason. It also decides
+whether the script or a lost host is to blame when a rank fails before any has protected its state.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -19,31 +16,42 @@ from typing import Any, Final
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousError
 
-from holdfast.proto.address import split
-from holdfast.proto.errors import TryAgain
+from holdfast.proto.errors import HoldfastError, JobFailed, TryAgain
 
 from ..options import JobOptions
-from .bootstrap import RENDEZVOUS_PORT
+from .liveness import Ending, farewell, refuses
+from .session import CONNECT_S
+from .signs import BUSY, processor_ns
 from .site import HostServices
 from .startup import ARRIVAL_NS, StartupDeadlines
+from .store import disconnect_from
 
 POLL_S: Final = 0.25
 STOPPED_S: Final = 5.0
 """Least time that a rank may be stopped while no rank has connected, and none could be replaced."""
 RENDEZVOUS_SLACK_S: Final = 60.0
+SETTLE_S: Final = 2.0
+"""A host's ranks may be seen to die this much earlier than its agent."""
+BLOCKED_S: Final = 5.0
+"""A main thread that has not acted on a decision for this long is blocked in the store."""
 
 
 class StartupGuard:
     """See the module's docstring. Its methods are for torch's main thread."""
 
     def __init__(self, options: JobOptions, *, protects: bool) -> None:
-        """`protects`: the script's text shows that it will protect its state. Others stay torchrun's until they do."""
+        """`protects`: the script's text shows that it will protect its state. For others see _stranded()."""
         self._options = options
         self._protects = protects
         self._waiting: tuple[float, str] | None = None  # deadline, and what is waited for
         self._watched: tuple[HostServices, StartupDeadlines] | None = None
+        self._last: tuple[HostServices, StartupDeadlines] | None = None  # also while torchrun gathers the hosts again
+        self._idle: tuple[float, int] | None = None  # since when a host is gone, and the ranks' processor time then
+        self._restart_at: float | None = None
+        self.may_restart = False
+        """Whether torchrun has restarts left."""
         self._stopped_s = 0.0  # added up by observation, so that it does not grow while the agent is stopped too
-        self._error: TryAgain | None = None
+        self._error: HoldfastError | None = None
         self._ended = threading.Event()
 
     @contextlib.contextmanager
@@ -53,10 +61,14 @@ class StartupGuard:
         try:
             yield
         except (DistError, RendezvousError) as error:
-            if self._error is None and not (self._protects and self._watched is not None):
-                raise
-            first_line = str(error).partition("\n")[0]
-            raise self._error or _failure(f"the rendezvous is gone with its host ({first_line})") from None
+            if self._error is not None:
+                raise self._error from None
+            if self._protects and self._watched is not None:
+                first_line = str(error).partition("\n")[0]
+                raise self._blame(f"the rendezvous is gone with its host ({first_line})") from None
+            if (lost := self._lost_host()) or self._failed_elsewhere():
+                raise self._blame(lost) from None
+            raise
         finally:
             self._ended.set()
 
@@ -76,7 +88,7 @@ class StartupGuard:
                 yield
         except DistError as error:
             first_line = str(error).partition("\n")[0]
-            raise self._error or _failure(f"a host was lost right after the rendezvous ({first_line})") from None
+            raise self._error or self._blame(f"a host was lost right after the rendezvous ({first_line})") from None
 
     @contextlib.contextmanager
     def _waiting_for(self, whom: str, seconds: float, option: str = "") -> Iterator[None]:
@@ -88,11 +100,62 @@ class StartupGuard:
 
     def watch(self, host: HostServices | None) -> None:
         """The host's services are up, and its ranks about to start; None: torchrun gathers the hosts again."""
-        self._watched = None
+        self._watched = self._idle = self._restart_at = None
         if host is not None:
             wait_ns, lease_ns = int(self._options.host_wait_s * 1e9), int(self._options.host_lease_s * 1e9)
             deadlines = StartupDeadlines(time.monotonic_ns(), hosts=host.site.hosts, wait_ns=wait_ns, lease_ns=lease_ns)
-            self._watched = host, deadlines
+            self._watched = self._last = host, deadlines
+
+    @property
+    def wants_restart(self) -> bool:
+        """Whether the ranks wait for a lost host, and torchrun should restart them."""
+        return self._restart_at is not None
+
+    def rank_failed(self) -> None:
+        """A rank has failed before any protected its state. Raises TryAgain if a lost host is the likely cause.
+
+        Otherwise torchrun restarts the ranks or reports the failure.
+        """
+        if not self.may_restart and (lost := self._lost_host()):
+            error = self._blame(f"{lost}, and a rank of this host then failed")
+            if isinstance(error, TryAgain):
+                raise error
+
+    def say_farewell(self, ending: Ending) -> None:
+        """This host exits because its script has ended: notify the other hosts, unless one of them already does."""
+        if self._last is not None:
+            host = self._last[0]
+            for other in host.session.hosts:
+                if other.index != host.index and not other.lost and ending not in host.endings:
+                    refuses(other.liveness_port, CONNECT_S, farewell(host.token, ending))
+
+    def _lost_host(self) -> str:
+        """Which host is gone, in a job without protected state so far. Waits briefly for the evidence."""
+        if self._last is None or self._last[0].site.hosts == 1 or self._last[0].supervisor.managed:
+            return ""
+        host, deadlines = self._last
+        began = time.monotonic()
+        while not (lost := host.session.lost_host(deadlines)):
+            founders = {other.index: other for other in host.session.hosts if other.index < host.site.hosts}
+            # The coordinator probes all hosts, and cannot report the loss of its own.
+            if 0 in founders and refuses(founders[0].liveness_port, CONNECT_S):
+                return f"host 0 ({founders[0].name}) was lost (its agent is gone)"
+            patience_s = SETTLE_S if len(founders) == host.site.hosts else ARRIVAL_NS / 1e9
+            if self._failed_elsewhere() or time.monotonic() - began > patience_s:
+                break
+            self._ended.wait(POLL_S)
+        return "" if "finished" in host.endings else lost
+
+    def _blame(self, reason: str) -> HoldfastError:
+        """The error for a missing host: one that left because the script failed there would do so again."""
+        if self._failed_elsewhere():
+            return JobFailed("the script failed on another host; see that host's output")
+        if self._protects or self._last is None:
+            return TryAgain(f"the job did not start: {reason}. Nothing was trained; run it again")
+        return TryAgain(f"{reason}; run the job again")
+
+    def _failed_elsewhere(self) -> bool:
+        return self._last is not None and "failed" in self._last[0].endings
 
     # ---- the guard's thread ---------------------------------------------------------------------------
 
@@ -100,23 +163,27 @@ class StartupGuard:
         while not self._ended.wait(POLL_S):
             waiting, watched = self._waiting, self._watched
             if waiting is not None and time.monotonic() > waiting[0]:
-                self._error = _failure(waiting[1])
+                self._error = self._blame(waiting[1])
                 return disconnect_from(self._options.endpoint)
             if watched is None or watched[0].ending:
                 continue
             host, deadlines = watched
             if reason := self._overdue(host, deadlines):
-                self._error = _failure(reason)
+                self._error = self._blame(reason)
                 host.end(self._error)
-                return None if host.site.leads else disconnect_from(self._options.endpoint)
+                if not host.site.leads or not self._ended.wait(BLOCKED_S):  # c10d's store may be on any host
+                    disconnect_from(self._options.endpoint)
+                return None
             if host.supervisor.managed and not host.site.leads and host.session.is_lost(0):
                 disconnect_from(self._options.endpoint)  # a managed job goes on without the rendezvous
                 self._watched = self._watched if not host.session.has_started else None
 
     def _overdue(self, host: HostServices, deadlines: StartupDeadlines) -> str:
         supervisor = host.supervisor
+        if "finished" in host.endings:
+            return ""  # the script has ended well without protection, and that host is not missed
         if not (supervisor.managed or self._protects):
-            return ""
+            return self._stranded(host, deadlines) if host.site.hosts > 1 else ""
         grace_s = self._options.limits.stop_grace_ns / 1e9
         stopped = supervisor.stopped_ranks() if grace_s and not supervisor.managed else []
         self._stopped_s = self._stopped_s + POLL_S if stopped else 0.0
@@ -124,25 +191,24 @@ class StartupGuard:
             return f"rank {stopped[0]} has been stopped for {self._stopped_s:.0f} s (--stop-grace)"
         return host.session.overdue(deadlines) if host.site.hosts > 1 else ""
 
+    def _stranded(self, host: HostServices, deadlines: StartupDeadlines) -> str:
+        """The deadline of a script that may or may not protect its state later.
 
-def _failure(reason: str) -> TryAgain:
-    return TryAgain(f"the job did not start: {reason}. Nothing was trained; run it again")
-
-
-def disconnect_from(endpoint: str) -> None:
-    """Shut down this process's own connections to the rendezvous at `endpoint`: calls that wait on them raise."""
-    try:
-        found = socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT), type=socket.SOCK_STREAM)
-        descriptors = [int(name) for name in os.listdir("/proc/self/fd")]
-    except (OSError, ValueError):
-        return
-    peers = {address[:2] for *_, address in found}
-    for descriptor in descriptors:
-        with contextlib.suppress(OSError):
-            if not os.readlink(f"/proc/self/fd/{descriptor}").startswith("socket:"):
-                continue
-            with socket.socket(fileno=os.dup(descriptor)) as connection:  # a copy: torch may close its own meanwhile
-                if connection.family in (socket.AF_INET, socket.AF_INET6):
-                    address, port = connection.getpeername()[:2]
-                    if (address.removeprefix("::ffff:"), port) in peers:
-                        connection.shutdown(socket.SHUT_RDWR)
+        Its ranks may not need the lost host, so they are ended only after they have been idle for --host-wait.
+        """
+        lost = host.session.lost_host(deadlines)
+        now, wait_s = time.monotonic(), self._options.host_wait_s
+        reason = f"{lost}, and the ranks of this host have been idle for {wait_s:g} s (--host-wait)"
+        if not lost:
+            self._idle = self._restart_at = None
+        elif self._restart_at is not None:
+            return reason if now - self._restart_at > BLOCKED_S else ""
+        elif self._idle is None or now - self._idle[0] > max(wait_s, SETTLE_S):
+            pids = host.supervisor.rank_pids()
+            used_ns = sum(map(processor_ns, pids)) // max(1, len(pids))
+            before, self._idle = self._idle, (now, used_ns)
+            if pids and before is not None and abs(used_ns - before[1]) / 1e9 < BUSY * (now - before[0]):
+                if not self.may_restart or self._failed_elsewhere():
+                    return reason
+                self._restart_at = now
+        return ""

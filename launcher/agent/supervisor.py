@@ -187,6 +187,10 @@ class Supervisor:
         """Whether a rank of the job has said hello, here or elsewhere (any thread)."""
         return self._managed
 
+    def rank_pids(self) -> list[int]:
+        """Processes of this host's ranks (any thread)."""
+        return [slot.proc.pid for slot in list(self.watcher.slots.values())]
+
     def stopped_ranks(self) -> list[int]:
         """Ranks whose processes the kernel shows as stopped (any thread)."""
         return [slot.rank for slot in list(self.watcher.slots.values()) if slot.is_stopped()]

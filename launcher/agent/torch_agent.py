@@ -84,7 +84,10 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _invoke_run(self, *args: Any, **kwargs: Any) -> RunResult:
         with self._guard.running():
-            return super()._invoke_run(*args, **kwargs)
+            result = super()._invoke_run(*args, **kwargs)
+        if not self._managed():
+            self._guard.say_farewell("failed" if result.is_failed() else "finished")
+        return result
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         self._guard.watch(None)
@@ -110,6 +113,7 @@ class HoldfastAgent(LocalElasticAgent):
             self._host.make_way()
             self._host = None
         self._host = self._host or self._open_host(worker_group)
+        self._guard.may_restart = self._remaining_restarts > 0
         self._guard.watch(self._host)
         if self._host.site.leads and self._host.site.several:
             publish(self._restarts.store, self._host.bootstrap(), ALONE if self._host.site.hosts == 1 else PLAIN)
@@ -156,6 +160,7 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _exit_barrier(self) -> None:
         if not self._managed():  # a managed job has ended for all of its hosts at once
+            self._guard.watch(None)
             super()._exit_barrier()  # type: ignore[no-untyped-call]
 
     def _program(self, context: Any, local_rank: int, ours: dict[str, str]) -> Program:
@@ -184,6 +189,8 @@ class HoldfastAgent(LocalElasticAgent):
         if self._host is None:
             return super()._monitor_workers(worker_group)  # type: ignore[no-any-return]
         result, memory = self._look_at_workers(worker_group, self._host), self._host.memory
+        if result.is_failed() and not self._managed():
+            self._guard.rank_failed()
         if memory is not None and result.state is WorkerState.HEALTHY:
             memory.tidy()
             self._restarts.mirror()
@@ -209,12 +216,16 @@ class HoldfastAgent(LocalElasticAgent):
             if view.managed:
                 self._remaining_restarts = 0  # replacing was our restart: what is lost now is lost
             result = super()._monitor_workers(worker_group)
+            if result.state is WorkerState.HEALTHY and not view.managed and self._guard.wants_restart:
+                result = RunResult(state=WorkerState.UNHEALTHY)
             if result.state is not WorkerState.HEALTHY:
                 supervisor.freeze()  # torch has ended the others: a hello that comes now changes nothing
             return result  # type: ignore[no-any-return]
 
     def _restart_workers(self, worker_group: WorkerGroup) -> None:
-        announce(worker_group.store, MEETING)
+        self._guard.watch(None)
+        with self._guard.exchange():
+            announce(worker_group.store, MEETING)
         super()._restart_workers(worker_group)
 
     def _stop_workers(self, worker_group: WorkerGroup) -> None:

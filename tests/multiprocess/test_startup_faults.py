@@ -9,11 +9,17 @@ import itertools
 import os
 import random
 import signal
+import socket
 import sys
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
+
+from holdfast.launcher.agent import store
+from holdfast.proto.errors import TryAgain
 
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"
 sys.path.insert(0, str(HELPERS))
@@ -86,12 +92,164 @@ def test_a_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit_with_a
         gate.unlink(missing_ok=True)
         left = [host for host in range(2) if host != victim or what not in ("host", "agent")]
         codes = job.wait(left, DEADLINE_S)
-        said = [[line for line in job.output(host).splitlines() if "holdfast: error:" in line] for host in left]
+        said = [errors(job, host) for host in left]
         print("OUTCOME", case, codes, said)
-        # A rank that dies before protect(), also of a broken process group, fails its host as under torchrun.
-        rank_fails = what == "rank" or (script == "protect" and what in ("host", "agent"))
         for code, lines in zip(codes, said, strict=True):
-            assert (code, len(lines)) in [(0, 0), (75, 1), *([(1, 1)] if rank_fails else [])], job.output()
+            assert (code, len(lines)) in [(0, 0), (75, 1), *([(1, 1)] if what == "rank" else [])], job.output()
         assert case not in ALWAYS or set(codes) == {ALWAYS[case]}, job.output()
         if 0 in codes:
             assert len([*(tmp_path / "out").glob("*.json")]) == 2, "both ranks have trained to the end"
+
+
+# ---- the rendezvous' host is frozen before the first connection ------------------------------------------
+
+long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
+
+
+def errors(job: LoopbackJob, host: int) -> list[str]:
+    return [line for line in job.output(host).splitlines() if "holdfast: error:" in line]
+
+
+@pytest.mark.parametrize(
+    "options", ["--rdzv-conf timeout=2", "--rdzv-backend c10d --rdzv-conf join_timeout=2"], ids=["static", "c10d"]
+)
+def test_a_host_gives_up_on_a_rendezvous_that_accepts_and_never_answers(options: str, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen, LoopbackJob(tmp_path, 2) as job:
+        endpoint = f"127.0.0.1:{frozen.getsockname()[1]}"
+        job.start(1, "--rdzv-endpoint", endpoint, *options.split(), os.devnull)
+        assert job.wait([1], DEADLINE_S) == [75], job.output()
+        (line,) = job.output().splitlines()
+        assert f"{endpoint} did not answer within 2 s" in line
+
+
+def test_the_first_connection_of_torchs_own_backend_has_the_join_timeout_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    from torch.distributed.elastic.rendezvous import RendezvousParameters, static_tcp_rendezvous
+    from torch.distributed.elastic.rendezvous import c10d_rendezvous_backend as c10d
+
+    for backend in (c10d, static_tcp_rendezvous):
+        monkeypatch.setattr(backend, "TCPStore", backend.TCPStore)  # restores it afterwards
+    store.bound_connecting(1)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        endpoint, began = f"127.0.0.1:{frozen.getsockname()[1]}", time.monotonic()
+        with pytest.raises(TryAgain, match="did not answer within 1 s"):
+            c10d.create_backend(RendezvousParameters("c10d", endpoint, "job", 2, 2, is_host=False))
+        assert time.monotonic() - began < 30, "the store's read timeout is 60 s"
+
+
+# ---- ranks fail or wait before any has reached protect() -------------------------------------------------
+
+EARLY = """
+import os, pathlib, time
+import torch.distributed as dist
+
+def main():
+    plan = os.environ["PLAN"].split("/")[int(os.environ["RANK"])]
+    for action in plan.split():
+        if action == "init":
+            dist.init_process_group("gloo")
+        elif action == "barrier":
+            dist.barrier()
+        elif action == "ready":
+            pathlib.Path("ready").touch()
+        elif action == "sleep":
+            time.sleep(600)
+        elif action == "work":
+            until = time.monotonic() + 10
+            while time.monotonic() < until:
+                pass
+            pathlib.Path("worked").touch()
+        elif action == "raise":
+            raise ValueError("a bug in the script")
+        elif action == "protect":
+            import holdfast
+            holdfast.protect()
+"""
+
+
+def start_early(job: LoopbackJob, form: str, *options: str) -> None:
+    """`form`: the script calls protect() in its own "file", in an "imported" module, or in one under "-m"."""
+    (job.folder / "library.py").write_text(EARLY)
+    (job.folder / "train.py").write_text((EARLY if form == "file" else "from library import main") + "\nmain()\n")
+    program = ["-m", "train"] if form == "-m" else [str(job.folder / "train.py")]
+    for host in range(2):
+        job.start(host, "--host-wait", "3", *options, *program)
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LoopbackJob]:
+    """Two hosts whose ranks find modules in the job's folder."""
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")]))
+    with LoopbackJob(tmp_path, 2) as started:
+        yield started
+
+
+def lose(job: LoopbackJob, victim: int, how: signal.Signals) -> None:
+    ready = [job.folder / f"host{host}" / "ready" for host in range(2)]
+    wait_for(lambda: all(map(Path.exists, ready)) and len(job.events("host_joined")) == 2, DEADLINE_S, "the ranks")
+    job.send(job.processes(victim, "host"), how)
+
+
+RAISES, WAITS = ("init ready barrier protect", "init ready sleep"), ("ready init protect", "ready sleep")
+"""What the surviving rank and the victim's rank do."""
+
+
+@pytest.mark.slow("two hosts start, and deadlines run out")
+@pytest.mark.parametrize(
+    ("form", "plans", "victim", "how", "options"),
+    [
+        ("file", RAISES, 0, signal.SIGKILL, ""),
+        ("imported", WAITS, 1, signal.SIGKILL, ""),
+        pytest.param("imported", RAISES, 1, signal.SIGKILL, "", marks=long),
+        pytest.param("file", RAISES, 0, signal.SIGKILL, "--max-restarts 2", marks=long),
+        pytest.param("-m", WAITS, 0, signal.SIGSTOP, "", marks=long),
+        pytest.param("-m", WAITS, 0, signal.SIGKILL, "--max-restarts 2", marks=long),
+        pytest.param("imported", WAITS, 1, signal.SIGSTOP, "--max-restarts 2 --rdzv-conf timeout=20", marks=long),
+    ],
+)
+def test_a_host_whose_rank_raises_or_waits_because_another_host_is_lost_exits_with_75(
+    job: LoopbackJob,
+    monkeypatch: pytest.MonkeyPatch,
+    form: str,
+    plans: tuple[str, str],
+    victim: int,
+    how: signal.Signals,
+    options: str,
+) -> None:
+    monkeypatch.setenv("PLAN", "/".join(plans if victim else reversed(plans)))
+    start_early(job, form, *options.split())
+    lose(job, victim, how)
+    assert job.wait([1 - victim], DEADLINE_S) == [75], job.output()
+    (line,) = errors(job, 1 - victim)
+    print("OUTCOME", line)
+    assert ("a rank of this host then failed" in line) == (plans is RAISES and not options)
+
+
+@pytest.mark.slow("two hosts start, and deadlines run out")
+@pytest.mark.parametrize(
+    ("form", "plan"),
+    [
+        ("file", "init protect/raise"),
+        pytest.param("file", "init raise/init barrier", marks=long),
+        pytest.param("imported", "raise/init protect", marks=long),
+    ],
+)
+def test_an_error_of_the_script_on_one_host_exits_with_1_on_all(
+    job: LoopbackJob, monkeypatch: pytest.MonkeyPatch, form: str, plan: str
+) -> None:
+    monkeypatch.setenv("PLAN", plan)
+    start_early(job, form)
+    assert job.wait([0, 1], DEADLINE_S) == [1, 1], job.output()
+    assert "a bug in the script" in job.output()
+
+
+@long
+@pytest.mark.slow("a rank works for longer than --host-wait")
+def test_ranks_that_work_without_the_lost_host_are_left_alone(
+    job: LoopbackJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PLAN", "ready work/ready sleep")
+    start_early(job, "imported")
+    lose(job, 1, signal.SIGKILL)
+    worked = job.folder / "host0" / "worked"
+    wait_for(lambda: worked.exists() or job.agents[0].poll() is not None, DEADLINE_S, "the end of the rank")
+    assert worked.exists(), job.output()

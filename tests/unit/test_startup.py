@@ -14,7 +14,7 @@ from holdfast.launcher.agent.loop import Loop
 from holdfast.launcher.agent.protocol import AgentProtocol, HangUp
 from holdfast.launcher.agent.settings import protects_state
 from holdfast.launcher.agent.startup import StartupDeadlines
-from holdfast.launcher.agent.startup_guard import disconnect_from
+from holdfast.launcher.agent.store import disconnect_from, join_timeout_s
 from holdfast.launcher.messages import ClusterState, Host
 from holdfast.proto.address import split
 
@@ -40,6 +40,28 @@ def test_each_wait_ends_at_its_deadline_and_not_before():
     assert not overdue(9999, lost, managed=True), "its ranks go on elsewhere"
     assert not overdue(9999, both), "ranks may load data for as long as they like"
     assert not overdue(9999, both, heard=False, members={0: 0, 1: 1}), "others can take over by now"
+
+
+def test_a_host_counts_as_lost_until_it_is_back():
+    deadlines = StartupDeadlines(0, hosts=2, wait_ns=30 * S, lease_ns=6 * S)
+    hosts = (Host(0, liveness_port="a:1"), Host(1, "b", liveness_port="b:1", lost="silent"))
+    assert "host 1 (b) was lost" in deadlines.lost_host(S, ClusterState(hosts=hosts), heard_ns=S)
+    assert not deadlines.lost_host(S, ClusterState(hosts=(*hosts, Host(2, liveness_port="b:1"))), heard_ns=S)
+    assert not deadlines.lost_host(S, ClusterState(hosts=hosts[:1]), heard_ns=S), "it may still be starting"
+
+
+@pytest.mark.parametrize(
+    ("backend", "conf", "seconds"),
+    [
+        ("static", "", 900),
+        ("static", "join_timeout=5, timeout=7", 7),
+        ("c10d", "timeout=7", 600),
+        ("c10d", "timeout=7,join_timeout=5", 5),
+        ("c10d", "join_timeout=soon", 600),
+    ],
+)
+def test_the_join_timeout_is_the_one_that_the_backend_reads(backend, conf, seconds):
+    assert join_timeout_s(backend, conf) == seconds
 
 
 @pytest.mark.parametrize(
