@@ -142,7 +142,7 @@ class StartupGuard:
                 return f"host 0 ({founders[0].name}) was lost (its agent is gone)"
             patience_s = SETTLE_S if len(founders) == host.site.hosts else ARRIVAL_NS / 1e9
             if self._failed_elsewhere() or time.monotonic() - began > patience_s:
-                break
+                return "" if founders else "the first host's coordinator has never answered"
             self._ended.wait(POLL_S)
         return "" if "finished" in host.endings else lost
 
