@@ -30,7 +30,10 @@ METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
     "loss": ("Loss of that step", lambda s: s["loss"]),
     "generation": ("Number of the current membership", lambda s: s["generation"]),
     "recoveries_total": ("Recoveries under this coordinator", lambda s: s["recoveries"]),
-    "exact": ("1 while the run equals an unbroken one", lambda s: not (s["exactness"] or {}).get("inexact_since")),
+    "exact": (
+        "0 once the run is known to differ from an unbroken one",
+        lambda s: not (s["exactness"] or {}).get("inexact_since"),
+    ),
     "ranks": ("Ranks that have a process", lambda s: sum(row["alive"] for row in s["ranks"])),
     "ranks_waiting": ("Ranks that no host has room for", lambda s: len(s["waiting"])),
     "hosts": ("Connected hosts", lambda s: sum(row["connected"] for row in s["hosts"])),
