@@ -285,13 +285,12 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--job-id has letters, digits, '.', '_' and '-' (at most 40), got {arguments.job_id!r}")
 
 
-def unused_run_options(arguments: argparse.Namespace, hosts: int, processes: int) -> list[str]:
+def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
     """Describe our options that have no effect in this command. torchrun's own are not looked at.
 
     Args:
         arguments: The result of `parse_before_script`.
         hosts: The most hosts that the job may have.
-        processes: The ranks on this host.
 
     Raises:
         ConfigError: Ignoring an option would make the command do something else than what was asked.
@@ -317,9 +316,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int, processes: int
             else None
         ),
     }
-    absent = [fault.rank for fault in parse_faults(arguments.faults) if alone and not 0 <= fault.rank < processes]
-    faults = [f"--faults has no effect on rank {rank}: the ranks are 0 to {processes - 1}" for rank in absent[:1]]
-    return unused_options(arguments.given, rules) + faults
+    return unused_options(arguments.given, rules)
 
 
 def _domain(given: str) -> str:

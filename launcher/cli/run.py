@@ -119,7 +119,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
-    unused = unused_run_options(arguments, most, processes)
+    unused = unused_run_options(arguments, most)
     if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
         most = 1 if arguments.standalone else most  # nobody could find its rendezvous
         options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)

@@ -124,17 +124,21 @@ class ScriptState:
         self._first_groups = self._group_counts()
         self._loaded: _Loaded | None = None
         self._growth_bytes = sum(one.growth_bytes() for one in self._others.values() if isinstance(one, Implicit))
-        own_bytes = self._growth_bytes
+        if self._check_others() + self._growth_bytes > MIRRORED_BYTES and parity:
+            self.keep_separately()
+        blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
+
+    def _check_others(self) -> int:
+        """The size of the tensors in their state_dicts. Raises ConfigError for what cannot be kept."""
+        nbytes = 0
         for name, value in self._others.items():
             _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
             for path, tensor in tensors:
                 _check(path, tensor)
                 if is_sharded(tensor):
                     raise ConfigError(f"{path} is a DTensor: give the module that it belongs to")
-                own_bytes += tensor.nbytes
-        if parity and own_bytes > MIRRORED_BYTES:
-            self.keep_separately()
-        blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
+                nbytes += tensor.nbytes
+        return nbytes
 
     # ---- registering --------------------------------------------------------------------------------
 

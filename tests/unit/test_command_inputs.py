@@ -269,17 +269,16 @@ def test_an_output_never_replaces_an_input_or_another_output(words, capsys):
         ("--lost-host wait --join a:1", 1, []),
         ("--standbys 0 --preload a", 1, ["--preload"]),
         ("--recovery neighbours --snapshots on", 1, ["--snapshots"]),
-        ("--faults rank=2,step=1", 1, ["--faults"]),
         ("--standalone --master-port 1234 --rdzv-id a --node-rank 0", 1, []),
     ],
 )
 def test_run_describes_its_own_options_without_effect(words, hosts, unused):
-    assert [line.split()[0] for line in unused_run_options(run_arguments(words), hosts, 2)] == unused
+    assert [line.split()[0] for line in unused_run_options(run_arguments(words), hosts)] == unused
 
 
 def test_run_refuses_a_spare_that_would_never_find_its_job():
     with pytest.raises(ConfigError, match="--nnodes"):
-        unused_run_options(run_arguments("--spare --rdzv-file a"), 1, 1)
+        unused_run_options(run_arguments("--spare --rdzv-file a"), 1)
 
 
 @pytest.mark.parametrize(
