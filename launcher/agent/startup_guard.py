@@ -175,7 +175,7 @@ class StartupGuard:
                     disconnect_from(self._options.endpoint)
                 return None
             if host.supervisor.managed and not host.site.leads and host.session.is_lost(0):
-                disconnect_from(self._options.endpoint)  # a managed job goes on without the rendezvous
+                disconnect_from(self._options.endpoint)  # a managed job continues without the rendezvous
                 self._watched = self._watched if not host.session.has_started else None
 
     def _overdue(self, host: HostServices, deadlines: StartupDeadlines) -> str:

@@ -344,7 +344,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         code = _outcome(error, arguments, run)[0]
         raise
     finally:
-        rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a job that is requeued goes on
+        rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a job that is requeued resumes
 
 
 def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[object]:

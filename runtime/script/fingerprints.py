@@ -25,8 +25,9 @@ from ..arenas import DTYPES, bytes_of
 from ..device import Device
 from ..owner import Entry
 
-SAMPLES: Final = 16384
-"""Elements read from the weights and optimizer state together, unless that leaves a tensor fewer than MIN_SAMPLES."""
+WINDOWS: Final = 256
+"""The weights and optimizer state are read in so many contiguous windows, and at least one in each tensor. torch.cat()
+copies contiguous views with one kernel, but strided ones one by one."""
 MIN_SAMPLES: Final = 64
 SMALL_BYTES: Final = 8192
 """Other tensors up to this size are read completely. The state of a random generator is smaller."""
@@ -47,6 +48,15 @@ def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
     size = tensor.numel()
     stride = size // count | 1  # An odd stride does not stay in one column of a matrix with 2**n columns.
     return tensor.as_strided((-(-size // stride),), (stride,))
+
+
+def windows(tensor: torch.Tensor, count: int) -> list[torch.Tensor]:
+    """`count` evenly spaced views of MIN_SAMPLES elements each; one of all elements, if there are no more."""
+    flat = sample(tensor, tensor.numel() + 1)
+    if len(flat) <= count * MIN_SAMPLES:
+        return [flat]
+    starts = ((2 * number + 1) * (len(flat) - MIN_SAMPLES) // (2 * count) for number in range(count))
+    return [flat[start : start + MIN_SAMPLES] for start in starts]
 
 
 def part_of(entry: Entry) -> str:
@@ -123,10 +133,10 @@ def _by_index(tensor: torch.Tensor, count: int) -> torch.Tensor:
 
 
 def _views(state: Sequence[Entry]) -> Samples:
-    count = max(MIN_SAMPLES, SAMPLES // max(1, len(state)))
+    count = max(1, WINDOWS // max(1, len(state)))
     views: Samples = defaultdict(list)
     for entry in sorted(state, key=lambda entry: (entry.name, entry.state)):
-        views[WEIGHTS if entry.state == "weight" else OPTIMIZER_STATE].append(sample(entry.tensor.detach(), count))
+        views[WEIGHTS if entry.state == "weight" else OPTIMIZER_STATE] += windows(entry.tensor.detach(), count)
     return views
 
 

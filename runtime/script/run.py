@@ -254,8 +254,9 @@ class Protected:
         if formed is None:
             return
         if changed := self._state.changed():
-            names = ", ".join("run.memory" if name == "run" else name for name in changed[:3])
-            self.say(f"changed before the loop went on, and set back to step {self.step}: {names}")
+            if shown := [name for name in changed if not self._state.is_implicit(name)]:
+                names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
+                self.say(f"changed before the loop went on, and set back to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)

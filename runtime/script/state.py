@@ -394,7 +394,7 @@ class ScriptState:
 
     def _user_states(self) -> dict[str, Any]:
         states = {name: value.state_dict() for name, value in self._others.items()}
-        return {name: one for name, one in states.items() if not isinstance(self._others[name], Implicit) or one}
+        return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
     def _ranks(self) -> dict[str, list[int]]:
         """For the saver, which otherwise waits for as many ranks as the job began with."""
@@ -457,6 +457,10 @@ class ScriptState:
     def set_attributes(self) -> list[str]:
         """Give modules the numbers that they had in the state that was loaded; the names of those that cannot be."""
         return self._attributes.restore(self._kept_attributes)
+
+    def is_implicit(self, name: str) -> bool:
+        """Whether Holdfast has found this object by itself. Callbacks normally create such state after protect()."""
+        return isinstance(self._others.get(name), Implicit)
 
     def unrestored(self) -> list[str]:
         """State that was in the snapshot, and had no object in this process to be restored into."""

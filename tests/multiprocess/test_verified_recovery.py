@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.launcher.cli import main
+
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"
 sys.path.insert(0, str(HELPERS))
 
@@ -34,6 +36,11 @@ def run(folder, kind, *options, every="1"):
     return weights, [event for event in events if event["event"] == "recovery"], output
 
 
+def report_of(folder):
+    assert main(["report", str(folder / "events"), "--out", str(folder / "page.html")]) == 0
+    return (folder / "page.html").read_text()
+
+
 @pytest.mark.parametrize("kind", ["PowerSGD", "local SGD"])
 def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verified(tmp_path, kind):
     unbroken, _, _ = run(tmp_path / "unbroken", kind)
@@ -42,6 +49,7 @@ def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verifie
     assert (unbroken[0] != unbroken[1]) == (kind == "local SGD")
     assert [event["outcome"] for event in recoveries] == ["verified", "verified"], output
     assert "exact" not in output
+    assert "2 verified" in report_of(tmp_path / "broken")
 
 
 @pytest.mark.parametrize("every", ["1", "5"])
@@ -50,3 +58,6 @@ def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, eve
     step = first["resume_step"] + 1
     assert (first["outcome"], first["exact"], first["differs"]["step"]) == ("differs", False, step), output
     assert f"done, NOT exact since step {step}" in output
+    page = report_of(tmp_path / "broken")
+    assert f"NOT exact since step {step}" in page
+    assert f"step {step}, rank {first['differs']['rank']}: optimizer state, weights; likely cause" in page
