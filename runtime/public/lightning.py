@@ -241,7 +241,7 @@ class _CheckpointHooks(Implicit):
         owners = [self._trainer.lightning_module, *self._callbacks]
         plain = [one for owner in owners for name, one in vars(owner).items() if name not in _MODULE_ATTRIBUTES]
         leaves = tree_leaves([list(one.parameters()) if isinstance(one, torch.nn.Module) else one for one in plain])
-        return (1 << 20) + sum(one.numel() * one.element_size() for one in leaves if type(one) in _TENSORS)
+        return (1 << 20) + sum(int(one.numel() * one.element_size()) for one in leaves if type(one) in _TENSORS)
 
     def _checkpoint(self) -> dict[str, Any]:
         """This rank's checkpoint before the hooks. Unlike Lightning's it needs no collective, and copies nothing."""
