@@ -97,7 +97,7 @@ CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_j
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 
-test-long:  ## a sample of every long campaign, in about 40 minutes; SIZE=full takes hours (LONG='seeds soak')
+test-long:  ## a sample of every long campaign, in about 45 minutes; SIZE=full takes hours (LONG='seeds soak')
 	@failed=; summary=; begun=$$(date +%s); \
 	for part in $(LONG); do \
 		start=$$(date +%s); result=passed; \
