@@ -119,6 +119,8 @@ class ScriptState:
         self.outside = Outside(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
+        # DDP skips the broadcast of buffers after a forward without gradients, such as a validation before the loop.
+        self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
         self._attributes = Attributes(self._named.modules)
         self._kept_attributes: dict[str, float] = {}
         self._first_groups = self._group_counts()

@@ -326,3 +326,21 @@ def test_replicas_share_a_snapshot_only_if_no_code_of_the_user_updates_them(kind
         assert ScriptState(objects, rank=0, world_size=2, device=torch.device("cpu")).peers() == peers
     finally:
         dist.destroy_process_group()
+
+
+def test_ddp_broadcasts_its_buffers_in_the_next_step_if_the_unbroken_run_does():
+    def script():
+        model = nn.parallel.DistributedDataParallel(nn.BatchNorm1d(1), init_sync=False)
+        with torch.no_grad():
+            model(torch.ones(2, 1))
+        return model, protect({"model": model})
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)
+    try:
+        (old, old_state), (new, new_state) = script(), script()
+        old(torch.ones(2, 1))
+        assert not new.will_sync_module_buffers()
+        restart(old_state, new_state)
+        assert new.will_sync_module_buffers()
+    finally:
+        dist.destroy_process_group()
