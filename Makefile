@@ -136,7 +136,7 @@ cluster: venv
 	$(if $(CLUSTER_PIP),$(VENV)/cluster/bin/pip install -q $(CLUSTER_PIP))
 	tests/cluster/unpack_slurm.sh $(VENV)/cluster/slurm
 
-test-cluster: cluster  ## the recipes of docs/CLUSTERS.md on a real Slurm, a real Ray and as pods; as root, on Debian
+test-cluster: cluster  ## the recipes of docs/guides/clusters.md on a real Slurm, a real Ray and as pods; as root, on Debian
 	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
 check: venv  ## lint, formatting, and whether generated code is current

@@ -1,7 +1,8 @@
 """The goodput that `holdfast advise` predicts, against that of a job under `holdfast chaos`. Goal: within 5 %.
 
     python benchmarks/goodput.py [--failures 40] [--speedup 10] [--hosts 1] [--markdown FILE]
-    python benchmarks/goodput.py --curves docs/goodput.png          the computed curves of docs/ADVISE.md
+    python benchmarks/goodput.py --curves docs/images/goodput.png          the computed curves of
+    docs/guides/capacity-planning.md
 
 A short run with other faults gives advise its costs. Then a trace of an hour's failures, at seeded uniform times, is
 replayed `--speedup` times as fast: at their real distance nearly any model would be within 5 %. advise is told the

@@ -2,7 +2,8 @@
 
     python benchmarks/survival.py [--trials 20000] [--seed 0] [--out survival.json]
 
-Prints the Markdown tables of docs/REDUNDANCY.md and writes the same as JSON. One slot a host, equal images. Exact
+Prints the Markdown tables of docs/guides/multi-host.md and writes the same as JSON. One slot a host, equal images.
+Exact
 figures count every set of lost hosts: stripes never leave their group, so subsets are counted group by group and the
 counts multiplied. The same fraction is drawn by chance through `lost_slots`, which shares no code with the
 count, and stands beside the closed formula for fixed groups. No processes, no bytes: this measures where shards lie.

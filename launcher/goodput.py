@@ -70,7 +70,8 @@ class Workload:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitCosts:
-    """Rates in GB/s, times in seconds. The defaults are of two cores: docs/ADVISE.md names the script of each."""
+    """Rates in GB/s, times in seconds. The defaults are of two cores: docs/guides/capacity-planning.md names the
+    script of each."""
 
     copy_rate: float = 6.2
     encode_rate: float = 9.9

@@ -3,7 +3,7 @@
     engine ── choose_device() ──▶ device ── lock(), mark(), copy_to_host() ──▶ snapshots
 
 Besides this file only the data plane (comm/group.py) knows where a tensor lies: what others write runs on tensors of
-any device, and reads values by `tolist()` or `cpu()`. The CUDA half is not yet run: docs/FAULTS.md says so.
+any device, and reads values by `tolist()` or `cpu()`. The CUDA half is not yet run: docs/design/fault-model.md says so.
 """
 
 from __future__ import annotations

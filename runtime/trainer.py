@@ -86,7 +86,7 @@ class Step:
 
 
 class Trainer:
-    """Pipeline- and data-parallel training of a model, or of an ordered list of layers. See docs/TRAINER.md.
+    """Pipeline- and data-parallel training of a model, or of an ordered list of layers. See docs/guides/trainer.md.
 
     Arguments (keyword only):
       model: an nn.Module with a list of blocks, such as a transformers or PEFT model. It is split into layers: what
@@ -130,7 +130,7 @@ class Trainer:
       clip_norm: global gradient norm; autocast: torch.bfloat16 or torch.float16; loss_scale: number or "dynamic";
       skip_nonfinite: leave out updates with infinite or NaN gradients; checkpoint_activations: recompute.
       neighbours: NeighbourOptions(exponent, clip, lr_factor, lr_decay_steps), the numbers of `holdfast run --recovery
-        neighbours` (docs/RECOVERY.md).
+        neighbours` (docs/design/recovery-modes.md).
       seed; shuffle; exact: False trades the gradient tree for a plain running sum; state: name -> object with
         state_dict/load_state_dict, captured at each commit and restored with everything else (change them inside
         layers, loss or data, not between steps; in a DataLoader's workers they are copies); device: "cpu" or "cuda".

@@ -58,7 +58,7 @@ exit codes: 0 ok, 1 corrupt or different, 2 usage, 3 incomplete, 4 mapping, 5 un
 NEXT: Final[Mapping[int, str]] = {
     1: "`holdfast ckpt verify` lists every fault, `holdfast ckpt repair` rebuilds from copies",
     3: "bring the missing part back, or take another checkpoint",
-    4: "see docs/CHECKPOINTS.md on mapping files; `holdfast ckpt inspect --tensors` lists names and shapes",
+    4: "see docs/guides/checkpoints.md on mapping files; `holdfast ckpt inspect --tensors` lists names and shapes",
     5: "nothing was executed; ask who made the file, and save it again as safetensors",
     7: "--allow-lossy, if that is meant",
 }

@@ -5,5 +5,5 @@
     latest    which one is newest; which may go       write/    streaming, resumable, all or nothing
     mapping/  another layout of the same model        tools/    verify, diff, merge, adopt
 
-docs/CHECKPOINT_FORMAT.md specifies the bytes. Nothing is imported here: a reader of headers needs no digests.
+docs/reference/checkpoint-format.md specifies the bytes. Nothing is imported here: a reader of headers needs no digests.
 """

@@ -5,7 +5,8 @@
                    threads joined, exit handlers, streams flushed, objects destroyed and so their files written
 
 Only the end of what was loaded before the program is left out: with torch it takes half a second, and nobody sees it.
-What still differs from a fresh process is listed in docs/SCRIPTS.md. Not here: who forks, and who tells what to run.
+What still differs from a fresh process is listed in docs/reference/torchrun-compatibility.md. Not here: who forks,
+and who tells what to run.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Before the first generation no other coordinator can take over, and the agents may not even know that the script
 protects its state. So each agent judges for itself, from what the coordinator has told it, whether the job can still
-start. Nothing has been trained yet: an agent that gives up exits with 75. docs/FAULTS.md lists every wait of the
+start. Nothing has been trained yet: an agent that gives up exits with 75. docs/design/fault-model.md lists every
+wait of the
 start-up with its deadline.
 """
 

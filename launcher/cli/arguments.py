@@ -105,7 +105,7 @@ def _add_recovery(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_patience(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("holdfast, patience: slow is not dead (docs/FAULTS.md)").add_argument
+    add = parser.add_argument_group("holdfast, patience: slow is not dead (docs/design/fault-model.md)").add_argument
     _add_seconds(
         add,
         "--lease-min",

@@ -133,7 +133,7 @@ def _unbroken(job: TracedJob, folder: Path) -> TracedRun:
         )
     raise ConfigError(
         f"the script protected nothing{late}: it must use holdfast.protect(), a framework's entry point or "
-        "holdfast.Trainer (docs/PROTECT.md)"
+        "holdfast.Trainer (docs/guides/protect.md)"
     )
 
 

@@ -60,7 +60,8 @@ examples:
   holdfast run --nproc-per-node 4 --faults rank=2,step=5,at=backward:3,kind=kill train.py
   holdfast run --nproc-per-node 8 --min-ranks 6 train.py                    (goes on with 6 if no more can be had)
   holdfast run --nnodes 8 --nproc-per-node 4 --rdzv-endpoint host0:29400 --redundancy rs:6+2 train.py   (on 8 hosts)
-  holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py      (on 8 or more: docs/CLUSTERS.md)
+  holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py      (on 8 or more:
+  docs/guides/clusters.md)
 
 Every option of torchrun works as there. When a rank dies or hangs, a script with holdfast.protect() goes on at the last
 step with all ranks started again, and with holdfast.Trainer only that rank is replaced. Others run as under torchrun.

@@ -23,7 +23,7 @@ def main(argv: Sequence[str]) -> int:
     parser = OneLineParser("holdfast status", "What a running job does now.")
     parser.add_argument("--job", help="which job; needed if several run")
     parser.add_argument(
-        "--json", action="store_true", help="all there is, for programs; docs/OBSERVE.md has the fields"
+        "--json", action="store_true", help="all there is, for programs; docs/guides/monitoring.md has the fields"
     )
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def as_json(events: str, state: dict[str, Any]) -> str:
-    """A status reply for programs (docs/OBSERVE.md). JSON has no NaN: a loss that is not finite is null."""
+    """A status reply for programs (docs/guides/monitoring.md). JSON has no NaN: a loss that is not finite is null."""
     unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
     return json.dumps(state | unknown | {"events": events or None})
 

@@ -20,7 +20,8 @@ NONE: Final = "\N{EN DASH}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """What `holdfast report --json` prints; docs/OBSERVE.md explains each field. None: the records do not tell."""
+    """What `holdfast report --json` prints; docs/guides/monitoring.md explains each field. None: the records do not
+    tell."""
 
     job: str
     outcome: str

@@ -4,5 +4,5 @@
     table      CSV as spreadsheets write it               causes    why a file is not what its name says
     limits     the size and nesting limits                terminal  printing users' text; closed pipes; locales
 
-Every refusal is an InputError. docs/INPUTS.md states the rules for users.
+Every refusal is an InputError. docs/reference/inputs.md states the rules for users.
 """

@@ -1,4 +1,5 @@
-"""The recipes of docs/CLUSTERS.md, on the engines themselves. They run only when asked for: make test-cluster."""
+"""The recipes of docs/guides/clusters.md, on the engines themselves. They run only when asked for: make
+test-cluster."""
 
 import os
 import sys

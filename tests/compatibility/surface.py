@@ -353,7 +353,7 @@ def record():
     current = {name: collect() for name, collect in SECTIONS.items()}
     broken = [line for name in SECTIONS for line in violations(pinned.get(name, {}), current[name])]
     if broken:
-        sys.exit("\n".join([*broken, "nothing was recorded: restore these first (docs/COMPATIBILITY.md)"]))
+        sys.exit("\n".join([*broken, "nothing was recorded: restore these first (docs/reference/compatibility.md)"]))
     PIN.write_text(json.dumps(current, indent=0, sort_keys=True) + "\n")
     print(f"recorded {sum(len(current[name]) - len(pinned.get(name, {})) for name in SECTIONS)} additions")
 

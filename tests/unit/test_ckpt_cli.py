@@ -339,7 +339,7 @@ def test_zero3_and_back_keeps_masters_moments_steps_and_groups(capsys: Capture, 
 
 def test_a_strangers_zero3_of_8_ranks_goes_on_by_the_three_commands_that_the_guide_prints(tmp_path: Path) -> None:
     """Word for word, in a shell's words, in a folder that has DeepSpeed's files under the guide's name."""
-    guide = (Path(__file__).parents[2] / "docs" / "CHECKPOINTS.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/guides/checkpoints.md").read_text()
     section = guide.partition('## "I have a DeepSpeed ZeRO-3 checkpoint from 8 GPUs"\n')[2].partition("\n## ")[0]
     commands = [line.strip() for line in section.splitlines() if line.startswith("    holdfast ckpt ")]
     assert len(commands) == 3, commands

@@ -1,4 +1,4 @@
-"""Every row of the fault table in docs/FAULTS.md names a test file that exists."""
+"""Every row of the fault table in docs/design/fault-model.md names a test file that exists."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_fault_has_a_test():
-    table = (ROOT / "docs" / "FAULTS.md").read_text().partition("\n## ")[0]
+    table = (ROOT / "docs/design/fault-model.md").read_text().partition("\n## ")[0]
     rows = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
     assert len(rows) > 50
     for fault, *_, named in rows:

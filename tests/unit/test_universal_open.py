@@ -275,7 +275,7 @@ def test_a_pipe_in_place_of_a_file_does_not_hang(tmp_path: Path) -> None:
 
 def test_the_document_s_reader_reads_what_we_write(tmp_path: Path) -> None:
     helpers.save(tmp_path / "c", scale=32, options=WriteOptions(fsync=False, tile=True))
-    text = (Path(__file__).parents[2] / "docs/CHECKPOINT_FORMAT.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs/reference/checkpoint-format.md").read_text(encoding="utf-8")
     scope: dict[str, Any] = {}
     exec(text.split("```python\n")[1].split("```")[0], scope)
     for (name, state), (_, array) in helpers.tensors(scale=32).items():

@@ -10,7 +10,8 @@ Data are dealt like cards, so that no host meets itself (stripes.py); here is de
 stripes: as many as the fullest host has chunks, or as all chunks / k, or as a domain's chunks / m, whichever is most.
 Fewer would break a rule. Groups (groups.py), because each set of hosts that share a stripe is one more set whose loss
 loses state: 16 of them for 6+2 on 128 hosts, 128 if stripes went over hosts drawn at random, and then three losses are
-eight times as often fatal (docs/REDUNDANCY.md). Does not move a byte, and does not know who is alive. Invariants:
+eight times as often fatal (docs/guides/multi-host.md). Does not move a byte, and does not know who is alive.
+Invariants:
 
 * every byte of every image lies in one data chunk; a stripe's data are of distinct slots on distinct hosts;
 * a stripe has no two shards on one host while there are k+m hosts (with fewer, stripes are shorter);

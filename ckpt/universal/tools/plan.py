@@ -22,7 +22,7 @@ from ..model import Checkpoint, TensorState
 
 READ_BYTES_S: Final = 1.0e9
 WRITE_BYTES_S: Final = 0.3e9
-"""A buffered read, and a durable write, of an ordinary disk (docs/CHECKPOINTS.md). Yours may differ."""
+"""A buffered read, and a durable write, of an ordinary disk (docs/guides/checkpoints.md). Yours may differ."""
 FIXED_BYTES: Final = 48 << 20
 """The interpreter with numpy."""
 PER_TENSOR_BYTES: Final = 2048

@@ -249,7 +249,7 @@ class Oracle:
         assert self.applied.setdefault((place, process.rank), process) is process, f"{self}: rank {process.rank} is two"
         if place > self.newest_commit:
             if self.newest_commit >= 0 and form.partition != self.forms[self.newest_commit][0].partition:
-                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite those that had parity (ELASTIC.md)
+                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite those that had parity
             self.newest_commit = place
             self.voters = {}
             for one in form.members:
