@@ -53,7 +53,7 @@ def tested() -> dict[str, Any]:
 
 def copied() -> dict[str, float]:
     """GB/s from the GPU into an arena."""
-    from holdfast.runtime.device import CudaDevice
+    from holdfast.runtime.device.backend import CudaDevice
 
     device, memory = CudaDevice(0), memoryview(mmap.mmap(-1, ARENA_BYTES))
     source, target = (

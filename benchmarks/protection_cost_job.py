@@ -20,7 +20,7 @@ from torch import nn
 
 import holdfast
 from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.script.changes import FIRST_STEPS
+from holdfast.runtime.snapshot.mutation_check import FIRST_STEPS
 
 CASE = json.loads(sys.argv[1])
 RANK = int(os.environ["RANK"])

@@ -47,7 +47,7 @@ def everybody(group: Any, plan: Any, rank: int, nodes: dict[Any, Any]) -> Any:
     """Total of one vector per node, each of which all ranks get."""
     import torch
 
-    from holdfast.runtime.pipeline.dyadic import maximal_nodes, tree_total
+    from holdfast.runtime.parallel.tree_sum import maximal_nodes, tree_total
 
     theirs = {r: maximal_nodes(plan.microbatches_at(r, 0)) for r in range(plan.world_size) if r != rank}
     own = torch.cat(list(nodes.values()))
@@ -70,8 +70,8 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
 
     from holdfast.proto.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.pipeline.buckets import Bucket
-    from holdfast.runtime.pipeline.reducer import GradientReducer
+    from holdfast.runtime.parallel.grad_buckets import Bucket
+    from holdfast.runtime.parallel.grad_reducer import GradientReducer
 
     torch.set_num_threads(1)
     torch.manual_seed(0)

@@ -36,7 +36,7 @@ WARM_UP = 2
 def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
     """Variant -> its plan and costs of the units for its schedule; one block a stage."""
     from holdfast.proto.planner import grid_plan
-    from holdfast.runtime.pipeline.swap import swap_costs, swap_split, swapped_plan
+    from holdfast.runtime.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
 
     units, blocks = stages + 2, range(1, stages + 1)
     grid: dict[str, Any] = {"units": units, "stages": stages, "replicas": 1, "microbatches": microbatches}
@@ -97,13 +97,13 @@ def rank_main(
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.inject import Injector
-    from holdfast.runtime.lease import Lease
+    from holdfast.runtime.layers.state import ModelState, build_unit
+    from holdfast.runtime.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.pipeline.reducer import GradientReducer
     from holdfast.runtime.pipeline.schedule import make_schedule
-    from holdfast.runtime.pipeline.shadow import Shadows
-    from holdfast.runtime.state import ModelState, build_unit
+    from holdfast.runtime.pipeline.shadow_layers import Shadows
+    from holdfast.runtime.rank.fault_injection import Injector
+    from holdfast.runtime.rank.heartbeat import Lease
 
     torch.set_num_threads(1)
     device = torch.device("cpu")

@@ -29,7 +29,7 @@ def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
     from torch import nn
 
     from holdfast.proto.planner import grid_plan
-    from holdfast.runtime.state import ModelState, build_unit
+    from holdfast.runtime.layers.state import ModelState, build_unit
 
     torch.set_num_threads(1)
     plan = grid_plan(units=units, stages=1, replicas=rank.world_size, microbatches=rank.world_size)

@@ -1,6 +1,6 @@
 """The parts of a step's fingerprint, and what a difference in them suggests. Pure.
 
-Ranks take fingerprints (runtime/script/fingerprints.py) and the coordinator compares them (verification.py).
+Ranks take fingerprints (runtime/protect/fingerprints.py) and the coordinator compares them (verification.py).
 """
 
 from __future__ import annotations

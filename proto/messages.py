@@ -133,7 +133,8 @@ class Join:
     last_form: int = 0
     """Generation of the last Form that it got with this address: what it knows of `links` is of then."""
     by_hand: str = ""
-    """What its loop has lately set in the optimizer's groups (runtime/adjust.py), for the others if it leaves."""
+    """What its loop has lately set in the optimizer's groups (runtime/trainer/lr_overrides.py), for the others if it
+    leaves."""
     snapshot_every: int = 0
     """Steps between the snapshots of a script with a loop of its own."""
 

@@ -7,6 +7,6 @@ if __name__ != "holdfast.runtime":
 
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
-from .trainer import StepResult, Trainer
+from .trainer.api import StepResult, Trainer
 
 __all__ = ["NeighbourOptions", "StepResult", "Trainer"]

@@ -2,7 +2,7 @@
 
 torch gets one thread, as torchrun gives each of several ranks on a host. Two cores would be fought for else; and what
 torch computes on narrow types depends on where threads split a tensor, so that ZeRO-1 rightly refuses some optimizers
-there (runtime/prove.py).
+there (runtime/parallel/zero1_check.py).
 
 Examples of a property test have no time limit of their own, which a busy machine would break, and are the same each
 time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones each time; `make long-seeds` does.

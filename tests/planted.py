@@ -41,28 +41,28 @@ resume decision: half of a replicated snapshot counts as all of it
     proto/recovery/decide.py ─▶ unit/test_decide.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
-    runtime/pipeline/buckets.py ─▶ property/test_dyadic.py
+    runtime/parallel/grad_buckets.py ─▶ property/test_dyadic.py
     self.include([gradient is not None for gradient in gradients]) ─▶ pass
 exchange of replicas: the last node alone says which gradients there are
-    runtime/pipeline/exchange.py ─▶ unit/test_exchange.py
+    runtime/parallel/grad_exchange.py ─▶ unit/test_exchange.py
     total.include(other.present) ─▶ total.present = other.present
 devices: gradients of a GPU are summed in host memory
-    runtime/pipeline/buckets.py ─▶ unit/test_device.py
+    runtime/parallel/grad_buckets.py ─▶ unit/test_device.py
     like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
 ties: two places have one gradient in one memory, which is then scaled twice
     runtime/pipeline/tied_gradients.py ─▶ unit/test_owners_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total
 undo: what a user's object hands out is not copied, and goes on changing
-    runtime/undo.py ─▶ unit/test_state.py
+    runtime/trainer/rollback.py ─▶ unit/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
 fanout: a rank is not told who takes state from it
     launcher/coordinator/fanout.py ─▶ unit/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
 barrier: what rounding leaves out of a sum is lost
-    runtime/barrier.py ─▶ unit/test_barrier.py
+    runtime/parallel/step_barrier.py ─▶ unit/test_barrier.py
     left.append(-found[-1]) ─▶ left.append(0.0)
 fence: a generation that ended while it was formed is begun
-    runtime/rank_protocol.py ─▶ unit/test_rank_protocol.py
+    runtime/rank/protocol.py ─▶ unit/test_rank_protocol.py
     if self.target > generation: ─▶ if self.target > generation and self._form is None:
 halves: the step with parity is overwritten
     proto/recovery/durability.py ─▶ unit/test_keep.py
@@ -89,7 +89,7 @@ takeover: of each coordinator only the first word is learnt
     launcher/agent/protocol.py ─▶ unit/test_agent_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
 rank: a coordinator that is new does not hear of the join that the last one heard
-    runtime/rank_protocol.py ─▶ sim/test_hosts.py
+    runtime/rank/protocol.py ─▶ sim/test_hosts.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 agent: what it promises is forgotten at once
     launcher/agent/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
@@ -104,7 +104,7 @@ digests: the last tensor of each file is not verified
     ckpt/universal/tools/verify.py ─▶ unit/test_universal_verify.py
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
 ZeRO-1: parameters are cut elsewhere than their gradients
-    runtime/zero.py ─▶ unit/test_zero.py
+    runtime/parallel/zero1.py ─▶ unit/test_zero.py
     , len(holders), first=unit) ─▶ , len(holders))
 DeepSpeed reader: partitions are aligned to the ranks, not to twice as many
     ckpt/formats/deepspeed/zero.py ─▶ unit/test_formats_partitions.py
@@ -122,7 +122,7 @@ groups for DeepSpeed: parameters of 64 bits are rounded to 32 beside others
     ckpt/universal/convert.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
 data order: every epoch has the order of the first
-    runtime/order.py ─▶ unit/test_data.py
+    runtime/data/sampler.py ─▶ unit/test_data.py
     if epoch != self._epoch: ─▶ if self._epoch < 0:
 end of programs: after an exception exit handlers are not run
     launcher/agent/program.py ─▶ unit/test_program.py
@@ -134,19 +134,19 @@ transport: a message of an older generation is taken
     runtime/comm/endpoint.py ─▶ unit/test_transport.py
     mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
 migration: the update does not wait for moments that are on their way
-    runtime/worker.py ─▶ unit/test_partition.py
+    runtime/trainer/worker.py ─▶ unit/test_partition.py
     self._migration.finish() ─▶ pass
 migration: what comes from another rank is not compared with its digest
-    runtime/recovery/migration.py ─▶ unit/test_partition.py
+    runtime/trainer/recovery/migration.py ─▶ unit/test_partition.py
     if not digest.equal(_joined(digests)): ─▶ if not digest.numel():
 migration: a layer that is made without its weights draws other tables
-    runtime/unfilled.py ─▶ unit/test_unfilled.py
+    runtime/layers/skip_init.py ─▶ unit/test_unfilled.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: moments come back with other strides than their parameters
-    runtime/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
 scripts: what runs before the loop takes effect twice
-    runtime/script/run.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    runtime/protect/api.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     if changed := self._state.changed(): ─▶ if changed := []:
 stop notices: a notice that comes after the first look is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost
@@ -155,7 +155,7 @@ growth: a host that comes late to a rendezvous file does not join the running jo
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
 growth: a new rank of a script draws the numbers of the rank whose state it takes
-    runtime/script/state.py ─▶ unit/test_script_state.py
+    runtime/protect/state.py ─▶ unit/test_script_state.py
     if origin["replica"] != self._rank: ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services.py ─▶ multiprocess/test_exit_codes.py
@@ -170,7 +170,7 @@ blind, resume decision: what one host reports of a slot replaces what parity and
     proto/recovery/decide.py ─▶ unit/test_decide.py
     held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
 blind, fence: a Join that is not answered yet is not said again to a new coordinator
-    runtime/rank_protocol.py ─▶ unit/test_rank_protocol.py
+    runtime/rank/protocol.py ─▶ unit/test_rank_protocol.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
     ckpt/parity/survey.py ─▶ multiprocess/test_protector.py
@@ -185,7 +185,7 @@ blind, checkpoint saver: --resume of an older checkpoint is let into a folder th
     launcher/agent/saving.py ─▶ unit/test_saving.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
 blind, ZeRO-1: the optimizer is tried at the warm-up's rate of 0, so one that looks at whole tensors is accepted
-    runtime/prove.py ─▶ unit/test_zero.py
+    runtime/parallel/zero1_check.py ─▶ unit/test_zero.py
     settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
 blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
     ckpt/formats/deepspeed/zero.py ─▶ unit/test_formats_partitions.py
@@ -200,28 +200,28 @@ blind, Hugging Face reader: the index no longer says which tensors must be there
     ckpt/formats/safetensors.py ─▶ unit/test_sources_as_they_come.py
     for entry in header.entries} | places ─▶ for entry in header.entries}
 data loader: batches go to other workers after a resume in mid-epoch
-    runtime/script/indexed.py ─▶ unit/test_original_data.py
+    runtime/protect/data/map_style.py ─▶ unit/test_original_data.py
     self._to_send.pop(n % workers, {}) ─▶ self._to_send.pop((n - first) % workers, {})
 blind, RNG: numpy's cached second Gaussian is dropped on restore
-    runtime/rng.py ─▶ unit/test_rng.py
+    runtime/device/rng.py ─▶ unit/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
 blind, gradients: once the optimizer has stepped, gradients that wait for the next update are no longer kept
-    runtime/script/flags.py ─▶ unit/test_script_state.py
+    runtime/protect/module_flags.py ─▶ unit/test_script_state.py
     self._used.clear() ─▶ pass
 blind, grad scaler: the count of finite steps is not restored
-    runtime/scaler.py ─▶ unit/test_state.py
+    runtime/trainer/loss_scaler.py ─▶ unit/test_state.py
     float(state["scale"]), int(state["finite_steps"]) ─▶ float(state["scale"]), self.finite_steps
 blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
     runtime/recovery/remap.py ─▶ unit/test_hold.py
     inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
 blind, moving layers: a rank that takes a layer over always gets the first replica's buffers
-    runtime/recovery/migration.py ─▶ unit/test_partition.py
+    runtime/trainer/recovery/migration.py ─▶ unit/test_partition.py
     among[new.index(rank) % len(among)] ─▶ among[0]
 blind, TCP transport: connections keep the 30 s timeout of their handshake
     runtime/comm/endpoint.py ─▶ unit/test_transport.py
     sock.settimeout(None)  # whatever default the script has set ─▶ pass
 blind, in-memory snapshots: buffers are copied behind the next step without being cloned first
-    runtime/snapshot.py ─▶ unit/test_owner.py
+    runtime/snapshot/writer.py ─▶ unit/test_owner.py
     self._captured(clone=True) ─▶ self._captured()
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
     launcher/agent/program.py ─▶ unit/test_program.py

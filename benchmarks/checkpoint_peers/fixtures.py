@@ -19,14 +19,13 @@ from typing import Any
 
 import numpy as np
 
+from holdfast.benchmarks.checkpoint_peers.state import shapes
 from holdfast.ckpt.formats import open_any, write_as
 from holdfast.ckpt.universal.model import ParamGroup, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
-
-from .state import shapes
 
 HERE = Path(__file__).resolve().parent
 STATES = ("fp32", "exp_avg", "exp_avg_sq")

@@ -21,10 +21,10 @@ from typing import Any, Final
 
 import torch
 
-from .methods import ABLATIONS, METHODS, Method
-from .settings import STAGES, Settings, corpus_digest
-from .simulator import LANDING, STEADY_WINDOWS, Checkpoint, Curve, Run, Simulator
-from .trace import RATES, Failure, Trace, draw
+from holdfast.benchmarks.convergence.methods import ABLATIONS, METHODS, Method
+from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
+from holdfast.benchmarks.convergence.simulator import LANDING, STEADY_WINDOWS, Checkpoint, Curve, Run, Simulator
+from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw
 
 HIGHEST: Final = "16 %"
 KEEP_EVERY: Final = 50

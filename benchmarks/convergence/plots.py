@@ -11,14 +11,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from . import measure, timing
-from .campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT
-from .methods import MAIN, METHODS
-from .settings import STAGES
-from .trace import RATES
+from holdfast.benchmarks.convergence import measure, timing
+from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT
+from holdfast.benchmarks.convergence.methods import MAIN, METHODS
+from holdfast.benchmarks.convergence.settings import STAGES
+from holdfast.benchmarks.convergence.trace import RATES
 
 if TYPE_CHECKING:
-    from .report import Results
+    from holdfast.benchmarks.convergence.report import Results
 
 STYLE: Final[Mapping[str, tuple[str, Any, float]]] = {
     "none": ("#000000", "-", 1.8),

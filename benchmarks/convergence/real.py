@@ -20,10 +20,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from .methods import METHODS, Method
-from .settings import STAGES, Settings
-from .simulator import Run
-from .trace import Trace, draw, scripted_faults
+from holdfast.benchmarks.convergence.methods import METHODS, Method
+from holdfast.benchmarks.convergence.settings import STAGES, Settings
+from holdfast.benchmarks.convergence.simulator import Run
+from holdfast.benchmarks.convergence.trace import Trace, draw, scripted_faults
 
 JOB: Final = Path(__file__).resolve().parent / "job.py"
 ITERATIONS: Final = 120

@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from . import measure, plots, timing
-from .campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT, jobs, read, trace_of
-from .campaign import Job as Key
-from .methods import ABLATIONS, MAIN, METHODS, Method
-from .settings import STAGES, Settings, corpus_digest
-from .trace import RATES
+from holdfast.benchmarks.convergence import measure, plots, timing
+from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT, jobs, read, trace_of
+from holdfast.benchmarks.convergence.campaign import Job as Key
+from holdfast.benchmarks.convergence.methods import ABLATIONS, MAIN, METHODS, Method
+from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
+from holdfast.benchmarks.convergence.trace import RATES
 
 TIME_TARGET: Final = measure.TARGETS[1]
 CASE_OF: Final = {"none": "no failure", "stale": "stale k=11", "average": "CheckFree", "rollback": "exact"}

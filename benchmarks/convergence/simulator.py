@@ -1,6 +1,6 @@
 """The simulator: what six ranks would compute, in one process, by the runtime's own Engine.
 
-    Engine (runtime/engine.py) ── plan of six ranks, collapsed onto one: same units in the same order for every
+    Engine (runtime/trainer/engine.py) ── plan of six ranks, collapsed onto one: same units in the same order for every
       │                           microbatch, so the same bits (sums, clipping, optimizer are the engine's own)
       ├── neighbours' weights and learning rates: the planner of rebuilds and the boosts of runtime/recovery
       └── between two steps: lose(stages) does what the method says
@@ -21,20 +21,26 @@ from typing import Any
 
 import torch
 
+from holdfast.benchmarks.convergence.methods import Method
+from holdfast.benchmarks.convergence.settings import (
+    SPLIT,
+    STAGES,
+    UNITS,
+    Settings,
+    trainer_arguments,
+    validation_windows,
+)
+from holdfast.benchmarks.convergence.trace import Trace, by_iteration
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.neighbours import Average, Copy, NeighbourOptions, Recipe, UnitLayout, plan_rebuild
-from holdfast.runtime import rng
 from holdfast.runtime.comm.endpoint import Endpoint
 from holdfast.runtime.comm.group import Group
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.engine import Engine
-from holdfast.runtime.recovery.rebuild import combine
-from holdfast.runtime.recovery.rejoin import Session
-from holdfast.runtime.state import build_unit
-
-from .methods import Method
-from .settings import SPLIT, STAGES, UNITS, Settings, trainer_arguments, validation_windows
-from .trace import Trace, by_iteration
+from holdfast.runtime.device import rng
+from holdfast.runtime.layers.state import build_unit
+from holdfast.runtime.rank.session import Session
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.engine import Engine
+from holdfast.runtime.trainer.recovery.restore import combine
 
 QUICK_WINDOWS = 128
 """Windows of validation text for the curve; always the same ones, so methods compare better than the noise."""

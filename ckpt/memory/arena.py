@@ -54,7 +54,8 @@ MAGIC: Final = b"HFARENA1"
 VERSION: Final = 2
 HALVES: Final = (0, 1)
 SPARES: Final = (2, 3)
-"""Further buffers of a slot, allocated when parity lags (runtime/halves.py). Parity is not computed from them."""
+"""Further buffers of a slot, allocated when parity lags (runtime/snapshot/double_buffer.py). Parity is not computed
+from them."""
 PLAN_DIGEST_BYTES: Final = 32
 _FILL_MAX: Final = (1 << 56) - 1
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF

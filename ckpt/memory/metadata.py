@@ -51,7 +51,7 @@ def is_numpys(value: Any) -> bool:
 
 
 def unmarked(metadata: Any) -> Any:
-    """The blob in a table's metadata, which replicated state wraps once more (runtime/replica.py)."""
+    """The blob in a table's metadata, which replicated state wraps once more (runtime/snapshot/replica_shards.py)."""
     return metadata["blob"] if isinstance(metadata, dict) and metadata.get("replicated") is True else metadata
 
 

@@ -239,7 +239,8 @@ def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:
 
     Once a barrier is passed the step behind it counts: some rank has reported it, or is about to. So all ranks are let
     through the optimizer, and through the copy of the new state; none begins another step meanwhile
-    (runtime/stopping.py). `others`: there are ranks on other hosts, which may pass a barrier with what these have sent
+    (runtime/rank/shutdown.py). `others`: there are ranks on other hosts, which may pass a barrier with what these
+    have sent
     already. Only a rank that is parked proves that none will.
     """
     if any(rank.owes for rank in ranks):

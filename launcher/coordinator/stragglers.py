@@ -2,7 +2,8 @@
 
     slowdown = a rank's time / the best time that any rank has had for the same layers, relative to the median rank
 
-A report holds the best step of a window (runtime/pace.py), so a hiccup does not show in it, and the median takes out
+A report holds the best step of a window (runtime/trainer/step_timing.py), so a hiccup does not show in it, and the
+median takes out
 whatever slows all ranks alike. A verdict changes only after several reports in a row, and each change doubles how many
 that rank needs for the next: of n reports at most log2(n) change it. Not here: who gets less work (partitioner.py).
 """

@@ -2,7 +2,8 @@
 
     Holdings of every rank ──▶ Durability.of() ──▶ needed(): the steps whose snapshots stay
 
-Told by the step's barrier where there is one (runtime/barrier.py), else by the coordinator, for ranks of a script that
+Told by the step's barrier where there is one (runtime/parallel/step_barrier.py), else by the coordinator, for ranks
+of a script that
 has a loop of its own (launcher/coordinator/retention.py). Invariant: same holdings, same answer, whoever computes it.
 """
 

@@ -24,7 +24,7 @@ import torch
 from holdfast.ckpt.memory.digest import digest_of
 from holdfast.proto.errors import Fenced
 
-from ..arenas import bytes_of
+from ..state.tensor_views import bytes_of
 from .endpoint import Endpoint
 from .mailbox import Mailbox, Message
 from .tags import GATHER, REDUCE

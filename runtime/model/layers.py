@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import nn
 
-from .trace import ModelParts, Trace, join
+from .traced_layout import ModelParts, Trace, join
 
 
 class ModelLayer(nn.Module):

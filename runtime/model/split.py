@@ -14,18 +14,18 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from ..adapter_config import adapter_config_json
-from ..config import TrainerConfig
-from ..pipeline.transfer import Tensors
-from ..state import is_out_of_memory, one_line
+from ..comm.activations import Tensors
+from ..layers.state import is_out_of_memory, one_line
+from ..state.peft_config import adapter_config_json
+from ..trainer.config import TrainerConfig
 from .blocks import find_blocks
-from .guard import install_guard, remove_hooks, take_over
 from .layers import make_layers
-from .objective import Objective, Scored, weighted
+from .loss import Objective, Scored, weighted
+from .partial_model_guard import install_guard, remove_hooks, take_over
 from .stage import StageForward, StageSpan
-from .trace import ModelParts, Trace, join
+from .traced_layout import ModelParts, Trace, join
 from .tracing import trace_model
-from .weights import Weights, is_absent
+from .weight_residency import Weights, is_absent
 
 Batch = tuple[Any, Any]
 

@@ -19,10 +19,10 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from ..pipeline.transfer import Tensors, handed_on
-from .objective import averaged_over
-from .recording import LeaveForward, Recording, checkpoint_region, in_autograd_function
-from .trace import ModelParts, Trace
+from ..comm.activations import Tensors, handed_on
+from .loss import averaged_over
+from .partial_forward import LeaveForward, Recording, checkpoint_region, in_autograd_function
+from .traced_layout import ModelParts, Trace
 
 _ADVICE: Final = "the forward must do the same for every microbatch (turn off LayerDrop, and give all batches one form)"
 

@@ -20,10 +20,10 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .. import rng
-from .nested import SCALARS, tensors_in
-from .recording import Recording, checkpoint_region, operands, operation_name, version
-from .trace import Key, ModelParts, Trace
+from ..device import rng
+from .nested_tensors import SCALARS, tensors_in
+from .partial_forward import Recording, checkpoint_region, operands, operation_name, version
+from .traced_layout import Key, ModelParts, Trace
 
 _WEIGHT: Final = 0.01
 _SEED: Final = 0x7ACE

@@ -25,18 +25,18 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.plan import Plan
 
-from .. import rng
+from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, handed_on
 from ..comm.group import Group
-from ..data import DataSource
-from ..inject import Injector
-from ..lease import Lease
-from ..metrics import Totals, totals_of
+from ..data.source import DataSource
+from ..device import rng
+from ..layers.state import is_out_of_memory
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
-from ..state import is_out_of_memory
-from .reducer import GradientReducer
+from ..parallel.grad_reducer import GradientReducer
+from ..parallel.metrics import Totals, totals_of
+from ..rank.fault_injection import Injector
+from ..rank.heartbeat import Lease
 from .schedule import Action, RankSchedule
-from .transfer import Gradients, Incoming, Pending, Tensors, Wire, handed_on
 
 LossFn = Callable[[Any, Any], Any]
 

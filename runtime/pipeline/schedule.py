@@ -41,7 +41,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Path, Plan
 from holdfast.proto.planner import to_ticks
 
-from .weave import TURN, Stop, weave
+from .swapped_schedule import TURN, Stop, weave
 
 EXTRA_IN_FLIGHT = (0, 1, 2, 3, 4)
 """What the greedy planner tries on top of a rank's depth: more activations in memory for less waiting."""

@@ -21,9 +21,9 @@ from holdfast.proto.plan import Plan
 
 from ..comm.group import Group, Work
 from ..comm.tags import TIES
-from ..state import Key
-from ..ties import Tie
-from .buckets import allocate
+from ..layers.state import Key
+from ..layers.tied_weights import Tie
+from ..parallel.grad_buckets import allocate
 
 Gradients = dict[Key, torch.Tensor | None]
 Values = Sequence[torch.Tensor | None]

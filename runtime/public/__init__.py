@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from holdfast.proto.errors import ConfigError
     from holdfast.runtime import Trainer
-    from holdfast.runtime.script.building import build
-    from holdfast.runtime.script.run import Protected, protect
+    from holdfast.runtime.protect.api import Protected, protect
+    from holdfast.runtime.protect.build import build
 
 __all__ = ["ConfigError", "Protected", "Trainer", "build", "protect"]
 
 _WHERE: Final = {
     "ConfigError": "holdfast.proto.errors",
-    "Protected": "holdfast.runtime.script.run",
+    "Protected": "holdfast.runtime.protect.api",
     "Trainer": "holdfast.runtime",
-    "build": "holdfast.runtime.script.building",
-    "protect": "holdfast.runtime.script.run",
+    "build": "holdfast.runtime.protect.build",
+    "protect": "holdfast.runtime.protect.api",
 }
 
 

@@ -22,13 +22,13 @@ import torch
 from accelerate.data_loader import DataLoaderShard
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime import rng
-from holdfast.runtime.script.batches import END
-from holdfast.runtime.script.epochs import Epochs
-from holdfast.runtime.script.overlooked import COMMITS
-from holdfast.runtime.script.run import Protected, labelled
-from holdfast.runtime.script.saving import CheckpointRequest
-from holdfast.runtime.steps import CPU
+from holdfast.runtime.data.stream import CPU
+from holdfast.runtime.device import rng
+from holdfast.runtime.protect.api import Protected, labelled
+from holdfast.runtime.protect.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.data.loader import END
+from holdfast.runtime.protect.unprotected_state import COMMITS
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

@@ -24,13 +24,13 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime import rng
-from holdfast.runtime.script import differences
-from holdfast.runtime.script.adapters import Implicit
-from holdfast.runtime.script.epochs import Epochs
-from holdfast.runtime.script.held import Extra, named_extra, with_held
-from holdfast.runtime.script.run import Protected, labelled
-from holdfast.runtime.script.values import Packer, Unpacker
+from holdfast.runtime.device import rng
+from holdfast.runtime.protect import differences
+from holdfast.runtime.protect.api import Protected, labelled
+from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.protect.state_adapters import Implicit
+from holdfast.runtime.protect.state_values import Packer, Unpacker
 
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module()))
 _TENSORS: Final = (torch.Tensor, torch.nn.Parameter)

@@ -21,10 +21,9 @@ from typing import Any, Final
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
-from holdfast.runtime.script.held import Extra, named_extra, with_held
-from holdfast.runtime.script.run import Protected, labelled
-
-from .accelerate import follow
+from holdfast.runtime.protect.api import Protected, labelled
+from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.public.accelerate import follow
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")

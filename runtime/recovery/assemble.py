@@ -16,8 +16,8 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.pieces import Piece, cover
 from holdfast.proto.errors import SnapshotIncomplete
 
-from ..arenas import TORCH
-from ..owner import MODEL_STATES
+from ..state.owner import MODEL_STATES
+from ..state.tensor_views import TORCH
 from .remap import Old, Ref
 
 Region = tuple[int, int] | None

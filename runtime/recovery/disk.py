@@ -30,9 +30,9 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 
-from ..arenas import TORCH, arena_entry, bytes_of
-from ..owner import MODEL_STATES, StateOwner
-from .rejoin import Session
+from ..rank.session import Session
+from ..state.owner import MODEL_STATES, StateOwner
+from ..state.tensor_views import TORCH, arena_entry, bytes_of
 from .remap import Old, compose, trained, wanted
 
 log = logging.getLogger(__name__)

@@ -34,11 +34,11 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 from holdfast.proto.plan import Partition
 
-from ..arenas import tensor_of
-from ..owner import MODEL_STATES, StateOwner, mark_of
-from ..snapshot import Snapshots
+from ..rank.session import Session
+from ..snapshot.writer import Snapshots
+from ..state.owner import MODEL_STATES, StateOwner, mark_of
+from ..state.tensor_views import tensor_of
 from .assemble import Keeper, Pieces, Region, old_of
-from .rejoin import Session
 from .remap import compose, wanted
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from holdfast.proto.messages import Fetched, Form
 
 from ..comm.group import Group, Work
 from ..comm.tags import PARCELS
-from ..owner import StateOwner
+from ..state.owner import StateOwner
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.ids import NO_STEP
 
-from ..arenas import DTYPES
-from ..owner import MODEL_STATES, Entry, StateOwner
+from ..state.owner import MODEL_STATES, Entry, StateOwner
+from ..state.tensor_views import DTYPES
 
 PER_GROUP: Final = frozenset({"base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "base_momentums", "max_momentums"})
 """Lists in the state of torch's schedulers that have one item for each parameter group."""

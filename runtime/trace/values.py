@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import xxhash
 
-from ..sharded import local_of
+from ..state.dtensor import local_of
 
 SAMPLE_ELEMENTS: Final = 4096
 _NUMBERS: Final = (type(None), bool, int, float, complex)

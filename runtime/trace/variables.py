@@ -24,7 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from holdfast.proto.trace import Variable, VariableKind
 
-from ..owner import Entry
+from ..state.owner import Entry
 from .values import combined, container_items, generator_digest, is_of, plain_tensor, simple_digest
 
 log = logging.getLogger(__name__)

@@ -30,11 +30,11 @@ from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Fetched, Form, Join, Participant, Restored, Source
 from holdfast.proto.recovery.decide import Impossible, Resume
 from holdfast.proto.recovery.ladder import Mode, decide, stages
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.engine import Engine
-from holdfast.runtime.identity import Identity
-from holdfast.runtime.lease import Lease
-from holdfast.runtime.worker import Worker
+from holdfast.runtime.rank.config import Identity
+from holdfast.runtime.rank.heartbeat import Lease
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.engine import Engine
+from holdfast.runtime.trainer.worker import Worker
 
 WAIT_S = 240.0
 

@@ -16,7 +16,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from holdfast.runtime.device import CpuDevice
+from holdfast.runtime.device.backend import CpuDevice
 
 DEVICE = torch.device("meta")
 ACROSS = ("aten::copy_", "aten::_to_copy", "aten::_foreach_copy_")

@@ -17,12 +17,12 @@ from holdfast.ckpt.saver.compose import compose
 from holdfast.ckpt.saver.copy import free, take
 from holdfast.ckpt.universal.write.save import save_universal
 from holdfast.proto.messages import Fetched, Form, Participant, Source
-from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.identity import Identity
-from holdfast.runtime.owner import StateOwner
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.disk import Checkpoints
 from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.snapshot import Snapshots
+from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.state.owner import StateOwner
 
 
 class Keeper:

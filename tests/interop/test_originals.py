@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.runtime.script.differences import HEADLINE
+from holdfast.runtime.protect.differences import HEADLINE
 
 FIXTURE = Path(__file__).parent / "fixtures" / "original_and_protected.py"
 LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")

@@ -15,7 +15,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from holdfast.runtime.script.buckets import fix_buckets
+from holdfast.runtime.protect.ddp_buckets import fix_buckets
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 

@@ -63,12 +63,12 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.inject import Injector
-    from holdfast.runtime.lease import Lease
+    from holdfast.runtime.layers.state import build_unit
+    from holdfast.runtime.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.pipeline.reducer import GradientReducer
     from holdfast.runtime.pipeline.schedule import make_schedule
-    from holdfast.runtime.state import build_unit
+    from holdfast.runtime.rank.fault_injection import Injector
+    from holdfast.runtime.rank.heartbeat import Lease
 
     torch.set_num_threads(1)
     layers = make_layers()
@@ -118,7 +118,7 @@ def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
     from holdfast.proto.planner import grid_plan
-    from holdfast.runtime.state import build_unit
+    from holdfast.runtime.layers.state import build_unit
 
     torch.set_num_threads(1)
     layers = make_layers()

@@ -16,8 +16,8 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Hop, Path, Plan, Stage, staged_plan
 from holdfast.proto.planner import grid_plan, share
 from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
-from holdfast.runtime.pipeline.swap import swap_costs, swapped_plan
-from holdfast.runtime.pipeline.weave import Stop, weave
+from holdfast.runtime.pipeline.swapped_plan import swap_costs, swapped_plan
+from holdfast.runtime.pipeline.swapped_schedule import Stop, weave
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "helpers"))
 

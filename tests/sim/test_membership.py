@@ -19,7 +19,7 @@ from holdfast.launcher.coordinator.membership import Membership, State
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.proto.recovery.durability import newest_common
-from holdfast.runtime.halves import choose_half
+from holdfast.runtime.snapshot.double_buffer import choose_half
 
 MS = 1_000_000
 UNTIL = 12

@@ -20,8 +20,8 @@ from crew import Crew, assert_equal
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Partition, Stage
 from holdfast.runtime import Trainer
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.state import resting
+from holdfast.runtime.layers.state import resting
+from holdfast.runtime.trainer.config import TrainerConfig
 
 DIM, CLASSES, STEPS = 6, 3, 4
 

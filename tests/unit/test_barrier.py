@@ -11,7 +11,7 @@ import torch
 
 from holdfast.proto.plan import Hop, Path, Plan
 from holdfast.proto.recovery.durability import STEP_MAX, Durability, Holdings, common
-from holdfast.runtime.barrier import Brought, DataRead, Gathered, exact
+from holdfast.runtime.parallel.step_barrier import Brought, DataRead, Gathered, exact
 
 
 def sent(one: Brought, other: Brought) -> Brought:

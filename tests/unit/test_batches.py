@@ -27,9 +27,9 @@ from torch.utils.data import (
 
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime import rng
-from holdfast.runtime.script.batches import Batches
-from holdfast.runtime.script.epochs import Epochs
+from holdfast.runtime.device import rng
+from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.data.loader import Batches
 
 CPU = torch.device("cpu")
 SAMPLES, SIZE, STEPS = 10, 3, 11

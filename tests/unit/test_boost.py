@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from holdfast.proto.recovery.neighbours import NeighbourOptions
-from holdfast.runtime.recovery.lossy import Boosts, Lossy
-from holdfast.runtime.recovery.present import compose_present, match_groups
+from holdfast.runtime.trainer.recovery.inexact import Boosts, Lossy
+from holdfast.runtime.trainer.recovery.progress import compose_present, match_groups
 
 SCHEDULERS: list[Callable[[torch.optim.Optimizer], Any]] = [
     lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 1 / (step + 1)),

@@ -31,15 +31,15 @@ from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, Snapsh
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Form, Participant, Source
 from holdfast.proto.recovery.durability import Durability, Holdings
-from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.halves import HOLD_NS, patient
-from holdfast.runtime.identity import Identity
-from holdfast.runtime.optimizer import OptimizerState
-from holdfast.runtime.owner import Entry, StateOwner
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.device.write_tracking import WriteTracker
+from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.script.state import ScriptState
-from holdfast.runtime.snapshot import Snapshots
-from holdfast.runtime.writes import WriteTracker
+from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
+from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.state.optimizer import OptimizerState
+from holdfast.runtime.state.owner import Entry, StateOwner
 
 MIB = 1 << 20
 ELEMENTS = 700_001  # ends inside a page and inside a digest block

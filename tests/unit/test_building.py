@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import holdfast
 from holdfast.proto import env
-from holdfast.runtime.script import building
+from holdfast.runtime.protect import build as building
 
 
 @pytest.fixture(autouse=True)

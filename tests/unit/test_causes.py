@@ -10,8 +10,8 @@ import torch
 
 from holdfast.launcher.agent.causes import OomKills, Raised
 from holdfast.launcher.agent.detector import Death, Refuse, Replace, decide_replacement
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.uncaught import told
+from holdfast.runtime.rank.excepthook import told
+from holdfast.runtime.trainer.config import TrainerConfig
 
 
 def error_of(call: Any) -> Exception:

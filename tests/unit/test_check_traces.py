@@ -18,10 +18,10 @@ from holdfast.launcher.check.kills import plan_kills, steps_needed, unfired
 from holdfast.launcher.check.verdict import CheckVerdict
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
-from holdfast.runtime.owner import Entry
-from holdfast.runtime.trace.tracer import leaf_digests, split_metadata
+from holdfast.runtime.state.owner import Entry
 from holdfast.runtime.trace.values import tensor_digest
 from holdfast.runtime.trace.variables import VARIABLES_MAX, script_variables
+from holdfast.runtime.trace.writer import leaf_digests, split_metadata
 
 STEPS, RESUME = 8, 4
 

@@ -28,8 +28,9 @@ from torch.utils.data._utils import signal_handling
 from holdfast.ckpt.sockets import readable
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Word
-from holdfast.runtime import Trainer, stopping
-from holdfast.runtime.data import DataSource, make_source
+from holdfast.runtime import Trainer
+from holdfast.runtime.data.source import DataSource, make_source
+from holdfast.runtime.rank import shutdown as stopping
 
 
 class Numbers:

@@ -25,8 +25,8 @@ from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 from network import Network  # noqa: E402
 from protected import Host  # noqa: E402
 
-from holdfast.runtime import engine  # noqa: E402
-from holdfast.runtime.device import CudaDevice, Device  # noqa: E402
+from holdfast.runtime.device.backend import CudaDevice, Device  # noqa: E402
+from holdfast.runtime.trainer import engine  # noqa: E402
 
 Make = Callable[[], Device]
 

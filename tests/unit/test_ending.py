@@ -166,7 +166,7 @@ while True:
     ],
 )
 def test_a_rank_that_is_told_to_end_waits_for_the_agent_if_that_was_told_too(kind: str, code: int | None) -> None:
-    command = [sys.executable, "-c", RANK, str(ROOT / "runtime/stopping.py"), kind]
+    command = [sys.executable, "-c", RANK, str(ROOT / "runtime/rank/shutdown.py"), kind]
     rank = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert rank.stdout is not None
     own_end, pid = rank.stdout.readline().split()

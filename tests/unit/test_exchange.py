@@ -19,12 +19,13 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Hop, Plan
 from holdfast.proto.plan import Path as Route
 from holdfast.runtime.comm.shares import SocketShares
-from holdfast.runtime.cut import cut_unit
-from holdfast.runtime.norm import squared_norms
-from holdfast.runtime.pipeline import buckets, exchange
-from holdfast.runtime.pipeline import reducer as reducing
-from holdfast.runtime.pipeline.buckets import Values
-from holdfast.runtime.pipeline.reducer import GradientReducer
+from holdfast.runtime.parallel import grad_buckets as buckets
+from holdfast.runtime.parallel import grad_exchange as exchange
+from holdfast.runtime.parallel import grad_reducer as reducing
+from holdfast.runtime.parallel.grad_buckets import Values
+from holdfast.runtime.parallel.grad_norm import squared_norms
+from holdfast.runtime.parallel.grad_reducer import GradientReducer
+from holdfast.runtime.parallel.zero1_ranges import cut_unit
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 

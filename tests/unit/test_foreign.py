@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.runtime.script.foreign import launcher_of
+from holdfast.runtime.protect.external_launcher import launcher_of
 
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "none", "RANK": "1"}
 

@@ -17,7 +17,7 @@ from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.formats.frameworks.parameter_order import MODULE_ORDER, by_name, by_position, infer_owners
 from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
-from holdfast.runtime.adapter_config import adapter_config_json
+from holdfast.runtime.state.peft_config import adapter_config_json
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
 

@@ -17,8 +17,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.recovery.decide import Impossible, Resume, decide_resume
 from holdfast.proto.recovery.durability import Durability, Holdings
-from holdfast.runtime.halves import HOLD_NS, SILENT_NS, SaverReservation, choose, patient, reserved
 from holdfast.runtime.recovery.remap import Old, Ref, compose, merge_scheduler
+from holdfast.runtime.snapshot.double_buffer import HOLD_NS, SILENT_NS, SaverReservation, choose, patient, reserved
 
 
 def kept(sealed: int, due: int = NO_STEP, protected: int = NO_STEP, placement: int = 0) -> Durability:

@@ -17,7 +17,7 @@ from holdfast.ckpt.parity.store import WholeParity as ParityHalf
 from holdfast.ckpt.parity.store import choose_half as choose_parity_half
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import PATIENCE, Durability, Holdings, newest_common
-from holdfast.runtime.halves import choose_half, choose_protected_half
+from holdfast.runtime.snapshot.double_buffer import choose_half, choose_protected_half
 
 NO = NO_STEP
 

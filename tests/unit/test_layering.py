@@ -36,7 +36,7 @@ FUNCTION_LINES_MAX: Final = 60
 IMPURE: Final = frozenset({"torch", "grpc", "socket", "time", "os", "threading", "subprocess"})
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
 UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # which lets it make plain values only
-SEAM: Final = frozenset({"holdfast.runtime.device", "holdfast.runtime.comm.group"})  # who knows accelerators
+SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.group"})  # who knows accelerators
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
 RUNTIME: Final = "holdfast.runtime"
@@ -48,12 +48,12 @@ PURE: Final = (
     "holdfast.ckpt.parity.placement.place",
     "holdfast.ckpt.parity.placement.redundancy",
     "holdfast.ckpt.parity.placement.stripes",
-    "holdfast.runtime.cut",
+    "holdfast.runtime.parallel.zero1_ranges",
     "holdfast.proto.planner",
     "holdfast.runtime.pipeline.schedule",
-    "holdfast.runtime.pipeline.swap",
-    "holdfast.runtime.pipeline.weave",
-    "holdfast.runtime.rank_protocol",
+    "holdfast.runtime.pipeline.swapped_plan",
+    "holdfast.runtime.pipeline.swapped_schedule",
+    "holdfast.runtime.rank.protocol",
     "holdfast.launcher.goodput",
     "holdfast.launcher.messages",
     "holdfast.launcher.observe.goodput",
@@ -377,7 +377,7 @@ def test_in_the_launcher_a_folder_is_a_process() -> None:
         (points_left, "from holdfast import launcher"),
         (points_left, "from ...runtime import trainer"),
         (points_left, "def f():\n    from holdfast.runtime import rng"),
-        (points_left, "import importlib\nimportlib.import_module('holdfast.runtime.rng')"),
+        (points_left, "import importlib\nimportlib.import_module('holdfast.runtime.device.rng')"),
         (spelt_wrong, "from holdfast.ckpt import pieces"),
         (spelt_wrong, "from ...proto import plan"),
         (impurities, "import time"),
@@ -466,7 +466,7 @@ def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:
         if (name := waiting.pop()) not in seen:
             seen.add(name)
             waiting += needed[name]
-    assert "holdfast.runtime.engine" not in seen
+    assert "holdfast.runtime.trainer.engine" not in seen
 
 
 def test_no_class_name_stands_for_two_things() -> None:

@@ -14,9 +14,9 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planner import grid_plan
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.layout import Layout, kinds_of
-from holdfast.runtime.pipeline.swap import alone, swapped_plan
+from holdfast.runtime.pipeline.swapped_plan import alone, swapped_plan
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.layout import Layout, kinds_of
 
 LAYERS = [lambda: nn.Embedding(9, 4), *[lambda: nn.Linear(4, 4)] * 8, lambda: nn.Linear(4, 9)]
 SWAPPED: dict[str, Any] = {"units": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 6}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.proto.lease import PAGE_BYTES, Finding, LeasePage, Phase, Word
-from holdfast.runtime import lease as lease_module
-from holdfast.runtime.lease import Lease
+from holdfast.runtime.rank import heartbeat as lease_module
+from holdfast.runtime.rank.heartbeat import Lease
 
 
 class Clock:

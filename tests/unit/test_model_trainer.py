@@ -14,8 +14,8 @@ from torch.utils.data import default_collate
 from holdfast import ConfigError, Trainer
 from holdfast.proto.messages import Form, Participant, Source
 from holdfast.proto.plan import AT_FIRST, Partition, Stage
-from holdfast.runtime.model.initial import choose_sources
-from holdfast.runtime.model.weights import is_absent
+from holdfast.runtime.model.weight_residency import is_absent
+from holdfast.runtime.trainer.initial_weights import choose_sources
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 

@@ -18,7 +18,7 @@ from holdfast.proto.recovery.neighbours import (
     describe,
     plan_rebuild,
 )
-from holdfast.runtime.recovery.rebuild import combine
+from holdfast.runtime.trainer.recovery.restore import combine
 
 FLOOR = 1e-4
 

@@ -15,10 +15,12 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime import rng
-from holdfast.runtime.script import differences, draws, workers
-from holdfast.runtime.script.batches import END, Batches
-from holdfast.runtime.script.epochs import Epochs
+from holdfast.runtime.device import rng
+from holdfast.runtime.protect import differences
+from holdfast.runtime.protect.data import rng_log as draws
+from holdfast.runtime.protect.data import worker_seeds as workers
+from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.data.loader import END, Batches
 
 CPU = torch.device("cpu")
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")

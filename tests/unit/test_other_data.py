@@ -24,10 +24,10 @@ from crew import Crew, assert_equal
 from holdfast.launcher.coordinator.recovery import Recovery
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Restored
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.digest import digest
-from holdfast.runtime.feed import Feed
-from holdfast.runtime.layout import Layout
+from holdfast.runtime.data.digest import digest
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.layout import Layout
+from holdfast.runtime.trainer.prefetch import Feed
 
 
 class Buffered:

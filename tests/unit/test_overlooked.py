@@ -11,8 +11,8 @@ import torch
 from torch.optim.lr_scheduler import ConstantLR, SequentialLR, StepLR
 from torch.utils.data import DataLoader
 
-from holdfast.runtime.script.batches import Batches
-from holdfast.runtime.script.overlooked import overlooked
+from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.protect.unprotected_state import overlooked
 
 
 class Holder:

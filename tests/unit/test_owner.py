@@ -26,11 +26,11 @@ from holdfast.proto.errors import SnapshotError  # noqa: E402
 from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.lease import Word  # noqa: E402
 from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
-from holdfast.runtime.device import CpuDevice, _address  # noqa: E402
-from holdfast.runtime.identity import Identity  # noqa: E402
-from holdfast.runtime.owner import Entry, StateOwner  # noqa: E402
+from holdfast.runtime.device.backend import CpuDevice, _address  # noqa: E402
+from holdfast.runtime.rank.config import Identity  # noqa: E402
 from holdfast.runtime.recovery.memory import Memory  # noqa: E402
-from holdfast.runtime.snapshot import Snapshots  # noqa: E402
+from holdfast.runtime.snapshot.writer import Snapshots  # noqa: E402
+from holdfast.runtime.state.owner import Entry, StateOwner  # noqa: E402
 
 # ---- a script without our Trainer -----------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 from crew import Crew
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.ties import find_ties, join_ties, living, refuse_parts, separate
+from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, refuse_parts, separate
 
 WORDS, DIM, STEPS, MICROBATCHES, SIZE = 11, 8, 4, 4, 2
 LAYOUTS: list[dict[str, Any]] = [

@@ -30,9 +30,9 @@ from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
 from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
 from holdfast.proto.planner import grid_plan, share  # noqa: E402
 from holdfast.runtime.comm.tags import MOVES  # noqa: E402
-from holdfast.runtime.config import TrainerConfig  # noqa: E402
-from holdfast.runtime.recovery import migration  # noqa: E402
-from holdfast.runtime.worker import Worker  # noqa: E402
+from holdfast.runtime.trainer.config import TrainerConfig  # noqa: E402
+from holdfast.runtime.trainer.recovery import migration  # noqa: E402
+from holdfast.runtime.trainer.worker import Worker  # noqa: E402
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))

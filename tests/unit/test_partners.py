@@ -16,7 +16,7 @@ from holdfast.proto.recovery.neighbours import (
     partner,
     plan_rebuild,
 )
-from holdfast.runtime.pipeline.swap import swapped_plan
+from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
 EACH = 2
 """Blocks of a stage."""

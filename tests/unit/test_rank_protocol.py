@@ -20,7 +20,7 @@ from holdfast.proto.messages import (
     Suspect,
     WhereAre,
 )
-from holdfast.runtime.rank_protocol import RankProtocol
+from holdfast.runtime.rank.protocol import RankProtocol
 
 
 def fence(generation: int) -> Fence:

@@ -15,7 +15,7 @@ from holdfast.launcher.agent.starter import Program
 from holdfast.launcher.agent.watcher import Slot
 from holdfast.launcher.observe.records import open_run
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, LeasePage, StepCommit, Word
-from holdfast.runtime.lease import Lease
+from holdfast.runtime.rank.heartbeat import Lease
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ from holdfast.launcher.coordinator.actions import Record as EventRecord
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.errors import ProtocolViolation
 from holdfast.proto.messages import Announce
-from holdfast.runtime.arenas import arena_entry, tensor_of, whole_sizes
-from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.owner import Entry
-from holdfast.runtime.replica import TensorImage, clear_gaps, images_of, marked, shares
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.snapshot.replica_shards import TensorImage, clear_gaps, images_of, marked, shares
+from holdfast.runtime.state.owner import Entry
+from holdfast.runtime.state.tensor_views import arena_entry, tensor_of, whole_sizes
 
 JOB = "job"
 

@@ -11,7 +11,7 @@ import pytest
 from holdfast.launcher.coordinator.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.runtime.script.snapshots import free_half
+from holdfast.runtime.protect.snapshots import free_half
 
 
 def held(step: int, *steps: int) -> Holds:

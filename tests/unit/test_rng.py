@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from holdfast.runtime import rng
+from holdfast.runtime.device import rng
 
 CPU = torch.device("cpu")
 

@@ -30,10 +30,10 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Keep
 from holdfast.proto.recovery.durability import Holdings
-from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.script.flags import WaitingGradients
-from holdfast.runtime.script.snapshots import ScriptSnapshots
-from holdfast.runtime.script.state import ScriptState
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.protect.module_flags import WaitingGradients
+from holdfast.runtime.protect.snapshots import ScriptSnapshots
+from holdfast.runtime.protect.state import ScriptState
 
 CPU = torch.device("cpu")
 
@@ -443,7 +443,7 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
 def test_the_loop_waits_for_a_free_half_only_where_that_helps(
     host: Host, monkeypatch: pytest.MonkeyPatch, decided: int, now: Holdings, waits: bool
 ) -> None:
-    monkeypatch.setattr("holdfast.runtime.script.snapshots.SOON_S", 0.001)
+    monkeypatch.setattr("holdfast.runtime.protect.snapshots.SOON_S", 0.001)
     script = Script(0)
     session: Any = Keeper(script.state, 0, 1, host.smp).session
     snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)

@@ -13,9 +13,9 @@ sys.path.insert(0, str(File(__file__).parents[1] / "helpers"))
 from post import Post
 
 from holdfast.proto.plan import Hop, Path, Plan, Shadow
-from holdfast.runtime.pipeline.shadow import Gradients, Link, Shadows, cross, plan_links
-from holdfast.runtime.pipeline.swap import swapped_plan
-from holdfast.runtime.state import ModelState, build_unit
+from holdfast.runtime.layers.state import ModelState, build_unit
+from holdfast.runtime.pipeline.shadow_layers import Gradients, Link, Shadows, cross, plan_links
+from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
 WORDS, DIM = 11, 6
 

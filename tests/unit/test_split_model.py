@@ -18,7 +18,7 @@ from torch.utils.data import default_collate
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.model.blocks import find_blocks
-from holdfast.runtime.model.weights import is_absent
+from holdfast.runtime.model.weight_residency import is_absent
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 

@@ -15,9 +15,9 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.script import held
-from holdfast.runtime.script.state import ScriptState
-from holdfast.runtime.script.values import Packer, Unpacker
+from holdfast.runtime.protect import framework_state as held
+from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state_values import Packer, Unpacker
 
 
 def protect(objects):

@@ -14,9 +14,9 @@ from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.scaler import LossScaler
-from holdfast.runtime.state import ModelState, build_unit, check_layers
-from holdfast.runtime.undo import Undo
+from holdfast.runtime.layers.state import ModelState, build_unit, check_layers
+from holdfast.runtime.trainer.loss_scaler import LossScaler
+from holdfast.runtime.trainer.rollback import Undo
 
 CPU = torch.device("cpu")
 Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]

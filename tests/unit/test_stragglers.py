@@ -20,7 +20,7 @@ from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.stragglers import REPORTS, Stragglers
 from holdfast.proto.messages import Fence, Join, Pace
 from holdfast.proto.plan import Stage
-from holdfast.runtime.pace import PaceWindow
+from holdfast.runtime.trainer.step_timing import PaceWindow
 
 REPLICAS = (Stage(4, (0, 1, 2, 3), (4, 4, 4, 4)),)
 CHAIN = tuple(Stage(6, (rank,), (16,)) for rank in range(4))

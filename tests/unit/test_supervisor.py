@@ -19,7 +19,7 @@ from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages import StopJob
-from holdfast.runtime.stopping import Stopping
+from holdfast.runtime.rank.shutdown import Stopping
 
 
 def starting() -> tuple[Supervisor, list[Any], list[Any]]:

@@ -13,8 +13,8 @@ sys.path.insert(0, str(File(__file__).parents[1] / "helpers"))
 from post import Post
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.pipeline.swap import swapped_plan
-from holdfast.runtime.pipeline.transfer import HEADER_TENSORS, Wire
+from holdfast.runtime.comm.activations import HEADER_TENSORS, Wire
+from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
 PLAN = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
 CPU = torch.device("cpu")

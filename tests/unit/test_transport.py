@@ -26,10 +26,10 @@ from network import Network  # noqa: E402
 
 from holdfast.proto.address import split  # noqa: E402
 from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation  # noqa: E402
-from holdfast.runtime import witness  # noqa: E402
 from holdfast.runtime.comm import mailbox  # noqa: E402
 from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES  # noqa: E402
 from holdfast.runtime.comm.group import Group  # noqa: E402
+from holdfast.runtime.rank import hang_probe as witness  # noqa: E402
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.state import make_layer
-from holdfast.runtime.unfilled import unfilled
+from holdfast.runtime.layers.skip_init import unfilled
+from holdfast.runtime.layers.state import make_layer
 
 CPU = torch.device("cpu")
 

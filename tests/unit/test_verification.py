@@ -8,9 +8,9 @@ import torch
 from holdfast.launcher.coordinator.actions import Record
 from holdfast.launcher.coordinator.membership import Membership
 from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
-from holdfast.runtime.device import CpuDevice
-from holdfast.runtime.owner import Entry
-from holdfast.runtime.script.fingerprints import Fingerprinter, sample
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.protect.fingerprints import Fingerprinter, sample
+from holdfast.runtime.state.owner import Entry
 
 RANKS = (0, 1)
 

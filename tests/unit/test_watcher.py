@@ -20,7 +20,7 @@ from holdfast.launcher.agent.signs import Signs, system_call
 from holdfast.launcher.agent.watcher import Page, Slot, Watcher, users_part
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Finding, LeasePage, Phase, Word
-from holdfast.runtime.witness import offer_stack
+from holdfast.runtime.rank.hang_probe import offer_stack
 
 S = 1_000_000_000
 READS = 16

@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.proto.lease import PAGE_BYTES, Finding, LeasePage
-from holdfast.runtime.witness import Witness, _may_wake, examine, offer_stack
+from holdfast.runtime.rank.hang_probe import Witness, _may_wake, examine, offer_stack
 
 LEFT = threading.Event()
 
@@ -217,9 +217,9 @@ def test_a_thread_that_only_c_knows_may_bring_what_is_waited_for(known: bool, mo
     """A library may answer an event from it: found only where all such threads are gloo's and grpc's."""
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     made = Witness(page)
-    monkeypatch.setattr("holdfast.runtime.witness.examine", lambda frames, thread: Finding.ABANDONED)
+    monkeypatch.setattr("holdfast.runtime.rank.hang_probe.examine", lambda frames, thread: Finding.ABANDONED)
     names = {path.read_text().strip() for path in Path("/proc/self/task").glob("*/comm")}
-    monkeypatch.setattr("holdfast.runtime.witness.OWN_NATIVE_THREADS", names if known else frozenset())
+    monkeypatch.setattr("holdfast.runtime.rank.hang_probe.OWN_NATIVE_THREADS", names if known else frozenset())
     library = ctypes.CDLL(None)
     thread = ctypes.c_ulong()
     assert library.pthread_create(ctypes.byref(thread), None, library.pause, None) == 0

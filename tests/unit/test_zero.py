@@ -26,14 +26,14 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.planner import grid_plan
 from holdfast.proto.recovery.decide import Resume, decide_resume
-from holdfast.runtime.arenas import arena_entry
-from holdfast.runtime.config import TrainerConfig
-from holdfast.runtime.cut import GRAIN, cut_unit, grain_of
-from holdfast.runtime.engine import Engine
-from holdfast.runtime.prove import HOLDERS, SHAPES, prove
-from holdfast.runtime.recovery.rejoin import Session
-from holdfast.runtime.state import ModelState, build_unit
-from holdfast.runtime.worker import Worker
+from holdfast.runtime.layers.state import ModelState, build_unit
+from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
+from holdfast.runtime.parallel.zero1_ranges import GRAIN, cut_unit, grain_of
+from holdfast.runtime.rank.session import Session
+from holdfast.runtime.state.tensor_views import arena_entry
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.engine import Engine
+from holdfast.runtime.trainer.worker import Worker
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 

@@ -24,7 +24,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 from holdfast.launcher.client import ControlClient
-from holdfast.runtime import Trainer, pace
+from holdfast.runtime import Trainer
+from holdfast.runtime.trainer import step_timing as pace
 
 DIM, WORDS, CONTEXT = 16, 32, 4
 AWAIT_S = 60.0

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from keeping import Keeper
 
-from holdfast.runtime.script.state import ScriptState
+from holdfast.runtime.protect.state import ScriptState
 
 
 class Script:

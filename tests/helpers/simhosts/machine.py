@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from helpers.simhosts.network import MS, S
+
 from holdfast.ckpt.memory.arena import HALVES, SPARES
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.parity.store import choose_half
@@ -14,11 +16,9 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import STEP_MAX
 
-from .network import MS, S
-
 if TYPE_CHECKING:
-    from .services import Agent, Coordinator
-    from .world import World
+    from helpers.simhosts.services import Agent, Coordinator
+    from helpers.simhosts.world import World
 
 KEEP_NS = 2 * S
 BUFFERS = len(HALVES) + len(SPARES)

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from .machine import Machine
-    from .world import World
+    from helpers.simhosts.machine import Machine
+    from helpers.simhosts.world import World
 
 MS = 1_000_000
 S = 1_000 * MS

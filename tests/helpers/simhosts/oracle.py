@@ -11,6 +11,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+from helpers.simhosts.process import UNTIL
+
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.launcher.coordinator.hosts import has_quorum
 from holdfast.launcher.coordinator.protocol import AgentCaller
@@ -21,14 +23,12 @@ from holdfast.proto.messages import Fence, Form, JobDone
 from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 
-from .process import UNTIL
-
 if TYPE_CHECKING:
-    from .layers import Layers
-    from .machine import Machine, Parity
-    from .process import Process
-    from .scenario import Scenario
-    from .services import Agent, Coordinator, Job
+    from helpers.simhosts.layers import Layers
+    from helpers.simhosts.machine import Machine, Parity
+    from helpers.simhosts.process import Process
+    from helpers.simhosts.scenario import Scenario
+    from helpers.simhosts.services import Agent, Coordinator, Job
 
 
 class Oracle:

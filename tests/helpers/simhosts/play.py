@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from .network import MS, S
-from .scenario import Scenario
-from .world import World
+from helpers.simhosts.network import MS, S
+from helpers.simhosts.scenario import Scenario
+from helpers.simhosts.world import World
 
 
 def when(chance: random.Random, phases: Sequence[str]) -> tuple[int, str, int]:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from helpers.simhosts.network import MS, Client, S
+
 from holdfast.ckpt.memory.arena import SPARES
 from holdfast.proto.errors import Fenced
 from holdfast.proto.ids import NO_STEP
@@ -23,13 +25,11 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.plan import AT_FIRST, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings
-from holdfast.runtime.halves import choose, choose_spare, former
-from holdfast.runtime.rank_protocol import RankProtocol
-
-from .network import MS, Client, S
+from holdfast.runtime.rank.protocol import RankProtocol
+from holdfast.runtime.snapshot.double_buffer import choose, choose_spare, former
 
 if TYPE_CHECKING:
-    from .services import Agent
+    from helpers.simhosts.services import Agent
 
 UNTIL = 40
 

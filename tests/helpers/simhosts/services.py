@@ -10,6 +10,9 @@ from collections.abc import Iterable
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from helpers.simhosts.network import MS, SERVER, Client, Pipe, S
+from helpers.simhosts.process import Process
+
 from holdfast.launcher.agent.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
 from holdfast.launcher.agent.startup import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
@@ -30,11 +33,8 @@ from holdfast.proto.messages import (
     Retire,
 )
 
-from .network import MS, SERVER, Client, Pipe, S
-from .process import Process
-
 if TYPE_CHECKING:
-    from .machine import Machine
+    from helpers.simhosts.machine import Machine
 
 LEASE_NS = 6 * S
 WAIT_NS = 30 * S

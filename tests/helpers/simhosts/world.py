@@ -7,6 +7,14 @@ import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from helpers.simhosts.layers import Layers
+from helpers.simhosts.machine import Machine
+from helpers.simhosts.network import MS, Call, Pipe, S
+from helpers.simhosts.oracle import Oracle
+from helpers.simhosts.process import Process
+from helpers.simhosts.scenario import Fault, Scenario
+from helpers.simhosts.services import LEASE_NS, WAIT_NS, Agent, Coordinator
+
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.ckpt.parity.placement.redundancy import Placement, SlotInfo
 from holdfast.launcher.coordinator.job import Job
@@ -15,14 +23,6 @@ from holdfast.launcher.messages import placement_of
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
-
-from .layers import Layers
-from .machine import Machine
-from .network import MS, Call, Pipe, S
-from .oracle import Oracle
-from .process import Process
-from .scenario import Fault, Scenario
-from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
 
 
 @dataclass(eq=False)

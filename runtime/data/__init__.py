@@ -1,0 +1,1 @@
+"""Data sources of the Trainer: datasets, samplers and streams, read as microbatches."""

@@ -1,0 +1,252 @@
+"""Microbatches of a map-style dataset, loaded ahead by worker processes where a DataLoader asks for them.
+
+    order ─▶ Task(step, microbatch, indices) ─▶ Reader: seeded by (seed, step, microbatch); dataset[i], collate
+                                                 └ in this process, or in the workers of torch's own DataLoader
+
+A rank reads only the microbatches that it needs (data.wanted). What a microbatch holds follows from its Task alone:
+it is the same in every layout, with any number of workers, and when it is read again after a failure. Replicas share no
+microbatch: in the first step of a generation each reads the first one too, so that their datasets can be compared.
+
+Workers are forked when the source is made: before this process uses a GPU, whose driver does not survive a fork. They
+live as long as the process and over every recovery; what they must not keep of it is in forked.py.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import multiprocessing
+from torch.utils.data import DataLoader, get_worker_info
+
+from holdfast.proto.errors import ConfigError
+
+from ..device import rng
+from ..device.backend import uses_gpu
+from .digest import digest
+from .microbatch import Batch, pair
+from .sampler import Counted
+from .stream import CPU, Steps
+
+_READ: Final = 0xA06
+
+
+class Task(NamedTuple):
+    """One microbatch to read; `indices`: a list, or what a dataset of whole batches is asked for."""
+
+    step: int
+    microbatch: int
+    indices: Any
+
+
+class Loaded(NamedTuple):
+    """What became of a task."""
+
+    step: int
+    microbatch: int
+    batch: Any
+    digest: int
+    refused: str = ""
+    """Why there is none, for the operator: an exception would come out of a worker with its traceback as text."""
+
+
+class SampleReader:
+    """Reads tasks: the dataset that torch's DataLoader sees."""
+
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, whole: bool = False) -> None:
+        """`whole`: the dataset gives batches, and is asked for one with all that a task has."""
+        self.dataset = dataset
+        self._whole = whole
+        self._collate = collate
+        self._seed = seed
+
+    def __getitem__(self, task: Task) -> Loaded:
+        """The microbatch, collated."""
+        step, microbatch, indices = task
+        with rng.seeded(CPU, rng.key(self._seed, _READ, step, microbatch)):
+            try:
+                batch = self.read(indices)
+            except ConfigError as error:
+                return Loaded(step, microbatch, None, 0, error.message)
+        return Loaded(step, microbatch, batch, digest(batch))
+
+    def read(self, indices: Any) -> Any:
+        """The collated samples."""
+        if self._whole:
+            return self._collate(self.dataset[indices])
+        if callable(several := getattr(self.dataset, "__getitems__", None)):
+            return self._collate(several(indices))
+        return self._collate([self.dataset[index] for index in indices])
+
+
+def loading(reader: SampleReader, loader: DataLoader[Any], tasks: Any, **changed: Any) -> DataLoader[Any]:
+    """torch's DataLoader over tasks, with the workers that the user's `loader` asks for, but for what is `changed`."""
+    settings: dict[str, Any] = {
+        "num_workers": loader.num_workers,
+        "prefetch_factor": loader.prefetch_factor,
+        "timeout": loader.timeout,
+        "multiprocessing_context": loader.multiprocessing_context,
+    }
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "This DataLoader will create")  # the user's has said so
+        return DataLoader(
+            reader,  # type: ignore[arg-type]
+            batch_size=None,
+            sampler=tasks,
+            collate_fn=_as_it_is,
+            worker_init_fn=_Begin(loader.worker_init_fn),
+            generator=torch.Generator(),  # the user's is not drawn from
+            **settings | changed,
+        )
+
+
+class _Ahead:
+    """torch's DataLoader over the tasks from some step on: the workers stay when it begins again elsewhere."""
+
+    def __init__(self, reader: SampleReader, loader: DataLoader[Any], tasks: Callable[[], Iterator[Task]]) -> None:
+        method = multiprocessing.get_start_method(allow_none=True) or "fork"
+        context: Any = loader.multiprocessing_context or multiprocessing.get_context(method)
+        if uses_gpu() and context.get_start_method() == "fork":
+            raise ConfigError(
+                "the DataLoader's workers would be forked from a process that uses the GPU already: make the Trainer "
+                "before anything is put there, or give the DataLoader multiprocessing_context='forkserver'"
+            )
+        self._tasks = tasks
+        self._loader = loading(reader, loader, self, persistent_workers=True, multiprocessing_context=context)
+        self._begun = False
+        self._last = (0, 0)
+        self._loaded = iter(self._loader)  # forks; there are no tasks yet
+
+    def __iter__(self) -> Iterator[Task]:
+        return self._tasks() if self._begun else iter(())
+
+    def restart(self) -> None:
+        """Begin with the first of the tasks as they are now; what was loaded of others is dropped."""
+        self._begun, self._last = True, (0, 0)
+        self._loaded = iter(self._loader)
+
+    def close(self) -> None:
+        """End the workers: torch does so when nobody refers to its objects, and they refer to this one."""
+        del self._loaded, self._loader
+
+    def until(self, at: tuple[int, int]) -> Iterator[Loaded]:
+        """What comes next, up to (step, microbatch); nothing if that was loaded before."""
+        while self._last < at and (loaded := next(self._loaded, None)) is not None:
+            self._last = loaded.step, loaded.microbatch
+            yield loaded
+
+
+def _as_it_is(value: Any) -> Any:
+    return value
+
+
+class _Begin:
+    """First thing that a worker does."""
+
+    def __init__(self, users: Callable[[int], None] | None) -> None:
+        self._users = users
+
+    def __call__(self, worker: int) -> None:
+        info: Any = get_worker_info()
+        # The user's function expects its own dataset there. What is there else is to be read only.
+        object.__setattr__(info, "dataset", info.dataset.dataset)
+        if self._users is not None:
+            self._users(worker)
+
+
+class DatasetSource:
+    """See the module's docstring."""
+
+    def __init__(
+        self,
+        reader: SampleReader,
+        order: Counted | Steps,
+        *,
+        wanted: Mapping[int, int],
+        loader: DataLoader[Any] | None = None,
+        once: bool = False,
+    ) -> None:
+        """`wanted`: microbatch -> how often this rank asks for it in a step; `once`: there is only step 1."""
+        self.position = order
+        self.names: tuple[str, ...] | None = ()
+        self._reader = reader
+        self._once = once
+        self._step = self._shared = 0
+        self._here: dict[tuple[int, int], tuple[Batch, int]] = {}
+        self._digests: dict[int, int] = {}
+        self._loader = loader
+        self._ahead: _Ahead | None = None
+        self.want(wanted)
+
+    def resume(self) -> None:
+        """What is asked for next may be any step."""
+        self._step = 0
+
+    def want(self, wanted: Mapping[int, int]) -> None:
+        """This rank asks for these from now on. Its first workers are forked when it first asks for any."""
+        self._wanted = dict(sorted(wanted.items()))
+        if self._loader is not None and self._loader.num_workers and wanted and self._ahead is None:
+            self._ahead = _Ahead(self._reader, self._loader, self._tasks)
+        self.resume()
+
+    def begin(self, step: int) -> None:
+        """The microbatches of `step` are asked for next."""
+        if step == self._step and not self._once:
+            return
+        before, self._step = self._step, step
+        self._here, self._digests = {}, {}
+        if isinstance(self.position, Steps):
+            self.position.read(step)  # its position is then known with what comes after it
+        if before == 0 and not self._once:
+            self._shared = step
+        if self._ahead is not None and (before == 0 or before + 1 != step):
+            self._ahead.restart()
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """(inputs, targets) of one microbatch, collated: a leading dimension of microbatch_size."""
+        at = (step, microbatch)
+        for loaded in self._ahead.until(at) if self._ahead is not None and at not in self._here else ():
+            self._take(loaded)
+        if at not in self._here:
+            self._take(self._reader[self._task(*at)])
+        batch, left = self._here.pop(at)
+        if left > 1:
+            self._here[at] = batch, left - 1
+        return batch
+
+    def digests(self, step: int) -> dict[int, int]:
+        """Microbatch -> digest of what was read of `step`."""
+        if self._wanted and step == self._shared and 0 not in self._digests:
+            self._take(self._reader[self._task(step, 0)])
+        return self._digests
+
+    def close(self) -> None:
+        """End the workers."""
+        if self._ahead is not None:
+            self._ahead.close()
+        self._ahead = None
+
+    def _take(self, loaded: Loaded) -> None:
+        if loaded.refused:
+            raise ConfigError(loaded.refused)
+        at = (loaded.step, loaded.microbatch)
+        batch = pair(loaded.batch, "a sample of the dataset", self.names)
+        self._here[at] = batch, self._wanted.get(loaded.microbatch, 2)
+        if loaded.step == self._step:
+            self._digests[loaded.microbatch] = loaded.digest
+
+    def _task(self, step: int, microbatch: int) -> Task:
+        order = self.position
+        indices = order.indices(step, microbatch) if isinstance(order, Counted) else order.read(step)[microbatch]
+        return Task(step, microbatch, indices)
+
+    def _tasks(self) -> Iterator[Task]:
+        """All that this rank asks for from the present step on."""
+        for step in count(self._step):
+            for microbatch in sorted({*self._wanted, *([0] if step == self._shared else [])}):
+                yield self._task(step, microbatch)
+            if self._once:
+                return

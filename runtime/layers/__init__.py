@@ -1,0 +1,1 @@
+"""The layers that a Trainer rank holds, with their optimizer state and tied weights."""

@@ -1,0 +1,110 @@
+"""Calls a model on a microbatch and takes the loss from its output."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+
+from ..data.microbatch import TARGETS
+from .nested_tensors import replace_tensors
+
+
+@dataclass(frozen=True, slots=True)
+class Scored:
+    """What the last layer gives for one microbatch."""
+
+    loss: Any
+    """A scalar, or (sum, count)."""
+    metrics: Any
+    target: Any
+
+
+class Objective:
+    """The model with the user's loss and metrics."""
+
+    def __init__(
+        self, model: nn.Module, loss: Callable[[Any, Any], Any] | None, metrics: Callable[[Any, Any], Any] | None
+    ) -> None:
+        self._model, self._loss, self._metrics = model, loss, metrics
+        taken = inspect.signature(model.forward).parameters
+        self._named = set(taken)
+        any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
+        # A transformers model fills a key-value cache by default, which training never reads.
+        caches = getattr(getattr(model, "config", None), "use_cache", None) is True
+        self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
+
+    def prepare(self, batch: tuple[Any, Any], device: torch.device) -> Callable[[], Scored]:
+        """The forward of `batch`, on a copy of it: a model may modify its input, and a step may be redone."""
+        inputs, target = batch
+        inputs, target = replace_tensors(
+            (dict(inputs) if isinstance(inputs, Mapping) else inputs, target),
+            lambda tensor: tensor.to(device, copy=True),
+            in_place=False,
+        )
+        args: tuple[Any, ...] = tuple(inputs) if isinstance(inputs, (tuple, list)) else (inputs,)
+        kwargs = dict(self._defaults)
+        if isinstance(inputs, dict):
+            hidden = set() if self._loss is None or target is not None else {*TARGETS} - self._named
+            args, kwargs = (), kwargs | {name: value for name, value in inputs.items() if name not in hidden}
+            target = next((inputs[name] for name in TARGETS if name in inputs), inputs) if target is None else target
+        elif self._loss is None:
+            raise ConfigError(
+                "the data gives (input, target) pairs, so Trainer needs loss=fn(output, target); or give dictionaries "
+                "of the model's arguments, with the labels, to a model that returns its own loss"
+            )
+        return lambda: self._score(args, kwargs, target)
+
+    def _score(self, args: tuple[Any, ...], kwargs: dict[str, Any], target: Any) -> Scored:
+        output = self._model(*args, **kwargs)
+        loss = _own_loss(output) if self._loss is None else self._loss(output, target)
+        with torch.no_grad():
+            return Scored(loss, None if self._metrics is None else self._metrics(output, target), target)
+
+    @property
+    def uses_own_loss(self) -> bool:
+        """Whether the loss is the one that the model returns."""
+        return self._loss is None
+
+
+def _own_loss(output: Any) -> torch.Tensor:
+    found = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", output)
+    scalars: list[Any] = [one for one in (found if isinstance(found, (tuple, list)) else [found]) if _is_scalar(one)]
+    if not scalars:
+        raise ConfigError(
+            f"the model returns a {type(output).__name__} without a loss: put labels in each sample, or pass "
+            "loss=fn(output, target)"
+        )
+    loss: torch.Tensor = scalars[0]
+    return loss
+
+
+def _is_scalar(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.dim() == 0
+
+
+def averaged_over(func: Any, args: Any, kwargs: Mapping[str, Any]) -> torch.Tensor | None:
+    """How many targets a call of `cross_entropy` or `nll_loss` averages over; None for any other call."""
+    if func is not nn.functional.cross_entropy and func is not nn.functional.nll_loss:
+        return None
+    bound = inspect.signature(func).bind(*args, **kwargs)
+    bound.apply_defaults()
+    target, weight = bound.arguments["target"], bound.arguments["weight"]
+    if bound.arguments["reduction"] != "mean" or target.is_floating_point():
+        return None
+    counted: torch.Tensor = target != bound.arguments["ignore_index"]
+    return counted.sum() if weight is None else weight[target[counted]].sum()
+
+
+def weighted(loss: torch.Tensor, counts: list[torch.Tensor]) -> torch.Tensor | tuple[torch.Tensor, float]:
+    """A model's mean loss as (sum, count) if it comes from one cross-entropy: padding must not bias the step."""
+    if len(counts) != 1:
+        return loss
+    count = float(counts[0].cpu())
+    return (loss.float() * count if count else loss.new_zeros(())), count

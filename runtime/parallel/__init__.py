@@ -1,0 +1,1 @@
+"""Data parallelism of the Trainer: gradient reduction, ZeRO-1 and the barrier that commits a step."""

@@ -1,0 +1,151 @@
+"""Flat buffers in which the gradients of a few parameters are summed over microbatches, in the order of dyadic.py.
+
+    a buffer    | weight | bias | ... |     one node of the tree; every parameter starts at a multiple of 64 bytes
+
+Buffers are kept from step to step, so a step allocates nothing. A rank with n leaves needs about log2(n) of them. A
+gradient that does not exist is stored as -0.0, which changes no bit of any sum, and flags record which ones exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+from torch import nn
+
+from holdfast.ckpt.pages import enlarge
+
+from ..state.tensor_views import bytes_of
+from .tree_sum import Node, parent, sibling
+
+Values = list[torch.Tensor | None]
+_ALIGN_BYTES: Final = 64
+"""As in memory that torch allocates: norms and updates may round differently at another alignment."""
+
+
+@dataclass(slots=True)
+class Buffer:
+    """One partial sum."""
+
+    flat: torch.Tensor
+    """Real numbers, also for complex parameters."""
+    views: list[torch.Tensor]
+    """For each parameter its part of `flat`, with the strides that autograd gives its gradient."""
+    present: list[bool]
+    references: int = 0
+    """To its memory, when nothing but this object refers to it."""
+
+    def store(self, gradients: Values) -> None:
+        """Overwrite the sum."""
+        self.present = [gradient is not None for gradient in gradients]
+        views, values = self._matched(gradients)
+        if values:
+            torch._foreach_copy_(views, values)
+        for view, present in zip(self.views, self.present, strict=True):
+            if not present:
+                _real(view).fill_(-0.0)
+
+    def add(self, gradients: Values) -> None:
+        """Add one microbatch."""
+        views, values = self._matched(gradients)
+        if values:
+            torch._foreach_add_(views, values)
+        self.include([gradient is not None for gradient in gradients])
+
+    def merge(self, other: Buffer) -> Buffer:
+        """Add another partial sum, and return this one."""
+        self.flat.add_(other.flat)
+        self.include(other.present)
+        return self
+
+    def include(self, present: Sequence[bool]) -> None:
+        """These gradients are part of the sum now."""
+        self.present = [one or other for one, other in zip(self.present, present, strict=True)]
+
+    def _matched(self, gradients: Values) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        pairs = [(view, one) for view, one in zip(self.views, gradients, strict=True) if one is not None]
+        return [_real(view) for view, _ in pairs], [_real(one) for _, one in pairs]
+
+
+class Bucket:
+    """Parameters of one dtype, and the nodes of their gradient tree that this rank has summed so far."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self.parameters = tuple(parameters)
+        self.nodes: dict[Node, Buffer] = {}
+        self._open: dict[int, Buffer] = {}  # leaves that expect further microbatches
+        self._free: list[Buffer] = []
+        self.width = 2 if self.parameters[0].is_complex() else 1
+        """Real numbers in one element."""
+        grain = _ALIGN_BYTES // self.parameters[0].element_size()
+        self.offsets = [0]
+        """Where each parameter starts, in its own elements, and the end."""
+        for parameter in self.parameters:
+            self.offsets.append(self.offsets[-1] + -(-parameter.numel() // grain) * grain)
+
+    def add(self, leaf: int, gradients: Values, *, completes: bool = True) -> None:
+        """Add one microbatch to a leaf of the tree. `completes`: it is the last microbatch of that leaf."""
+        node = (0, leaf)
+        if (buffer := self._open.pop(leaf, None)) is not None:
+            buffer.add(gradients)
+        elif completes and (buffer := self.nodes.pop(sibling(node), None)) is not None:
+            buffer.add(gradients)
+            node = parent(node)
+        else:
+            buffer = self._free.pop() if self._free else self._allocate()
+            buffer.store(gradients)
+        if not completes:
+            self._open[leaf] = buffer
+            return
+        while (other := self.nodes.pop(sibling(node), None)) is not None:
+            self._free.append(buffer)
+            buffer, node = other.merge(buffer), parent(node)
+        self.nodes[node] = buffer
+
+    def clear(self) -> None:
+        """Begin a new sum in the same memory, except where a gradient is still in use: an optimizer may keep one."""
+        used = [*self._open.values(), *self.nodes.values()]
+        self._free += [buffer for buffer in used if _references(buffer.flat) <= buffer.references]
+        self._open, self.nodes = {}, {}
+
+    def release(self) -> None:
+        """Begin a new sum, and never touch the present memory again."""
+        self._free, self._open, self.nodes = [], {}, {}
+
+    def _allocate(self) -> Buffer:
+        memory = allocate(self.offsets[-1], self.parameters[0].detach()).zero_()
+        views = [
+            memory.as_strided(parameter.shape, _gradient_strides(parameter), offset)
+            for parameter, offset in zip(self.parameters, self.offsets, strict=False)
+        ]
+        flat = _real(memory).view(-1)
+        return Buffer(flat, views, [False] * len(views), _references(flat))
+
+
+def allocate(elements: int, like: torch.Tensor) -> torch.Tensor:
+    """Memory with the dtype and device of `like`. On the CPU it is in huge pages, which are much cheaper to touch."""
+    memory = like.new_empty(elements)
+    if memory.device.type == "cpu":
+        enlarge(bytes_of(memory).data)
+    return memory
+
+
+def _references(tensor: torch.Tensor) -> int:
+    """Tensors that share its memory."""
+    count: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+    return count
+
+
+def _gradient_strides(parameter: torch.Tensor) -> tuple[int, ...]:
+    """The parameter's own if it has no gaps or overlaps, else row-major."""
+    order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
+    if parameter.permute(order).is_contiguous():
+        return parameter.stride()
+    return tuple(parameter.shape[dim + 1 :].numel() for dim in range(parameter.dim()))
+
+
+def _real(tensor: torch.Tensor) -> torch.Tensor:
+    """A complex addition multiplies by alpha = 1 + 0j, which can change the sign of a zero."""
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

@@ -1,0 +1,115 @@
+"""Sums the gradients of one bucket over the replicas that hold it, in the order of the tree and in the bucket's memory.
+
+    holder 0   a a a a      each holder sends every other one the elements that this one adds up, and adds its own
+    holder 1   b b b b  ──▶ share in the tree's order, here with two holders each:    a+b a+b . .    . . a+b a+b
+                        ──▶ then all send each other their finished shares:           a+b a+b a+b a+b
+
+A rank sends less than twice its gradients however many replicas there are, as around a ring, but in two hops. A holder
+whose microbatches are not one complete node of the tree sends each of its nodes. A small bucket is sent complete to all
+holders, in one hop. Nothing is added in rank order, so the result depends neither on the number of replicas nor on
+which microbatches each had. With ZeRO-1 a rank needs only its own share of a large parameter, so the second hop is
+left out for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from ..comm.shares import Shares, ShareTransport
+from .grad_buckets import Bucket, Buffer
+from .tree_sum import Node, tree_total
+from .zero1_ranges import GRAIN, Range
+
+ONE_HOP_BYTES = 1 << 18
+"""Up to so many bytes a rank sends a bucket to all others, which each add up everything: a second hop costs more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holders:
+    """The ranks that compute gradients of a bucket."""
+
+    ranks: tuple[int, ...]
+    nodes: tuple[tuple[Node, ...], ...]
+    """For each of them, the nodes of the tree that it has after its last backward."""
+    leaves: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Segment:
+    """A part of a bucket's flat buffer."""
+
+    shares: tuple[Range, ...]
+    """What each holder adds up."""
+    gathered: bool
+
+
+class Exchange:
+    """One rank's part in the reduction of one bucket."""
+
+    def __init__(self, bucket: Bucket, holders: Holders, rank: int, apart: Sequence[Sequence[Range]] = ()) -> None:
+        """`apart`: for each of the bucket's last parameters, the only elements that each holder needs (ZeRO-1)."""
+        self._holders = holders
+        self._me, count = holders.ranks.index(rank), len(holders.ranks)
+        first_apart = len(bucket.parameters) - len(apart)
+        size = bucket.offsets[first_apart] * bucket.width
+        if bucket.offsets[first_apart] * bucket.parameters[0].element_size() * (count - 1) <= ONE_HOP_BYTES:
+            self._segments = [_Segment(((0, size),) * count, gathered=False)]
+        else:
+            each = -(-size // (count * GRAIN)) * GRAIN
+            shares = tuple((min(size, index * each), min(size, (index + 1) * each)) for index in range(count))
+            self._segments = [_Segment(shares, gathered=True)]
+        for offset, ranges in zip(bucket.offsets[first_apart:], apart, strict=False):
+            shares = tuple(((offset + start) * bucket.width, (offset + stop) * bucket.width) for start, stop in ranges)
+            self._segments.append(_Segment(shares, gathered=False))
+
+    @property
+    def scratch_elements(self) -> int:
+        """Real numbers that the other holders send here in the first hop."""
+        own = sum(segment.shares[self._me][1] - segment.shares[self._me][0] for segment in self._segments)
+        return own * sum(len(nodes) for index, nodes in enumerate(self._holders.nodes) if index != self._me)
+
+    def start(self, transport: ShareTransport, nodes: Mapping[Node, Buffer], scratch: torch.Tensor) -> Buffer:
+        """Reduce this rank's `nodes`. The result is complete after `transport.wait()`; `scratch` is free on return.
+
+        Raises:
+            Fenced, PeerLost: The generation has ended.
+        """
+        holders, me = self._holders, self._me
+        own = {node: nodes[node] for node in holders.nodes[me]}
+        total, *others = own.values()
+        for other in others:
+            total.include(other.present)
+        peers = {rank: index for index, rank in enumerate(holders.ranks) if index != me}
+        mine = self._cut(total.flat, me)
+        theirs = [node for index in peers.values() for node in holders.nodes[index]]
+        rooms = iter(scratch[: self.scratch_elements].split([len(part) for _ in theirs for part in mine]))
+        parts = {node: [next(rooms) for _ in mine] for node in theirs}
+        parts |= {node: mine if buffer is total else self._cut(buffer.flat, me) for node, buffer in own.items()}
+
+        def add(flags: list[torch.Tensor]) -> None:
+            for row in flags:
+                total.include([bool(flag) for flag in row.tolist()])
+            tree_total(parts, holders.leaves, lambda left, right: _add_into(left, right, mine))
+
+        shares = Shares(
+            flags=torch.tensor(total.present, dtype=torch.uint8),
+            scatter_out={r: [p for one in own.values() for p in self._cut(one.flat, i)] for r, i in peers.items()},
+            scatter_in={r: [p for node in holders.nodes[i] for p in parts[node]] for r, i in peers.items()},
+            gather_out=self._cut(total.flat, me, gathered_only=True),
+            gather_in={rank: self._cut(total.flat, index, gathered_only=True) for rank, index in peers.items()},
+        )
+        transport.reduce(shares, add)
+        return total
+
+    def _cut(self, flat: torch.Tensor, holder: int, *, gathered_only: bool = False) -> list[torch.Tensor]:
+        return [flat[slice(*one.shares[holder])] for one in self._segments if one.gathered or not gathered_only]
+
+
+def _add_into(left: list[torch.Tensor], right: list[torch.Tensor], target: list[torch.Tensor]) -> list[torch.Tensor]:
+    """left + right in place, in `target` if that is one of the two: addition commutes to the bit."""
+    into, other = (right, left) if right is target else (left, right)
+    torch._foreach_add_(into, other)
+    return into

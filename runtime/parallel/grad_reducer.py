@@ -1,0 +1,250 @@
+"""Sums a rank's gradients over microbatches and replicas while the backward is still running.
+
+    backward ── a bucket's gradients are complete ──▶ added to its buffers (buckets.py), and freed
+             ── that was its last microbatch here ──▶ a thread reduces it over the replicas (exchange.py)
+
+All ranks derive the buckets from the plan and reduce them in one order, last layer first, so they cannot deadlock.
+Invariant: after a failure no memory of the broken step is used again, since a late message may still be written to it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby
+from queue import SimpleQueue
+
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.plan import Plan
+
+from ..background import in_background
+from ..comm.shares import ShareTransport
+from .grad_buckets import Bucket, Buffer, Values, allocate
+from .grad_exchange import Exchange, Holders
+from .tree_sum import Node, maximal_nodes, tree_total
+from .zero1_ranges import Range, cut_unit
+
+BUCKET_BYTES = 8 << 20
+"""A bucket is closed when it has this size. Its gradients are then still in the CPU's cache when they are added."""
+Parameters = Mapping[int, Sequence[nn.Parameter]]
+Slot = tuple[int, int]
+"""A parameter: its layer, and its place among the layer's trained parameters."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    """A bucket, and its progress in the current step."""
+
+    slots: list[Slot]
+    bucket: Bucket
+    holders: Holders
+    leaf_of: Mapping[int, int]
+    """Microbatch of this rank -> its leaf of the tree."""
+    apart: dict[Slot, Range]
+    exchange: Exchange | None
+    expected: Counter[int] = field(default_factory=Counter)
+    """Leaf -> microbatches that are still to be added."""
+    early: bool | None = None
+    """Whether each of its gradients is final when autograd first reports it; None until a backward has shown that."""
+
+
+_Ready = SimpleQueue[tuple[int, Mapping[Node, Buffer]] | None]
+"""The id of an entry whose last microbatch was added, and its nodes; None cancels the step."""
+
+
+class GradientReducer:
+    """The gradient sums of one rank under one plan. Main thread only; autograd's hooks and one thread are inside."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        rank: int,
+        parameters: Parameters,
+        *,
+        exact: bool = True,
+        accumulate: int = 1,
+        apart: Mapping[int, Collection[int]] | None = None,
+    ) -> None:
+        """Plan the buckets. Their memory is allocated in the first step.
+
+        Args:
+            parameters: The trained parameters of each layer that this rank works on.
+            exact: False makes all microbatches of a rank one leaf, so that the bits depend on the layout.
+            accumulate: So many consecutive microbatches form one leaf.
+            apart: By layer, places of parameters of which each replica needs only its ZeRO-1 part.
+        """
+        self._sizes = {unit: len(parameters[unit]) for unit in plan.worked(rank)}
+        self._entries: list[_Entry] = []
+        for units in _together(plan, rank):
+            holders, leaf_of = _holders(plan, rank, units[0], exact=exact, accumulate=accumulate)
+            cuts = _parts(parameters, units, len(holders.ranks), apart or {})
+            for slots in _buckets(parameters, units):
+                slots.sort(key=cuts.__contains__)
+                bucket = Bucket([parameters[unit][place] for unit, place in slots])
+                ranges = {slot: cuts[slot] for slot in slots if slot in cuts}
+                exchange = Exchange(bucket, holders, rank, [*ranges.values()]) if len(holders.ranks) > 1 else None
+                own = {slot: parts[holders.ranks.index(rank)] for slot, parts in ranges.items()}
+                self._entries.append(_Entry(slots, bucket, holders, leaf_of, own, exchange))
+        self._shared = [entry for entry in self._entries if entry.exchange is not None]
+        self._scratch: dict[torch.dtype, torch.Tensor] = {}
+        self._transport: ShareTransport | None = None
+        self._ready: _Ready = SimpleQueue()
+        self._reducing: Future[dict[int, Buffer]] | None = None
+
+    def begin(self, transport: ShareTransport) -> None:
+        """A step begins. The gradients of the previous step are overwritten from now on."""
+        self._transport, self._ready, self._reducing = transport, SimpleQueue(), None
+        for entry in self._entries:
+            entry.bucket.clear()
+            entry.expected = Counter(entry.leaf_of.values())
+        if len(self._shared) > 1:
+            self._reducing = in_background(
+                partial(self._reduce, transport, self._ready, self._scratch), "holdfast-reduce"
+            )
+
+    @contextmanager
+    def collecting(self, microbatch: int, units: Collection[int]) -> Iterator[None]:
+        """Around the backward of these layers for one microbatch: takes the gradients from their parameters."""
+        entries = [entry for entry in self._entries if entry.slots[0][0] in units]
+        seen: list[list[int]] = [[] for _ in entries]
+        taken: set[int] = set()
+
+        def arrived(index: int, parameter: torch.Tensor) -> None:
+            entry = entries[index]
+            with lock:  # autograd has a thread for each device
+                seen[index].append(id(parameter))
+                if entry.early and len(seen[index]) == len(entry.slots) == len({*seen[index]}):
+                    taken.add(index)
+                    self._take(entry, microbatch)
+
+        lock = threading.Lock()
+        handles = [
+            parameter.register_post_accumulate_grad_hook(partial(arrived, index))
+            for index, entry in enumerate(entries if len(self._entries) > 1 else ())
+            for parameter in entry.bucket.parameters
+        ]
+        try:
+            yield
+        finally:
+            for handle in handles:
+                handle.remove()
+        for index, entry in enumerate(entries):
+            # Reentrant checkpointing reports a parameter once for each segment that uses it.
+            once = len(seen[index]) == len({*seen[index]})
+            if index in taken and not once:
+                raise ConfigError(
+                    f"layer {entry.slots[0][0]} computed a gradient in several parts, unlike in its first backward: "
+                    "pass use_reentrant=False to torch.utils.checkpoint"
+                )
+            if seen[index]:
+                entry.early = once and entry.early is not False
+            if index not in taken:
+                self._take(entry, microbatch)
+
+    def _take(self, entry: _Entry, microbatch: int) -> None:
+        leaf, parameters = entry.leaf_of[microbatch], entry.bucket.parameters
+        entry.expected[leaf] -= 1
+        with torch.no_grad():
+            entry.bucket.add(leaf, [parameter.grad for parameter in parameters], completes=not entry.expected[leaf])
+        for parameter in parameters:
+            parameter.grad = None
+        if entry.exchange is not None and not entry.expected.total():
+            self._ready.put((id(entry), entry.bucket.nodes))
+
+    def _reduce(
+        self, transport: ShareTransport, ready: _Ready, scratch: dict[torch.dtype, torch.Tensor]
+    ) -> dict[int, Buffer]:
+        """Uses nothing that a later step uses too: after a failure it may still be running when that step begins."""
+        complete: dict[int, Mapping[Node, Buffer]] = {}
+        totals: dict[int, Buffer] = {}
+        for entry in self._shared:
+            while id(entry) not in complete:
+                if (item := ready.get()) is None:
+                    return {}
+                complete[item[0]] = item[1]
+            assert entry.exchange is not None
+            like = next(iter(complete[id(entry)].values())).flat
+            if like.dtype not in scratch or len(scratch[like.dtype]) < entry.exchange.scratch_elements:
+                scratch[like.dtype] = allocate(entry.exchange.scratch_elements, like)
+            totals[id(entry)] = entry.exchange.start(transport, complete[id(entry)], scratch[like.dtype])
+        transport.wait()
+        return totals
+
+    def finish(self) -> dict[int, Values]:
+        """The total gradients of each layer, after the last backward. They are valid until the next begin().
+
+        Raises:
+            Fenced, PeerLost: The generation has ended; call abort().
+        """
+        assert self._transport is not None and not any(entry.expected.total() for entry in self._entries)
+        reducing, self._reducing = self._reducing, None
+        reduced = reducing.result() if reducing else self._reduce(self._transport, self._ready, self._scratch)
+        totals: dict[int, Values] = {unit: [None] * size for unit, size in self._sizes.items()}
+        for entry in self._entries:
+            total = reduced.get(id(entry)) or tree_total(entry.bucket.nodes, entry.holders.leaves, Buffer.merge)
+            for slot, view, present in zip(entry.slots, total.views, total.present, strict=True):
+                if present:
+                    own = view.view(-1)[slice(*entry.apart[slot])] if slot in entry.apart else view.detach()
+                    totals[slot[0]][slot[1]] = own
+        return totals
+
+    def abort(self) -> None:
+        """The step failed, or was the last one: free the buckets."""
+        self._ready.put(None)
+        self._scratch, self._reducing = {}, None
+        for entry in self._entries:
+            entry.bucket.release()
+
+
+def _together(plan: Plan, rank: int) -> list[list[int]]:
+    """This rank's layers, last first, in runs that every microbatch visits in one hop."""
+    hops = [{unit: at for at, hop in enumerate(path.hops) for unit in hop.units} for path in dict.fromkeys(plan.paths)]
+    runs = groupby(reversed(range(plan.units)), key=lambda unit: [hop_of[unit] for hop_of in hops])
+    worked = set(plan.worked(rank))
+    return [units for _, run in runs if (units := list(run))[0] in worked]
+
+
+def _holders(plan: Plan, rank: int, unit: int, *, exact: bool, accumulate: int) -> tuple[Holders, dict[int, int]]:
+    """The holders of a layer, and the leaf of each microbatch that `rank` runs through it."""
+    ranks = plan.workers(unit)
+    leaves = {
+        holder: {m: m // accumulate if exact else index for m in plan.microbatches_at(holder, unit)}
+        for index, holder in enumerate(ranks)
+    }
+    nodes = tuple(maximal_nodes({*leaves[holder].values()}) for holder in ranks)
+    return Holders(ranks, nodes, plan.microbatches // accumulate if exact else len(ranks)), leaves[rank]
+
+
+def _buckets(parameters: Parameters, units: Sequence[int]) -> list[list[Slot]]:
+    """Parameters of one dtype, in the order in which a backward usually reaches them."""
+    closed: list[list[Slot]] = []
+    filling: dict[torch.dtype, list[Slot]] = {}
+    nbytes: Counter[torch.dtype] = Counter()
+    for unit in units:
+        for place, parameter in reversed(list(enumerate(parameters[unit]))):
+            filling.setdefault(parameter.dtype, []).append((unit, place))
+            nbytes[parameter.dtype] += parameter.nbytes
+            if nbytes[parameter.dtype] >= BUCKET_BYTES:
+                closed.append(filling.pop(parameter.dtype))
+                del nbytes[parameter.dtype]
+    return [*closed, *filling.values()]
+
+
+def _parts(
+    parameters: Parameters, units: Sequence[int], holders: int, apart: Mapping[int, Collection[int]]
+) -> dict[Slot, tuple[Range, ...]]:
+    """Each holder's part of the parameters in `apart`, as zero.py cuts them."""
+    found: dict[Slot, tuple[Range, ...]] = {}
+    for unit in (unit for unit in units if apart.get(unit)):
+        places = [place for place, parameter in enumerate(parameters[unit]) if parameter.is_contiguous()]
+        cuts = cut_unit([parameters[unit][place].numel() for place in places], holders, unit)
+        found |= {(unit, place): cut for place, cut in zip(places, cuts, strict=True) if place in apart[unit]}
+    return found

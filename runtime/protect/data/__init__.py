@@ -1,0 +1,1 @@
+"""Resumable data loading under `protect()`."""

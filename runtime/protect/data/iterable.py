@@ -1,0 +1,256 @@
+"""Batches of a loader that only its own code can read: a wrapper, a DataLoader's subclass, an iterable.
+
+After a restart a loader with a state_dict() continues from that state. Any other is read again from the start of the
+epoch, with the generator states that its reads had the first time (draws.py).
+"""
+
+from __future__ import annotations
+
+import copy
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from itertools import chain, count
+from typing import Any, Final
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import ConfigError
+
+from ...data.sampler import items_of, nested, of_torch
+from .introspection import (
+    has_history,
+    has_indices,
+    keeper_of,
+    layers,
+    length_of,
+    name_of,
+    own_generators,
+    unseen,
+    unsure,
+)
+from .map_style import END, Around, StandIn
+from .rng_log import OPENING, DrawLog, Generators, States, of_process
+from .worker_seeds import seeded_by, signature
+
+AHEAD_MAX: Final = 2
+"""A wrapper that holds more batches than this may be a shuffle buffer, whose output depends on all earlier draws."""
+RECENT: Final = 4
+"""Records of used batches that are retained for a wrapper, which may still hold something that it drew for them."""
+NOT_KEPT: Final = "the loader's own state was not kept: it begins anew, and is read up to there"
+
+
+class OwnPosition:
+    """A loader, and its own state before the last batch that was used.
+
+    The state after a batch would not do: after the last one it need not show that the epoch is over.
+    """
+
+    def __init__(self, loader: Any, *, ahead: bool) -> None:
+        """`ahead`: a framework reads, and must not fail because no snapshot can hold the loader's state."""
+        self._loader, self._ahead = loader, ahead
+        self.keeper = keeper_of(loader)
+        self.own: Any = None
+        self._before: dict[int, Any] = {}  # The state before each batch that is read and not used.
+
+    def open(self) -> Iterator[Any]:
+        """Load the state, if there is one, and call iter()."""
+        if self.keeper is not None and self.own is not None:
+            self.keeper.load_state_dict(copy.deepcopy(self.own))
+        given: Iterator[Any] = iter(self._loader)
+        return given
+
+    def batches(self, opened: Callable[[], Iterator[Any]], taken: int, around: Around) -> Iterator[Any]:
+        """The rest of the epoch. `opened` is called within the first read."""
+        kept, given, self._before = self.keeper is not None and self.own is not None, None, {}
+        # A sampler may shuffle when it is first asked, so the one batch that is read again counts as read 0.
+        for number in chain(range(min(1, taken) if kept else taken), count(taken)):
+            with around(number):
+                given = opened() if given is None else given
+                own = None if self.keeper is None else copy.deepcopy(self.keeper.state_dict())
+                batch = next(given, END)
+                if batch is END and kept and not number:  # Before its first batch it reported the last epoch's end.
+                    batch = next(given := iter(self._loader), END)
+            if batch is END:
+                return
+            if number >= taken:
+                self._before[number] = own = own if not self._ahead or _can_be_kept(own) else None
+                if not number:  # A framework commits the last step of an epoch after the next epoch has begun.
+                    self.own = own
+                yield batch
+
+    def use(self, taken: int) -> None:
+        """The loop is done with that many batches."""
+        self.own = self._before.pop(taken - 1, self.own)
+
+
+def _can_be_kept(state: Any) -> bool:
+    try:
+        blob.encode(state, is_tensor=torch.is_tensor)
+    except ConfigError:
+        return False
+    return True
+
+
+class Streamed:
+    """A batches.BatchSource for any loader."""
+
+    def __init__(self, loader: Any, device: torch.device, *, ahead: bool) -> None:
+        self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
+        self._draws = type(loader) not in (list, tuple, range)
+        self._log = DrawLog(Generators(of_process(device) | own_generators(loader)), name_of(loader))
+        *self._wrappers, inner = layers(loader)
+        self._inner: Any = inner if isinstance(inner, DataLoader) else None
+        self._indexed = self._inner is not None and not isinstance(inner.dataset, IterableDataset)
+        # Persistent workers continue their random numbers over the epochs, so reading one epoch again is not enough.
+        self._stand_in = StandIn(inner) if has_indices(inner) and inner.persistent_workers else None
+        self._workers: tuple[int | None, dict[int, States]] = (None, {})
+        self._note_workers()
+        self._epoch, self._number, self._early, self._lost = 0, OPENING, False, False
+        self._length: int | None = None
+        self._seeds: dict[str, int] = {}  # The base seeds of all DataLoaders that reads have started, by signature.
+        self._started: list[str] = []  # Those that were started in this epoch.
+        self._iterator: Callable[[], Any] = lambda: None
+
+    @property
+    def exact(self) -> str:
+        """See BatchSource."""
+        keeper = self._stream.keeper
+        if keeper is not None or not (self._indexed and self._started) or has_history(self._inner):
+            return (unsure(self._loader, keeper) if self._draws else "") or (NOT_KEPT if self._lost else "")
+        if self._log.separated:
+            return f"a {name_of(self._loader)} is read again, with the random numbers of only some of its batches"
+        if self._inner.persistent_workers and self._stand_in is None:
+            return f"the random generators of the persistent workers of a {name_of(self._inner)} are not kept"
+        return unseen(self._inner, self._wrappers)
+
+    def _note_workers(self) -> None:
+        if self._stand_in is not None:
+            self._workers = self._stand_in.seed, self._stand_in.states
+
+    def new_epoch(self) -> None:
+        """See BatchSource."""
+        if self._stand_in is not None:
+            self._stand_in.finish()
+        self._note_workers()
+        self._log.new_epoch()
+        self._stream.own, self._started, self._early = None, [], False
+
+    def batches(self, epoch: int, taken: int, *, early: bool = False) -> Iterator[Any]:
+        """See BatchSource."""
+        stream, self._epoch = self._stream, epoch
+        if not self._draws:
+            return stream.batches(stream.open, taken, lambda _: nullcontext())
+        if not self._log.happened(OPENING):
+            self._early = early
+        elif self._stand_in is not None:
+            self._stand_in.reset(*self._workers)
+        self._length = length_of(self._loader)
+        if stream.keeper is not None:
+            self._log.separate()
+        self._log.rewind()
+        if not self._early:
+            return stream.batches(stream.open, taken, self._reading)
+        with self._reading(OPENING):
+            given = stream.open()
+        return stream.batches(lambda: given, taken, self._reading)
+
+    @contextmanager
+    def _reading(self, number: int) -> Iterator[None]:
+        log, self._number = self._log, number
+        if log.is_full(number, self._length):
+            if log.separated or not self._is_prefetcher(number):
+                log.isolate()
+            elif log.is_full(number, None):  # A prefetcher loses nothing by using all the room first.
+                log.separate()
+        if number <= 0:
+            log.pin(number)
+        with log.reading(number), seeded_by(self), self._standing_in():
+            yield
+
+    def _is_prefetcher(self, number: int) -> bool:
+        """Whether the loader passes on the batches of a DataLoader one by one, so that old draws no longer matter."""
+        iterator = self._iterator()
+        if iterator is None or not self._indexed or not 0 <= iterator._num_yielded - number <= AHEAD_MAX:
+            return False
+        return all(map(of_torch, nested(items_of(self._inner))))
+
+    @contextmanager
+    def _standing_in(self) -> Iterator[None]:
+        """Have `iter()` of the inner loader give the stand-in's batches."""
+        if self._stand_in is None:
+            yield
+            return
+        running, self._inner._iterator = self._inner._iterator, None
+        vars(self._inner)["_get_iterator"] = self._start_stand_in
+        try:
+            yield
+        finally:
+            del vars(self._inner)["_get_iterator"]
+            self._inner._iterator = running
+
+    def _start_stand_in(self) -> Iterator[Any]:
+        assert self._stand_in is not None
+        self._stand_in.finish()
+        batches = _Counted(self._stand_in.batches(self._stand_in.indices(), self._epoch, 0), self._stand_in.seed)
+        self.started(self._inner, batches)
+        return batches
+
+    def seed_for(self, loader: DataLoader[Any]) -> int | None:
+        """See workers.SeedPolicy. A repeated read does not draw for an iterator that was running the first time."""
+        name = signature(loader)
+        return self._seeds.get(name) if self._log.happened(self._number) and name not in self._started else None
+
+    def started(self, loader: DataLoader[Any], iterator: Any) -> None:
+        """See workers.SeedPolicy."""
+        if loader is self._inner:
+            self._iterator = weakref.ref(iterator)
+        if not self._log.happened(self._number):
+            self._log.pin(self._number)
+            self._seeds = self._seeds | {signature(loader): iterator._base_seed}
+            self._started = sorted({*self._started, signature(loader)})
+
+    def use(self, taken: int) -> None:
+        """See BatchSource."""
+        self._stream.use(taken)
+        if self._stream.keeper is None or self._stream.own is not None:
+            self._log.forget(taken, keep=0 if self._stream.keeper is not None else RECENT)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See BatchSource."""
+        seeds = {"seeds": self._seeds, "started": self._started, "workers": self._workers}
+        return {"own": self._stream.own, "reads": self._log.state_dict(), "early": self._early, **seeds}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See BatchSource."""
+        self._log.load_state_dict(state["reads"])
+        self._stream.own, self._early = state["own"], state["early"]
+        self._seeds, self._started, self._workers = state["seeds"], state["started"], state["workers"]
+        begun = self._log.happened(OPENING)
+        self._lost = self._stream.keeper is not None and state["own"] is None and begun and state["epoch"] > 0
+        if self._stand_in is not None:
+            self._stand_in.reset(*self._workers)
+        elif self._inner is not None and signature(self._inner) in self._started:
+            self._inner._iterator = None  # A framework may have started persistent workers before the restore.
+
+    def close(self) -> None:
+        """See BatchSource."""
+        if self._stand_in is not None:
+            self._stand_in.reset(None, {})
+
+
+class _Counted:
+    """Batches, with the attributes of torch's iterators that Streamed reads."""
+
+    def __init__(self, batches: Iterator[Any], seed: int | None) -> None:
+        self._batches, self._base_seed, self._num_yielded = batches, seed, 0
+
+    def __iter__(self) -> _Counted:
+        return self
+
+    def __next__(self) -> Any:
+        batch = next(self._batches)
+        self._num_yielded += 1
+        return batch

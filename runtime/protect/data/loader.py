@@ -1,0 +1,185 @@
+"""The user's loader as a stream of batches over epochs, with a position that a restarted process can continue from.
+
+    torch's DataLoader over a map-style dataset   indexed.py: the sampler skips, and nothing is loaded twice
+    any other loader                              streamed.py: it continues from its state_dict(), or is read again
+
+Invariant: an unbroken run gets the batches, and leaves the random generators in the states, that it would without
+Holdfast; differences.py names the exceptions. The process's global generators are kept by state.py, and those of the
+loader and its samplers here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+import torch
+
+from holdfast.proto.errors import ConfigError
+
+from ...data.stream import CPU
+from .. import differences
+from .introspection import check, epoch_receivers, has_indices, own_generators
+from .iterable import Streamed
+from .legacy_position import Reseeded, is_legacy
+from .map_style import END, Indexed, TaskReader
+from .rng_log import Generators
+
+__all__ = ["END", "Batches"]
+
+
+class BatchSource(Protocol):
+    """Reads one kind of loader, an epoch at a time."""
+
+    @property
+    def exact(self) -> str:
+        """Why other batches may follow load_state_dict() than in an unbroken run; or empty."""
+
+    def new_epoch(self) -> None:
+        """The current epoch is over. Nothing is drawn yet."""
+
+    def batches(self, epoch: int, taken: int, *, early: bool = False) -> Iterator[Any]:
+        """The epoch after its first `taken` batches. `early`: other code runs before the first batch is asked for."""
+
+    def use(self, taken: int) -> None:
+        """The loop is done with that many batches of the epoch."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """What is needed to continue after the last batch that was used."""
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Undo state_dict(). `state` also has "epoch"."""
+
+    def close(self) -> None:
+        """End worker processes."""
+
+
+class Batches:
+    """For a loop that asks for one batch at a time."""
+
+    def __init__(self, loader: Any, device: torch.device = CPU, *, ahead: bool = False) -> None:
+        """Nothing is read or drawn yet.
+
+        Args:
+            loader: A DataLoader or another iterable.
+            device: The loader may also draw from this device's generator.
+            ahead: Batches may be read before the earlier ones are used.
+
+        Raises:
+            ConfigError: The loader gives nothing.
+        """
+        check(loader)
+        self._original, self._ahead = loader, ahead
+        self._source: BatchSource = (
+            Indexed(loader, ahead=ahead) if has_indices(loader) else Streamed(loader, device, ahead=ahead)
+        )
+        self._generators = Generators(own_generators(loader))
+        self.epoch = 0
+        """Of the batch that was given last, from 0."""
+        self.taken = 0
+        """Batches of this epoch so far."""
+        self.counted_by_script = False
+        """Whether the script has its own loop over epochs, in which it may call set_epoch() itself."""
+        self._given: Iterator[Any] | None = None
+        self._loaded: dict[str, Any] | None = None  # The position that was loaded, until reading continues.
+        self._announced: list[int] | None = None  # What each set_epoch() was given in this epoch.
+        self._left_at: dict[int, Any] = {}  # The `epoch` attribute of each receiver when it was last seen.
+
+    @property
+    def exact(self) -> str:
+        """Why other batches may follow load_state_dict() than in an unbroken run; or empty."""
+        return self._source.exact
+
+    def may_read(self, dataset: Any) -> bool:
+        """Whether a DataLoader over `dataset` may be what gives these batches."""
+        return isinstance(dataset, TaskReader) or not has_indices(self._original)
+
+    def __next__(self) -> Any:
+        """The next batch, if need be of the next epoch. After an error the next call tries the same batch again."""
+        while (batch := self.within()) is END:
+            self.begin(self.epoch + 1)
+        return batch
+
+    def within(self) -> Any:
+        """The next batch of this epoch, or END."""
+        given, self._given = self._given, None
+        if given is None:
+            self._continue()
+            self._announce()
+            given = self._source.batches(self.epoch, self.taken)
+        if (batch := next(given, END)) is not END:
+            self.taken += 1
+            self._source.use(self.taken)
+            self._given = given
+        elif not self.taken:
+            raise ConfigError(
+                f"the loader has nothing for epoch {self.epoch}: every `iter(loader)` must begin a new one"
+            )
+        else:
+            self._see_epochs()
+        return batch
+
+    def begin(self, epoch: int) -> None:
+        """The loop is in `epoch`: nothing happens if it was there already."""
+        if epoch != self.epoch:
+            self._continue()
+            self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
+            self._source.new_epoch()
+
+    def _continue(self) -> None:
+        """Undo what a restarted script has drawn from the loader's own generators."""
+        loaded, self._loaded = self._loaded, None
+        if loaded is not None:
+            self._generators.put(loaded.get("generators", {}))
+
+    def _announce(self) -> None:
+        """Call set_epoch(), except where the script has just done so itself, perhaps with another number."""
+        if isinstance(self._source, Reseeded):
+            return
+        receivers = epoch_receivers(self._original)
+        if self._announced is None:
+            self._announced = [self._number_for(receiver) for receiver in receivers]
+        for receiver, number in zip(receivers, self._announced, strict=False):
+            receiver.set_epoch(number)
+        self._see_epochs()
+
+    def _number_for(self, receiver: Any) -> int:
+        number = getattr(receiver, "epoch", None)
+        by_script = self.counted_by_script and type(number) is int and number != self._left_at.get(id(receiver), 0)
+        return number if by_script and isinstance(number, int) else self.epoch
+
+    def _see_epochs(self) -> None:
+        self._left_at = {id(one): getattr(one, "epoch", None) for one in epoch_receivers(self._original)}
+
+    def state_dict(self) -> dict[str, Any]:
+        """The position after the last batch that was used."""
+        if self._loaded is not None:
+            return self._loaded
+        position = {"epoch": self.epoch, "taken": self.taken, **self._source.state_dict()}
+        if not is_legacy(position):
+            position |= {"announced": self._announced, "generators": self._generators.get()}
+        return position
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """The next batch is the one that came after `state` was taken.
+
+        Raises:
+            ConfigError: The position is that of another kind of loader.
+        """
+        if is_legacy(state):
+            self._source.close()
+            self._source = Reseeded(self._original, ahead=self._ahead)
+            differences.note("the job began in an earlier release, which seeded each read of data separately")
+        elif not state.keys() >= self._source.state_dict().keys():
+            raise ConfigError(
+                "the saved position in the data is that of another kind of loader: resume with the loader that the "
+                "job had, wrapped in the same way"
+            )
+        self._source.load_state_dict(state)
+        self.epoch, self.taken, self._announced = state["epoch"], state["taken"], state.get("announced")
+        self._loaded, self._given = state, None
+
+    def close(self) -> None:
+        """End worker processes."""
+        self._given = None
+        self._source.close()

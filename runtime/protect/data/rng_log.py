@@ -1,0 +1,255 @@
+"""A log of the random generator states that reads of data started from, so that a restarted process can repeat them.
+
+A read runs with the process's own generators, exactly as in the script without Holdfast. The log stores the prior state
+of each generator that the read advanced. A snapshot holds the generators as they are after all reads so far, so a read
+that is repeated after a restart uses the logged states and leaves the process's generators unchanged.
+
+Invariant: what the log does with read n depends only on its own state and on the reads before n. Otherwise a restarted
+process would start to isolate at another read than an unbroken one.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import struct
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from ...device import rng
+from ...device.backend import generators
+from .. import differences
+
+States = dict[str, bytes]
+"""Generator states by the generator's name."""
+KINDS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+OPENING: Final = -1
+"""Number of the read that calls `iter()`, where that is separate from reading item 0."""
+STATES_MAX: Final = 64
+"""Each has up to 5 kB and is part of every snapshot."""
+PROJECT_FROM: Final = 8
+"""From this many states on, a log predicts its size at the end of the epoch."""
+_PYTHON: Final = struct.Struct("<625I?d")
+_NUMPY: Final = struct.Struct("<2496siid")
+
+
+def _state_of(generator: Any) -> bytes:
+    if isinstance(generator, torch.Generator):
+        with rng.one_at_a_time:
+            return generator.get_state().numpy().tobytes()
+    if isinstance(generator, random.Random):
+        _, words, gauss = generator.getstate()
+        return _PYTHON.pack(*words, gauss is not None, gauss or 0.0)
+    if isinstance(generator, np.random.RandomState):
+        _, keys, *rest = generator.get_state(legacy=True)
+        return _NUMPY.pack(np.asarray(keys, dtype="<u4").tobytes(), *rest)
+    return json.dumps(generator.bit_generator.state, default=np.ndarray.tolist).encode()
+
+
+def _set_state(generator: Any, state: bytes) -> None:
+    if isinstance(generator, torch.Generator):
+        with rng.one_at_a_time:
+            generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+    elif isinstance(generator, random.Random):
+        *words, has_gauss, gauss = _PYTHON.unpack(state)
+        generator.setstate((generator.VERSION, tuple(words), gauss if has_gauss else None))
+    elif isinstance(generator, np.random.RandomState):
+        keys, position, has_gauss, gauss = _NUMPY.unpack(state)
+        generator.set_state(("MT19937", np.frombuffer(keys, dtype="<u4"), position, has_gauss, gauss))
+    else:
+        generator.bit_generator.state = json.loads(state)
+
+
+def _draw(generator: Any) -> int:
+    if isinstance(generator, torch.Generator):
+        return int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator))
+    return int(generator.random() * (1 << 53))
+
+
+def _seed(generator: Any, value: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(value)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(value).state
+    else:
+        generator.seed(value & 0xFFFF_FFFF)
+
+
+def of_process(device: torch.device) -> dict[str, Any]:
+    """The global generators of Python, numpy, torch and the device, by name."""
+    return {"python": vars(random)["_inst"], "numpy": np.random.mtrand._rand, **generators(device)}
+
+
+class Generators:
+    """Random generators of Python, numpy or torch, by name."""
+
+    def __init__(self, named: Mapping[str, Any]) -> None:
+        self.named = dict(named)
+
+    def get(self) -> States:
+        """Their states."""
+        return {name: _state_of(generator) for name, generator in self.named.items()}
+
+    def put(self, states: States) -> None:
+        """Set the states of those that `states` names."""
+        for name in states.keys() & self.named.keys():
+            _set_state(self.named[name], states[name])
+
+    @contextmanager
+    def preserved(self) -> Iterator[None]:
+        """Leave them as they were found."""
+        found = self.get()
+        try:
+            yield
+        finally:
+            self.put(found)
+
+
+def changed(before: States, after: States) -> States:
+    """Those of `after` that are not as in `before`."""
+    return {name: state for name, state in after.items() if state != before.get(name)}
+
+
+class DrawLog:
+    """The log of one epoch's reads, which are numbered in ascending order.
+
+    A state is omitted if it continues from an earlier read, so the log grows only while other code draws from the same
+    generator between the reads. Its owner has two ways to bound it:
+
+    - `separate()`: each later record is complete, and `forget()` can drop the earlier ones.
+    - `isolate()`: each later read gets freshly seeded generators and needs no record. This changes the random numbers.
+    """
+
+    def __init__(self, generators: Generators, reader: str) -> None:
+        """`reader` names the code that reads, for messages."""
+        self._generators, self._reader = generators, reader
+        self._records: dict[int, States] = {}
+        self._pinned: list[int] = []
+        self._after: States = {}  # For each generator, its state after the last read that advanced it.
+        self._newest = OPENING - 1
+        self._separate_from: int | None = None
+        self._isolated_from: int | None = None
+        self._seeds: dict[str, int] = {}
+        self._replaying = False
+
+    def new_epoch(self) -> None:
+        """Start again without records. A log that separated or isolated does so from the start."""
+        self._records, self._pinned, self._after, self._seeds = {}, [], {}, {}
+        self._newest = OPENING - 1
+        self._separate_from = None if self._separate_from is None else OPENING
+        self._isolated_from = None if self._isolated_from is None else OPENING
+
+    @property
+    def separated(self) -> bool:
+        """Whether records may have been forgotten."""
+        return self._separate_from is not None
+
+    def happened(self, number: int) -> bool:
+        """Whether that read was done before, by this process or by the one that it replaces."""
+        return number <= self._newest
+
+    def rewind(self) -> None:
+        """The epoch is read again from its start."""
+        self._after = {}
+        for record in reversed(self._records.values()):
+            self._after |= record
+
+    @contextmanager
+    def reading(self, number: int) -> Iterator[None]:
+        """Around a read: log it, or repeat it if it happened before."""
+        if self._isolated_from is not None and number >= self._isolated_from:
+            self._seeds = self._seeds or {name: _draw(one) for name, one in self._generators.named.items()}
+            with nullcontext() if self._replaying else self._generators.preserved():
+                for name, generator in self._generators.named.items():
+                    _seed(generator, rng.key(self._seeds.get(name, 0), number))
+                yield
+        elif self._replaying or self.happened(number):
+            with self.replaying():
+                self._generators.put(self._records.get(number, {}))
+                yield
+        else:
+            before = self._generators.get()
+            yield
+            self._record(number, before, changed(before, self._generators.get()))
+        self._newest = max(self._newest, number)
+
+    def _record(self, number: int, before: States, advanced: States) -> None:
+        record = {name: before[name] for name in advanced}
+        if record := record if self.separated else changed(self._after, record):
+            self._records[number] = record
+        self._after |= advanced
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Around consecutive reads that are repeated: the process's generators are set aside only once for them."""
+        if self._replaying:
+            yield
+            return
+        with self._generators.preserved():
+            self._generators.put(self._after)
+            self._replaying = True
+            try:
+                yield
+            finally:
+                now = self._generators.get()
+                self._replaying, self._after = False, {name: now[name] for name in self._after if name in now}
+
+    def is_full(self, number: int, length: int | None) -> bool:
+        """Whether the log must stop growing before read `number`; `length` is the number of reads in the epoch."""
+        if self.happened(number) or self._isolated_from is not None:
+            return False
+        first = OPENING if self._separate_from is None else self._separate_from
+        states = sum(len(record) for read, record in self._records.items() if read >= first)
+        if length is not None and not self.separated and states >= PROJECT_FROM:
+            return states * max(length, number) > STATES_MAX * max(number, 1)
+        return states >= STATES_MAX
+
+    def isolate(self) -> None:
+        """Give each later read its own generators."""
+        self._isolated_from = self._newest + 1
+        differences.note(
+            f"{self._reader} and other code take turns drawing from one random generator, so its reads are seeded "
+            "separately to be repeatable (give it a generator of its own)"
+        )
+
+    def separate(self) -> None:
+        """Make each later record complete."""
+        if self._separate_from is None:
+            self._separate_from = self._newest + 1
+
+    def pin(self, number: int) -> None:
+        """Never forget that read."""
+        if number not in self._pinned:
+            self._pinned.append(number)
+
+    def forget(self, below: int, *, keep: int = 0) -> None:
+        """Drop the records of reads below a number, except the last `keep` of them and those that are pinned."""
+        if self._separate_from is None or not self._records:
+            return
+        old = [number for number in self._records if number < below and number not in self._pinned]
+        old = old[: max(len(old) - keep, 0)]
+        # Records from before separate() depend on each other, so they go all at once.
+        if not any(number < self._separate_from and number not in (*old, *self._pinned) for number in self._records):
+            for number in old:
+                del self._records[number]
+
+    def state_dict(self) -> dict[str, Any]:
+        """All that is needed to repeat the reads so far."""
+        return {
+            "records": dict(self._records),
+            "pinned": list(self._pinned),
+            "newest": self._newest,
+            "separate_from": self._separate_from,
+            "isolated_from": self._isolated_from,
+            "seeds": self._seeds,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Undo state_dict()."""
+        self._records, self._pinned, self._newest = dict(state["records"]), list(state["pinned"]), state["newest"]
+        self._separate_from, self._isolated_from = state["separate_from"], state["isolated_from"]
+        self._seeds = state["seeds"]

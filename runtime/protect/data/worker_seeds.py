@@ -1,0 +1,154 @@
+"""The base seeds of DataLoader workers across a restart.
+
+Each `iter()` of a DataLoader draws a base seed, but one with persistent workers draws only the first time. A restarted
+process has to start those workers again, and must not draw where the unbroken run does not. A hook in the constructor
+of torch's iterators asks a policy whether to draw or to reuse a seed.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache, wraps
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from ...layers.tied_weights import living
+from .. import differences
+from .introspection import length_of, name_of
+
+
+class SeedPolicy(Protocol):
+    """Decides where the base seed of a new DataLoader iterator comes from."""
+
+    def seed_for(self, loader: DataLoader[Any]) -> int | None:
+        """The seed to use without drawing; None to let torch draw."""
+
+    def started(self, loader: DataLoader[Any], iterator: Any) -> None:
+        """The iterator has its `_base_seed`."""
+
+
+_policies: list[SeedPolicy] = []
+_created_since = WeakSet[DataLoader[Any]]()
+
+
+@cache
+def _install() -> None:
+    base: Any = torch.utils.data.dataloader._BaseDataLoaderIter
+    loaders: Any = DataLoader
+    start, create = base.__init__, loaders.__init__
+
+    def started(iterator: Any, loader: DataLoader[Any]) -> None:
+        policy = _policies[-1] if _policies and get_worker_info() is None else None
+        if policy is None or (seed := policy.seed_for(loader)) is None:
+            start(iterator, loader)
+        else:
+            given, loader.generator = loader.generator, torch.Generator()
+            try:
+                start(iterator, loader)
+            finally:
+                loader.generator = given
+            iterator._base_seed = seed
+        if policy is not None:
+            policy.started(loader, iterator)
+
+    @wraps(create)  # Lightning reads the signature to make copies of a loader.
+    def created(loader: DataLoader[Any], *arguments: Any, **named: Any) -> None:
+        create(loader, *arguments, **named)
+        if loader.persistent_workers:
+            _created_since.add(loader)
+
+    base.__init__, loaders.__init__ = started, created
+
+
+@contextmanager
+def seeded_by(policy: SeedPolicy) -> Iterator[None]:
+    """Iterators that are made in here follow `policy`."""
+    _install()
+    _policies.append(policy)
+    try:
+        yield
+    finally:
+        _policies.remove(policy)
+
+
+def signature(loader: DataLoader[Any]) -> str:
+    """What identifies a loader in another process."""
+    sizes = (length_of(loader.dataset), loader.batch_size, loader.num_workers, loader.persistent_workers)
+    return f"{name_of(loader.dataset)} {name_of(loader.sampler)} {sizes}"
+
+
+def _has_twin(loader: DataLoader[Any]) -> bool:
+    others = [one for one in living(DataLoader) if one is not loader and getattr(one, "persistent_workers", False)]
+    return signature(loader) in map(signature, others)
+
+
+class OtherLoaders:
+    """The policy for loaders that the training loop does not read, such as those for validation."""
+
+    def __init__(self) -> None:
+        self.cached = False
+        """Whether a loader that is created during training is kept for later use, as transformers' Trainer does."""
+        self._never_draw = False
+        """For a job that began in a release in which persistent workers never drew their seed."""
+        self._running = WeakKeyDictionary[Any, tuple[str, int]]()
+        self._restored: dict[str, int] = {}
+        self._claimed: set[str] = set()
+        self._looping = False
+        _install()
+        _created_since.clear()
+        _policies[:] = [self]
+
+    def loop_begins(self) -> None:
+        """What the script did until now, a restarted process does again."""
+        if not self._looping:
+            self._looping = True
+            _created_since.clear()
+            for iterator in [one for one, (name, _) in self._running.items() if name not in self._restored]:
+                del self._running[iterator]
+
+    def seed_for(self, loader: DataLoader[Any]) -> int | None:
+        """See SeedPolicy."""
+        if not loader.persistent_workers:
+            return None
+        name = signature(loader)
+        if name in self._restored and name not in self._claimed:
+            self._claimed.add(name)
+            return self._restored[name]
+        if self._never_draw or not self._is_recognizable(loader):
+            differences.note(
+                f"the persistent workers of a DataLoader over {name_of(loader.dataset)} do not advance torch's "
+                "generator for their seed (create it before the loop, with a size that no other loader has)"
+            )
+            source = torch.default_generator if loader.generator is None else loader.generator
+            return int(torch.empty((), dtype=torch.int64).random_(generator=source.clone_state()))
+        return None
+
+    def _is_recognizable(self, loader: DataLoader[Any]) -> bool:
+        """Whether a restarted process can know that it is this loader whose workers were running."""
+        if loader in _created_since and not self.cached:
+            return False
+        if _has_twin(loader):
+            gc.collect()  # The answer must not depend on when the collector last ran.
+            return not _has_twin(loader)
+        return True
+
+    def started(self, loader: DataLoader[Any], iterator: Any) -> None:
+        """See SeedPolicy."""
+        if loader.persistent_workers:
+            self._running[iterator] = signature(loader), iterator._base_seed
+
+    def state_dict(self) -> dict[str, int] | None:
+        """The base seeds of the persistent workers that are running, by their loader's signature."""
+        if self._never_draw:
+            return None
+        waiting = {name: seed for name, seed in self._restored.items() if name not in self._claimed}
+        return dict(sorted((waiting | dict(self._running.values())).items()))
+
+    def load_state_dict(self, state: dict[str, int] | None) -> None:
+        """Undo state_dict(); None for the state of an earlier release."""
+        self._restored, self._never_draw = state or {}, state is None

@@ -1,0 +1,193 @@
+"""The modules, optimizers and other stateful objects that a framework's trainer holds beside its main ones.
+
+Examples are a loss with weights, a moving average in a callback, and the reference model of preference training. They
+are looked up again at each commit, because callbacks create theirs late. A large module is snapshotted only once it has
+changed: until then the restarted script recreates it, and a frozen teacher costs no memory.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from holdfast.proto.errors import ConfigError
+
+from ..state.dtensor import local_of
+from .api import labelled
+from .fingerprints import MIN_SAMPLES, sample
+from .state_adapters import Implicit, bare, parameters_of, trained_bytes
+from .state_values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
+
+log = logging.getLogger(__name__)
+
+SMALL_BYTES: Final = 16 << 20
+WIDE: Final = 32
+"""A longer list or dictionary is data, and is not searched."""
+Extra = Mapping[str, Any] | Sequence[Any]
+
+
+def named_extra(objects: Sequence[Any], extra: Extra) -> dict[str, Any]:
+    """The further objects that a user has passed to a framework's entry, each with a name."""
+    if isinstance(extra, Mapping):
+        return {**named_extra(objects, ()), **extra}
+    listed = [*objects, *(extra if isinstance(extra, (list, tuple)) else [extra])]
+    return {f"extra {name}": one for name, one in labelled(listed).items()}
+
+
+def with_held(
+    kept: Mapping[str, Any],
+    extra: Mapping[str, Any],
+    owners: Callable[[], Mapping[str, Any]],
+    elsewhere: Sequence[Any] = (),
+) -> dict[str, Any]:
+    """What a framework's entry protects.
+
+    Args:
+        kept: The trainer's main model, optimizers and so on, by name.
+        extra: What the user has passed in addition.
+        owners: Returns the trainer and its callbacks, by name. Their attributes are searched.
+        elsewhere: Objects of theirs that the entry snapshots by itself.
+
+    Raises:
+        ConfigError: An extra object has the name of a main one.
+    """
+    named = {name: one for name, one in extra.items() if not any(one is main for main in kept.values())}
+    if taken := sorted(named.keys() & {*kept, "run", "held", "trained"}):
+        raise ConfigError(f"cannot protect an extra object under the name {taken[0]!r}, which is taken: choose another")
+    found = {**kept, **named}
+    owned = {id(one) for module in found.values() if isinstance(module, nn.Module) for one in module.parameters()}
+    owned |= {id(one) for one in found.values()}
+    optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
+    if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
+        found["trained"] = holder = nn.Module()
+        vars(holder)["_parameters"].update({str(number): one for number, one in enumerate(loose)})
+    return {**found, "held": HeldObjects(owners, [*found.values(), *elsewhere])}
+
+
+class HeldObjects(Implicit):
+    """See the module's docstring."""
+
+    def __init__(self, owners: Callable[[], Mapping[str, Any]], protected: Collection[Any]) -> None:
+        self._owners = owners
+        modules = [one for one in protected if isinstance(one, nn.Module)]
+        self._known = {id(one) for one in (*protected, *(part for module in modules for part in module.modules()))}
+        self._known |= {id(one) for module in modules for one in module.parameters()}
+        self._known |= {id(bare(one)) for one in protected if isinstance(one, Optimizer)}
+        self._modules: dict[str, _HeldModule] = {}
+
+    def _found(self) -> dict[str, Any]:
+        owners, found = self._owners(), dict[str, Any]()
+        seen = self._known | {id(owner) for owner in owners.values()}
+        for label, owner in owners.items():
+            for name, thing in _attributes(label, owner):
+                inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
+                if id(thing) not in seen and (inner is None or id(inner) not in seen):
+                    seen.add(id(thing))
+                    found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
+        return found
+
+    def _module(self, name: str, module: nn.Module) -> _HeldModule:
+        if name not in self._modules or self._modules[name].module is not module:
+            self._modules[name] = _HeldModule(module, self._known, replaces=name in self._modules)
+        return self._modules[name]
+
+    def growth_bytes(self) -> int:
+        """What optimizers will keep, and the large modules of callbacks, which are mostly moving averages."""
+        found = self._found()
+        trained = sum(trained_bytes(parameters_of(one)) for one in found.values() if isinstance(one, Optimizer))
+        copies = [one for name, one in self._modules.items() if not name.startswith(("trainer ", "accelerator "))]
+        return 3 * trained + sum(one.unstored_bytes() for one in copies)
+
+    def state_dict(self) -> dict[str, Any]:
+        """By the attribute that holds each."""
+        packed = {name: _packed(name, thing) for name, thing in self._found().items()}
+        return {name: one for name, one in packed.items() if one is not None and not is_empty(one)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """An object that a callback creates later is restored when the loop resumes."""
+        unpacker, found = Unpacker(), self._found()
+        for name, packed in state.items():
+            try:
+                unpacker.unpack(packed, found.get(name), name)
+            except Exception as error:  # The user has not asked for this object, so it must not end the job.
+                unpacker.missing.append(f"{name} ({error!r})")
+        self.missing = unpacker.missing
+
+
+def _packed(name: str, thing: Any) -> Any:
+    """None if its state_dict() is not the usual one. Verification then finds out whether its state matters."""
+    try:
+        return Packer().pack(thing)
+    except Exception as error:
+        log.debug("%s is not protected: %r", name, error)
+        return None
+
+
+def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
+    for name, value in vars(owner).items():
+        if type(value) in (list, tuple, dict):
+            items: Iterable[tuple[Any, Any]] = value.items() if type(value) is dict else enumerate(value)
+            if len(value) <= WIDE:
+                yield from ((f"{label} {name}[{key}]", item) for key, item in items if _is_stateful(item))
+        elif _is_stateful(value):
+            yield f"{label} {name}", value
+
+
+def _is_stateful(thing: Any) -> bool:
+    """The position in a dataset or a loader is kept by the loop."""
+    return isinstance(thing, (nn.Module, *GENERATORS)) or (has_state(thing) and not isinstance(thing, Iterable))
+
+
+class _HeldModule:
+    """The parameters and persistent buffers of a module that no protected module has."""
+
+    def __init__(self, module: nn.Module, known: Collection[int], *, replaces: bool) -> None:
+        """`replaces`: another module was in its place, so a restarted script would not recreate this one."""
+        self.module = module
+        self._places = {
+            f"{path}.{key}": (part, key)
+            for path, part in module.named_modules()
+            if id(part) not in known
+            for key, tensor in (*part._parameters.items(), *part._buffers.items())
+            if id(tensor) not in known and key not in part._non_persistent_buffers_set
+        }
+        large = sum(tensor.nbytes for tensor in self._tensors().values()) > SMALL_BYTES
+        self._first = self._samples() if large and not replaces else None
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        there = {name: getattr(part, key, None) for name, (part, key) in self._places.items()}
+        found = {name: local_of(one) for name, one in there.items() if one is not None and not is_lazy(one)}
+        return {name: one.detach() for name, one in found.items() if is_storable(one)}
+
+    def unstored_bytes(self) -> int:
+        return 0 if self._first is None else sum(tensor.nbytes for tensor in self._tensors().values())
+
+    def _samples(self) -> torch.Tensor:
+        """Updates through `.data`, as moving averages make them, leave no trace but the values."""
+        views = [sample(tensor, MIN_SAMPLES) for tensor in self._tensors().values()]
+        return torch.cat([view.to(views[0].device, torch.float32) for view in views]).view(torch.int32)
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        if self._first is not None and torch.equal(self._samples().to(self._first.device), self._first):
+            return {}
+        self._first = None
+        return self._tensors()
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Raises LookupError or RuntimeError if the module is of another shape."""
+        self._first = None
+        for name, kept in state.items():
+            part, key = self._places[name]
+            there = getattr(part, key)
+            if is_lazy(there):
+                there.materialize(kept.shape)
+            if key in part._buffers and (there is None or local_of(there).shape != kept.shape):
+                setattr(part, key, kept)  # a buffer may start as None, or grow
+            else:
+                local_of(there).detach().copy_(kept)

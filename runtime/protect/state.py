@@ -1,0 +1,546 @@
+"""The state of a script, as snapshots, checkpoints and recovery see it (owner.py): whatever it gives to protect().
+
+    modules      parameters and buffers, by the model's own names (names.py)          ┐
+    optimizers   what they keep of these parameters (optimizer.py)                    ├─ entries()
+    the others   state_dict(): schedulers, scalers, samplers, averages, a user's own  ── metadata(), with generators
+
+A script has one unit, 0, which every rank hosts; of a DTensor it has a range of elements. So what some ranks kept any
+other number of ranks can load. Tensors are registered once: entries() looks whether they are still the same objects,
+and calls no state_dict() of modules or optimizers. Not here: when a step is committed (run.py), data (batches.py).
+
+Invariant: between two optimizer steps only entries with `early` change. A parameter that no optimizer trains and that
+was seen to change (an average, a codebook, an update by hand) is one from then on; so is any that changed while it was
+being copied (changes.py).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
+from operator import is_
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.plan import Partition
+
+from ..device import rng
+from ..device.backend import numerics_identity
+from ..snapshot.mutation_check import Watch, fingerprint
+from ..state.dtensor import is_sharded, local_of, replicas_of, start_of
+from ..state.optimizer import OptimizerState, is_torchs
+from ..state.owner import Entry, Tensors, needed
+from ..state.tensor_views import DTYPES
+from ..state.untracked import Outside
+from .module_flags import Attributes, Flags, WaitingGradients
+from .param_names import Registered, is_a, named
+from .state_adapters import HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
+
+log = logging.getLogger(__name__)
+MIRRORED_BYTES: Final = 3 << 20
+"""Ranks that share a snapshot mirror their other tensors to another host in one message, which holds 4 MiB."""
+_TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
+
+
+@dataclass(frozen=True, slots=True)
+class _Range:
+    """The elements of a DTensor that are here."""
+
+    whole: tuple[int, ...]
+    start: int
+    shape: torch.Size
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """The state as load() left it, until the script's loop goes on."""
+
+    tensors: Watch
+    fingerprints: dict[str, Any]
+    flags: list[str]
+
+
+class ScriptState:
+    """Of one rank. Who commits a step sets `step` and `born`."""
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        *,
+        rank: int,
+        world_size: int,
+        device: torch.device,
+        near: Collection[int] | None = None,
+        parity: bool = False,
+    ) -> None:
+        """`objects`: modules, optimizers, and what has state_dict() and load_state_dict(), by name; `near`: ranks whose
+        snapshots this one can read; None: all; `parity`: whether other hosts may hold parity of them.
+
+        Raises ConfigError, one line, for what cannot be kept.
+        """
+        self.step = 0
+        self.born = 0  # generation that made the state
+        self.overwritten = False  # whether load() has touched the initial weights
+        self._rank = rank
+        self._world_size = world_size
+        self._near = near
+        self._device = device
+        objects = {name: adapted(value) for name, value in objects.items()}
+        self._modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
+        self._trainers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
+        self._only_torchs = all(is_torchs(one) for name in self._trainers for one in active_layers(objects[name]))
+        self._others = {n: v for n, v in objects.items() if n not in self._modules and n not in self._trainers}
+        for name, value in self._others.items():
+            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
+                raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
+        for name, value in self._trainers.items():
+            if is_a(value, "ZeroRedundancyOptimizer"):
+                raise ConfigError(f"{name} is a ZeroRedundancyOptimizer, whose state is not kept: use fully_shard()")
+        self._moving: set[str] = set()
+        self._early: set[str] = set()
+        self._thawed = False
+        self._separate = False  # whether the replicas were seen to differ
+        self._register()
+        self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
+        self._list()
+        implicit: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self._trainers}
+        self._others = {**implicit, "DDP hooks": HookStates(self.replicated), **self._others}
+        self.outside = Outside(self._modules)
+        self.gradients = WaitingGradients(list(self._trainers.values()))
+        self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
+        # DDP skips the broadcast of buffers after a forward without gradients, such as a validation before the loop.
+        self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
+        self._attributes = Attributes(self._named.modules)
+        self._kept_attributes: dict[str, float] = {}
+        self._first_groups = self._group_counts()
+        self._loaded: _Loaded | None = None
+        self._growth_bytes = sum(one.growth_bytes() for one in self._others.values() if isinstance(one, Implicit))
+        if self._check_others() + self._growth_bytes > MIRRORED_BYTES and parity:
+            self.keep_separately()
+        blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
+
+    def _check_others(self) -> int:
+        """The size of the tensors in their state_dicts. Raises ConfigError for what cannot be kept."""
+        nbytes = 0
+        for name, value in self._others.items():
+            _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
+            for path, tensor in tensors:
+                _check(path, tensor)
+                if is_sharded(tensor):
+                    raise ConfigError(f"{path} is a DTensor: give the module that it belongs to")
+                nbytes += tensor.nbytes
+        return nbytes
+
+    # ---- registering --------------------------------------------------------------------------------
+
+    def _register(self) -> None:
+        """Find the parameters, and who trains them."""
+        self._named = found = named(self._modules)
+        self._parameters: dict[str, torch.Tensor] = {}
+        self._ranges: dict[str, _Range] = {}
+        for name, place in (found.parameters | found.buffers).items():
+            tensor = place.get()
+            if tensor is None:
+                continue
+            _check(name, tensor)
+            if (start := start_of(tensor, name)) is not None:
+                self._ranges[name] = _Range(tuple(tensor.shape), start, local_of(tensor).shape)
+            if name in found.parameters:
+                self._parameters[name] = tensor
+        # A forward scales the rows that this rank's batch names, so replicas differ.
+        parts = [part for module in self._modules.values() for part in module.modules()]
+        scaled = {id(part.weight) for part in parts if isinstance(part, _TABLES) and part.max_norm is not None}
+        self._moving |= {name for name, parameter in self._parameters.items() if id(parameter) in scaled}
+        self._kept = self._optimizers()
+        trained = {id(parameter) for kept in self._kept for parameter in kept.trained.values()}
+        whole = [(found.parameters[name], p) for name, p in self._parameters.items() if name not in self._ranges]
+        self._places = [(place.held, place.key) for place, _ in whole]
+        self._whole = [parameter for _, parameter in whole]
+        self._cut: list[Any] = [parameter for name, parameter in self._parameters.items() if name in self._ranges]
+        self._still = {n: p for n, p in self._parameters.items() if id(p) not in trained and not p.is_inference()}
+        self._sizes = self._group_sizes()
+        self._settle()
+
+    def _optimizers(self) -> list[OptimizerState]:
+        names = {id(parameter): name for name, parameter in self._parameters.items()}
+        trainer_of: dict[str, str] = {}
+        kept = []
+        for label, optimizer in self._trainers.items():
+            trained: dict[str, Any] = {}
+            for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+                name = names.get(id(parameter))
+                if name is None:
+                    raise ConfigError(
+                        f"{label} trains a parameter of shape {list(parameter.shape)} that is in none of the modules "
+                        "given: give its module too, and make the optimizer after the model is wrapped and moved"
+                    )
+                if trainer_of.setdefault(name, label) != label:
+                    raise ConfigError(f"{name} is trained by two optimizers, {trainer_of[name]} and {label}")
+                trained[name] = parameter
+            kept.append(OptimizerState(optimizer, trained, self._entry))
+        return kept
+
+    def _group_counts(self) -> list[int]:
+        return [len(optimizer.param_groups) for optimizer in self._trainers.values()]
+
+    def _group_sizes(self) -> list[int]:
+        return [len(group["params"]) for optimizer in self._trainers.values() for group in optimizer.param_groups]
+
+    def _settle(self) -> None:
+        """Who has the same state, and what all of that is called."""
+        self._peers = tuple(rank for rank in self._find_peers() if self._near is None or rank in self._near)
+        self._versions = {name: parameter._version for name, parameter in self._still.items()}
+        layout = [
+            (
+                name,
+                tuple(p.shape),
+                str(p.dtype),
+                *((str(p.placements), p.device_mesh.mesh.tolist()) if is_sharded(p) else ()),
+            )
+            for name, p in self._parameters.items()
+        ]
+        shared = self._peers if self._named.replicated and len(self._peers) > 1 else len(self._peers) > 1
+        self.plan_digest = hashlib.sha256(repr((self._world_size, shared, layout)).encode()).digest()
+        kinds = [f"{type(o).__module__}.{type(o).__qualname__}" for o in self._trainers.values()]
+        self._origin = {
+            "world_size": self._world_size,
+            "units": 1,
+            "hosted": [0],
+            "replica": self._rank,
+            "replicas": self._world_size,
+            "ties": [list(tie) for tie in self._named.ties],
+            "optimizer": " and ".join(kinds),
+            "seed": 0,  # of the engine's data and generators, as the next four
+            "shuffle": False,
+            "microbatch_size": 0,
+            "microbatches": 0,
+            "exact": False,
+            "compute": numerics_identity(None, self._device),
+            "validates": False,
+            "validation_due": False,
+        }
+
+    def _find_peers(self) -> tuple[int, ...]:
+        """Ranks that certainly have the same tensors, this one included.
+
+        Wrappers make weights and gradients the same; torch's own optimizers follow from these, on every rank alike.
+        """
+        alone = (self._rank,)
+        replicas: dict[int, tuple[int, ...]] = {}
+        for wrapper in self._named.replicated:
+            if not wrapper.parameters_to_ignore and not getattr(wrapper, "_comm_hooks", ()):
+                ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
+                replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
+        differ = self._named.buffers or self._moving or self._thawed or self._separate
+        if differ or not self._only_torchs:
+            return alone
+        found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self._parameters.values()}
+        return found.pop() if len(found) == 1 else alone
+
+    @property
+    def replicated(self) -> list[DistributedDataParallel]:
+        """The wrappers that keep modules the same on several ranks."""
+        return self._named.replicated
+
+    # ---- capture ------------------------------------------------------------------------------------
+
+    partition = 0
+    """Another one begins when the job starts anew with another number of ranks."""
+
+    def keepers(self, before: Partition) -> tuple[int, ...]:
+        """See StateOwner."""
+        return self._peers if before.number == self.partition else before.stages[0].ranks
+
+    def peers(self) -> tuple[int, ...]:
+        """Ranks that have the same tensors, this one included."""
+        return self._peers
+
+    def entries(self) -> list[Entry]:
+        """Every tensor of the state, in a fixed order."""
+        there = [held.get(key) for held, key in self._places]
+        if not all(map(is_, there, self._whole)) or self._sizes != self._group_sizes():
+            self._register()
+            self._list()
+        elif not self._listed():
+            self._list()
+        self._look()
+        buffers = [
+            self._entry(name, "buffer", buffer, early=True)
+            for name, place in self._named.buffers.items()
+            if (buffer := place.get()) is not None
+        ]
+        return self._entries + buffers
+
+    @property
+    def listed(self) -> list[Entry]:
+        """The weights and optimizer state as of the last entries(): the same list while they are the same tensors."""
+        return self._entries
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """Of all optimizers."""
+        return [group for optimizer in self._trainers.values() for group in optimizer.param_groups]
+
+    def keep_separately(self) -> None:
+        """Stop sharing snapshots with replicas: they differ, as in local SGD, or have too much state of their own."""
+        if not self._separate:
+            self._separate = True
+            self._settle()
+
+    def _listed(self) -> bool:
+        """Whether the list of entries is of what is there now."""
+        unchanged = [kept.unchanged() for kept in self._kept]
+        return all(unchanged) and self._memory == self._addresses() and self._trainable == self._requires_grad()
+
+    def _requires_grad(self) -> list[bool]:
+        return [parameter.requires_grad for parameter in self._parameters.values()]
+
+    def _addresses(self) -> list[int]:
+        """Where the parameters lie: some optimizers, and FSDP2 at its first forward, put other memory in place."""
+        return [parameter.data_ptr() for parameter in chain(self._whole, [p._local_tensor for p in self._cut])]
+
+    def _list(self) -> None:
+        self._memory, self._trainable = self._addresses(), self._requires_grad()
+        keeps = {name: kept for kept in self._kept for name in kept.trained}
+        self._entries: list[Entry] = []
+        for name, parameter in self._parameters.items():
+            weight = self._entry(name, "weight", parameter.detach(), early=name in self._moving)
+            self._entries.append(replace(weight, frozen=not parameter.requires_grad and not weight.early))
+            if name in keeps:
+                self._entries += keeps[name].entries(name)
+        self._entries = [replace(entry, early=True) if entry.name in self._early else entry for entry in self._entries]
+
+    def watch(self) -> Watch:
+        """Of the entries that must stay as they are until the next optimizer step. Call after entries()."""
+        late = [entry for entry in self._entries if not entry.early]
+        return Watch(self.step, [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in late])
+
+    def copy_early(self, names: Collection[str]) -> None:
+        """These parameters change between optimizer steps."""
+        self._early.update(names)
+        self._list()
+
+    def _look(self) -> None:
+        """Find parameters that change outside of the optimizers' steps."""
+        if not self._thawed and any(parameter.requires_grad for parameter in self._frozen):
+            self._thawed = True  # DDP does not add up its gradients, so replicas differ from now on
+            self._settle()
+        versions = {name: parameter._version for name, parameter in self._still.items()}
+        if versions == self._versions:
+            return
+        moving = {name for name, version in versions.items() if version != self._versions[name]}
+        self._versions = versions
+        if not moving <= self._moving:
+            self._moving |= moving
+            self._settle()
+            self._list()
+
+    def _entry(self, name: str, state: str, tensor: torch.Tensor, *, early: bool = False) -> Entry:
+        """What is here of a parameter or buffer, or of what an optimizer keeps of it."""
+        part = local_of(tensor)
+        _check(f"{state} of {name}", part)
+        cut = self._ranges.get(name)
+        if cut is None or not part.dim():
+            return Entry(name, state, part, early)
+        if part.shape != cut.shape:
+            raise ConfigError(f"the optimizer's {state} of {name} is not cut as the parameter is: it cannot be kept")
+        return Entry(name, state, part, early, cut.whole, cut.start)
+
+    def future_entries(self, *, at_most: bool = False) -> list[Entry]:
+        """What the optimizers will keep after their first step (optimizer.py); `at_most`: gradients that pile up."""
+        piled = [self._entry(name, "gradient", p) for name, p in self._still.items() if at_most and p.requires_grad]
+        if at_most and self._growth_bytes and self._entries and len(self._peers) == 1:
+            room = torch.empty((), dtype=torch.uint8).expand(self._growth_bytes)
+            piled.append(Entry(self._entries[0].name, "growth of other state", room))
+        return [*piled, *(entry for kept in self._kept for entry in kept.future_entries(at_most=at_most))]
+
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
+        """The elements that are here; None: all."""
+        cut = self._ranges.get(name)
+        return (cut.start, cut.start + cut.shape.numel()) if cut is not None and cut.whole == shape else None
+
+    def metadata(self) -> dict[str, Any]:
+        """Everything that is not an entry; the topics are those of Engine.metadata()."""
+        return {
+            "step": self.step,
+            "signature": self.plan_digest.hex(),
+            "origin": {**self._origin, "generation": self.born, **self._ranks()},
+            "user": self._user_states(),
+            "extra": {name: module.get_extra_state() for name, module in self._named.speaking.items()},
+            "groups": [group for kept in self._kept for group in kept.groups()],
+            "scalars": {name: values for kept in self._kept for name, values in kept.scalars().items()},
+            "report": None,
+            "scaler": {},
+            "rng": rng.capture(self._device),
+            "outside": self.outside.names,
+            "flags": [flags.capture() for flags in self._flags],
+            "attributes": self._attributes.capture(),
+            "gradients": self.gradients.capture(self._kept, self._still),
+            "graded": self.gradients.present(self._parameters),
+            "grown": counts if (counts := self._group_counts()) != self._first_groups else [],
+            "config": self._named.config,
+            "early": sorted(self._early),
+            "separate": self._separate,
+        }
+
+    def _user_states(self) -> dict[str, Any]:
+        states = {name: value.state_dict() for name, value in self._others.items()}
+        return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
+
+    def _ranks(self) -> dict[str, list[int]]:
+        """For the saver, which otherwise waits for as many ranks as the job began with."""
+        return {"ranks": list(range(self._world_size))} if self.partition else {}
+
+    # ---- restore ------------------------------------------------------------------------------------
+
+    def forget(self) -> None:
+        """What is in place may be of two steps."""
+        self.step = NO_STEP
+
+    def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
+        """Become the state after `step`: parameters and settings in place, then schedulers and all others."""
+        self.forget()
+        self.overwritten = True
+        self._grow(metadata.get("grown", []), metadata["groups"])
+        with torch.no_grad():
+            for name, parameter in self._parameters.items():
+                part = local_of(parameter)
+                part.copy_(needed(tensors, name, "weight").reshape(part.shape))
+            for name, place in self._named.buffers.items():
+                self._load_buffer(name, place, tensors)
+            groups = metadata["groups"]
+            for kept in self._kept:
+                count = len(kept.optimizer.param_groups)
+                kept.load(tensors, metadata["scalars"], groups[:count])
+                groups = groups[count:]
+            self.gradients.restore(metadata.get("gradients", {}), metadata.get("graded", ""), self._parameters)
+        self._set_flags(metadata.get("flags", []))
+        self._kept_attributes = metadata.get("attributes", {})
+        self.set_attributes()
+        self.outside.names = list(metadata.get("outside", ()))
+        for name in self._named.speaking.keys() & metadata["extra"].keys():
+            self._named.speaking[name].set_extra_state(metadata["extra"][name])
+        for name, value in self._others.items():
+            if name not in metadata["user"] and isinstance(value, Implicit):
+                continue
+            if name not in metadata["user"]:
+                raise ConfigError(f"the snapshot has no state of {name}: the script did not protect it then")
+            # Loaded twice, an object would lose the parts that the script has taken from it in between.
+            if self._loaded is None or self._loaded.fingerprints.get(name) != fingerprint(value.state_dict()):
+                value.load_state_dict(metadata["user"][name])
+        origin = metadata["origin"]
+        rng.restore(metadata["rng"], self._device)
+        if origin["replica"] != self._rank:  # a rank that was not there: two must not draw the same numbers
+            rng.seed(self._device, rng.key(int(torch.randint(1 << 62, ())), self._rank))
+        if origin["world_size"] != self._world_size and not self._rank and self._loaded is None:
+            log.warning(
+                "%d ranks go on where %d were: sums of gradients may differ in their last bits",
+                self._world_size,
+                origin["world_size"],
+            )
+        self._versions = {name: parameter._version for name, parameter in self._still.items()}
+        if early := metadata.get("early"):
+            self.copy_early(early)
+        if metadata.get("separate"):
+            self.keep_separately()
+        self.step, self.born = step, origin["generation"]
+
+    def set_attributes(self) -> list[str]:
+        """Give modules the numbers that they had in the state that was loaded; the names of those that cannot be."""
+        return self._attributes.restore(self._kept_attributes)
+
+    def is_implicit(self, name: str) -> bool:
+        """Whether Holdfast has found this object by itself. Callbacks normally create such state after protect()."""
+        return isinstance(self._others.get(name), Implicit)
+
+    def unrestored(self) -> list[str]:
+        """State that was in the snapshot, and had no object in this process to be restored into."""
+        return [name for value in self._others.values() if isinstance(value, Implicit) for name in value.missing]
+
+    def _set_flags(self, kept: list[str]) -> None:
+        for flags, text in zip(self._flags, kept, strict=False):  # older checkpoints have none
+            flags.restore(text)
+
+    def _grow(self, counts: list[int], groups: list[dict[str, Any]]) -> None:
+        """Add the parameter groups that the script had added after protect(). `counts`: groups of each optimizer."""
+        for optimizer, count in zip(self._trainers.values(), counts, strict=False):
+            for group in groups[len(optimizer.param_groups) : count]:
+                settings = {key: value for key, value in group.items() if key != "names"}
+                if "param_names" in optimizer.param_groups[0]:
+                    settings["param_names"] = list(group["names"])
+                optimizer.param_groups.append({**settings, "params": [self._parameters[n] for n in group["names"]]})
+                vars(optimizer)["add_param_group"] = partial(_add_if_new, optimizer)
+            groups = groups[count:]
+        if counts:
+            self._register()
+            self._list()
+
+    def mark(self) -> None:
+        """Remember what was loaded, for changed()."""
+        own = [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in self.entries()]
+        self._loaded = _Loaded(Watch(0, own), self._fingerprints(), [flags.capture() for flags in self._flags])
+
+    def changed(self) -> list[str]:
+        """Names of the tensors and objects that differ since mark(). Flags are set back at once."""
+        if (loaded := self._loaded) is None:
+            return []
+        self._set_flags(loaded.flags)
+        others = [name for name, now in self._fingerprints().items() if now != loaded.fingerprints.get(name)]
+        return [*others, *sorted(loaded.tensors.changed())]
+
+    def unmark(self) -> None:
+        """The loop goes on."""
+        self._loaded = None
+        for optimizer in self._trainers.values():
+            vars(optimizer).pop("add_param_group", None)
+
+    def _fingerprints(self) -> dict[str, Any]:
+        buffers = [entry.tensor for entry in self.entries() if entry.state == "buffer"]
+        metadata = self.metadata()
+        parts = {**metadata["user"], "optimizer settings": metadata["groups"], "extra state": metadata["extra"]}
+        parts |= {"buffers of modules": buffers, "waiting gradients": metadata["gradients"]}
+        # A Watch sees only writes to the tensors that it holds. FSDP2 moves weights by itself, at its first forward.
+        moments = [(e.name, e.state, e.tensor.data_ptr()) for e in self._entries if e.state != "weight"]
+        parts["optimizer state"] = [repr(moments), metadata["scalars"]]
+        parts["weights"] = [parameter.data_ptr() for parameter in self._whole]
+        return {name: fingerprint(value) for name, value in parts.items()}
+
+    def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:
+        """A buffer may be None, or grow: then another one is put in its place."""
+        there, kept = place.get(), tensors.get((name, "buffer"))
+        if there is None and kept is None:
+            return
+        kept = needed(tensors, name, "buffer")
+        if name in self._ranges or (there is not None and there.shape == kept.shape):
+            assert there is not None
+            local_of(there).copy_(kept.reshape(local_of(there).shape))
+        else:
+            place.held[place.key] = kept.to(self._device if there is None else there.device, copy=True)
+
+
+def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
+    """add_param_group() of a script that starts again, and may add once more what was restored."""
+    given = [group["params"]] if isinstance(group["params"], torch.Tensor) else list(group["params"])
+    there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
+    if not all(id(one[1] if isinstance(one, tuple) else one) in there for one in given):
+        type(optimizer).add_param_group(optimizer, {**group, "params": given})
+
+
+def _check(name: str, tensor: torch.Tensor) -> None:
+    """Raise ConfigError if it is of a kind that memory does not keep."""
+    part = local_of(tensor)
+    if is_lazy(tensor) or part.is_meta:
+        raise ConfigError(f"{name} has no memory yet: give the model its sizes and weights before protect()")
+    if part.dtype not in DTYPES or part.layout != torch.strided or hasattr(part, "__tensor_flatten__"):
+        raise ConfigError(f"{name} cannot be kept: it is a {type(part).__name__} of {part.dtype}, {part.layout}")

@@ -1,0 +1,1 @@
+"""Copies a rank's state into the host's snapshot manager after each committed step."""

@@ -1,0 +1,144 @@
+"""One snapshot buffer of a rank: its mapping, and the copy of the state into it.
+
+Frozen weights come first in a buffer. While nothing writes to them (writes.py), they stay in place from one snapshot to
+the next, and the buffer is sealed with the digest that they had when they were copied.
+
+Invariant: every byte that a snapshot does not rewrite is covered by that earlier digest, so damage to it is detected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any, Final
+
+import torch
+
+from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, HalfState
+from holdfast.ckpt.memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_sum, digest_from
+from holdfast.ckpt.memory.memfd import MappedHalf
+from holdfast.ckpt.pages import populate
+from holdfast.proto.errors import SnapshotError
+from holdfast.proto.ids import NO_STEP
+
+from ..device.backend import Device
+from ..device.write_tracking import WriteTracker
+from ..state.owner import Entry
+from ..state.tensor_views import arena_entry, tensor_of
+from .replica_shards import clear_gaps
+
+SCRUB_FILLS: Final = 16
+"""Each snapshot checks one of this many slices of a buffer's frozen weights, so damage to the copy does not persist."""
+
+
+@dataclass(frozen=True, slots=True)
+class CopyJob:
+    """What is copied, and into which half."""
+
+    step: int
+    entries: list[Entry]
+    metadata: Any
+    mark: Any
+    plan: bytes
+    """mark_of() its owner."""
+    replicas: dict[int, list[Entry]]
+    """What each of its holders keeps of replicated state; empty if parity of it is not computed here."""
+    half: int = -1
+    protected: int = NO_STEP
+    sealed: int = NO_STEP
+    changed: Callable[[], Collection[str]] = tuple
+    """Names of the entries that were written to since the job was made, where an owner cannot rule that out."""
+
+
+@dataclass(frozen=True, slots=True)
+class _FrozenCopy:
+    """The frozen weights that a buffer holds."""
+
+    entries: tuple[ArenaEntry, ...]
+    version: int
+    fill: int
+    """The fill that copied them."""
+    prefix: Prefix
+    slices: tuple[int, ...]
+    """The terms of that digest: slice i has every SCRUB_FILLS-th block, from block i on."""
+    rest: bytes
+    """Their bytes after the last complete digest block, which every snapshot rewrites."""
+
+
+class SnapshotBuffer:
+    """Owns `mapped`. One thread at a time."""
+
+    def __init__(self, mapped: MappedHalf, device: Device) -> None:
+        self.mapped = mapped
+        self._device = device
+        self._views: tuple[object, list[torch.Tensor]] = None, []
+        self._frozen: _FrozenCopy | None = None
+        self._fill = -1  # the last fill that this object completed
+        device.lock(mapped.half.memory)
+
+    def close(self) -> None:
+        """Unmap the buffer. The manager keeps its content."""
+        self._views = None, []
+        self._device.unlock(self.mapped.half.memory)
+        self.mapped.close()
+
+    def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
+        """Copy the job's state: FILLING, bytes, COPIED. `midway` is a point for fault injection."""
+        half = self.mapped.half
+        if self._fill < 0:
+            populate(half.memory, 0, half.nbytes)
+        intact = half.peek()[2] == self._fill and not half.judged(self._fill, HalfState.CORRUPT)
+        count, version = tracker.look(_frozen_tensors(job.entries))
+        placed = half.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)
+        fill, frozen = half.peek()[2], self._frozen
+        same = intact and frozen is not None and (frozen.entries, frozen.version) == (placed[:count], version)
+        if frozen and not (same and self._scrub(frozen, (fill - frozen.fill) % SCRUB_FILLS)):
+            frozen = None
+        if job.replicas or (count and not frozen):
+            clear_gaps(half, placed)
+        first = count if frozen else 0
+        sources = [entry.tensor for entry in job.entries]
+        targets = self._targets(placed, [source.shape for source in sources])
+        middle = (first + len(sources)) // 2
+        self._copy(targets[first:middle], sources[first:middle], job.mark)
+        midway()
+        self._copy(targets[middle:], sources[middle:], job.mark)
+        if names := job.changed():
+            raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
+        if frozen:
+            half.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest
+        elif count:
+            frozen = self._digested(placed[:count], version, fill)
+        half.finish(frozen.prefix if frozen else NO_PREFIX)
+        self._frozen, self._fill = frozen, fill
+
+    def _copy(self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
+        filled = [index for index, source in enumerate(sources) if source.numel()]
+        self._device.copy_to_host([targets[index] for index in filled], [sources[index] for index in filled], mark)
+
+    def _digested(self, entries: tuple[ArenaEntry, ...], version: int, fill: int) -> _FrozenCopy:
+        data = self.mapped.half.data()[: entries[-1].offset + entries[-1].nbytes - HEADER_BYTES]
+        blocks = data.nbytes // DIGEST_BLOCK_BYTES
+        slices = tuple(block_sum(data, range(index, blocks, SCRUB_FILLS)) for index in range(SCRUB_FILLS))
+        prefix = Prefix(blocks, digest_from(sum(slices)))
+        return _FrozenCopy(entries, version, fill, prefix, slices, bytes(data[blocks * DIGEST_BLOCK_BYTES :]))
+
+    def _scrub(self, frozen: _FrozenCopy, index: int) -> bool:
+        """Whether one slice of the frozen weights is still what was copied."""
+        blocks = range(index, frozen.prefix.blocks, SCRUB_FILLS)
+        return block_sum(self.mapped.half.data(), blocks) == frozen.slices[index]
+
+    def _targets(self, placed: Sequence[ArenaEntry], shapes: list[torch.Size]) -> list[torch.Tensor]:
+        """Tensors over the entries. They are cached, because making them takes the GIL from training."""
+        if self._views[0] != (placed, shapes):
+            half = self.mapped.half
+            made = [tensor_of(half.view(one), one.dtype, shape) for one, shape in zip(placed, shapes, strict=True)]
+            self._views = (placed, shapes), made
+        return self._views[1]
+
+
+def _frozen_tensors(entries: Sequence[Entry]) -> list[torch.Tensor]:
+    """The leading frozen weights; none if they are too small to be worth tracking."""
+    tensors = [entry.tensor for entry in takewhile(lambda entry: entry.frozen and not entry.early, entries)]
+    return tensors if sum(tensor.nbytes for tensor in tensors) >= DIGEST_BLOCK_BYTES else []

@@ -1,0 +1,534 @@
+"""Copies a rank's state after every committed step into its host's snapshot manager, behind the next step.
+
+    commit of s ▸ begin(s): metadata and buffers at once, the rest in the copy thread ────────┐ overlaps the
+    next forward/backward ...                                                                  │ next step
+    fence(): before the barrier of s+1, wait until the copy of s is whole  ◀───────────────────┘
+    the barrier of s+1 tells every rank which halves all have; the newest step that all hold is kept
+
+Parameters and moments change only inside optimizer.step(), so a copy between two of them is consistent
+without copy-on-write. State that is replicated over n ranks is copied 1/n by each; then parity of the others' shares
+is computed from this rank's replica (replica.py), for as long as it does not change. Trouble with the manager never
+reaches training: the snapshot is skipped and counted, and the arenas are offered again to the next manager. Not here:
+which half is overwritten and when a spare buffer is used (halves.py), the copy itself (buffers.py), reading
+(recovery/memory.py). Invariants:
+
+* the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten; only
+  a host that is stopped gives up the latter, or what it holds for the saver, for its last step;
+* a half is FILLING before its first byte changes, and COPIED only after its last one is in place.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import os
+import sys
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final
+
+import torch
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.arena import HALVES, SPARES, arena_bytes
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
+from holdfast.ckpt.memory.client import HalfInfo, SmpClient
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.parity.client import PARITY_SLOT
+from holdfast.ckpt.parity.deliver import ParityWork
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import HeldParity
+from holdfast.proto.recovery.durability import Durability, Holdings
+
+from ..comm.group import Group
+from ..device.backend import Device
+from ..device.write_tracking import WriteTracker
+from ..rank.session import Session
+from ..state.owner import Entry, StateOwner, mark_of
+from ..state.tensor_views import DTYPES, arena_entry, as_cpu, whole_sizes
+from .buffer import CopyJob, SnapshotBuffer
+from .double_buffer import SaverReservation, choose, choose_half, choose_spare, former
+from .parity_client import ParityClient, held_parity
+from .replica_shards import images_of, marked, shares
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 10.0
+TRIES: Final = 3
+"""Without a snapshot manager there is nothing to wait for; after so many tries that is said and accepted."""
+PAUSES: Final = 60
+PAUSE_S: Final = 0.05
+
+
+def _await_copy(idle: threading.Event, process: int) -> None:
+    """Whatever ends the script, the copy under way becomes whole; a child that it forked has no thread to wait for."""
+    if os.getpid() == process:
+        idle.wait()
+
+
+class Snapshots:
+    """Snapshots of one rank's state. Main thread only; the copy thread is inside."""
+
+    def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: int, exact: bool) -> None:
+        """`every`: steps between snapshots; `exact`: a step that is done again gives the same bits."""
+        identity = session.identity
+        self._owner = owner
+        self._session = session
+        self._device = device
+        self._exact = exact
+        self._slot = identity.rank
+        self.every = identity.snapshot_every or every
+        self._sparse = identity.snapshot_every > 0
+        self.enabled = identity.snapshots and bool(identity.smp)
+        self.durability = Durability()
+        """What the last barrier told."""
+        self._client: SmpClient | None = None
+        self._buffers: dict[int, SnapshotBuffer] = {}  # halves and spares
+        self._tracker = WriteTracker()
+        self._spares = dict.fromkeys(SPARES, NO_STEP)  # what each spare holds; without those that got no memory
+        self._deferred = False  # whether the halves are still to be allocated
+        self.host_bytes = 0
+        """Memory of all snapshots and parity of this host: deadlines grow with it."""
+        self._steps: dict[int, int] = {0: NO_STEP, 1: NO_STEP}  # what each half holds whole
+        self._under: dict[int, int] = {0: 0, 1: 0}  # number of the partition under which that was made
+        self._former: int | None = None
+        """The half from which the job went over to this partition: kept until every rank holds a snapshot under it."""
+        self._jobs: SimpleQueue[CopyJob | None] = SimpleQueue()
+        self._gate = threading.Condition()
+        self._waiting: CopyJob | None = None
+        """The copy of the live state, while no half is free for it."""
+        self._given_up: dict[int, int] = {}
+        self._copies = 0  # jobs that the copy thread has not finished
+        self._idle = threading.Event()
+        self._idle.set()
+        atexit.register(_await_copy, self._idle, os.getpid())
+        self.redundancy = ParityClient(identity)
+        self.saver = SaverReservation(identity.saver)
+        session.on_fence(self.redundancy.interrupt)
+        self._image_bytes: int | None = None
+        self.skipped = 0
+        self._captured()  # what cannot be captured is refused now, not when the first snapshot is due
+        if self.enabled:
+            threading.Thread(target=self._copy_loop, name="holdfast-snapshot", daemon=True).start()
+
+    def steps(self) -> list[int]:
+        """What each half holds whole under the present partition, NO_STEP for nothing. Call after fence()."""
+        now = self._owner.partition
+        return [step if self._under[half] == now else NO_STEP for half, step in self._steps.items()]
+
+    def _told_steps(self) -> list[int]:
+        """As steps(), with what a stop has overwritten: the hosts that stay must keep that step to decode ours."""
+        with self._gate:
+            return [self._given_up.get(half, step) for half, step in enumerate(self.steps())]
+
+    def holdings(self) -> Holdings:
+        """What this rank brings to the barrier."""
+        placement, parity = self.redundancy.protected()
+        known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
+        one, other = self._told_steps()
+        return Holdings(one, other, placement, parity, self.saver.due(self.steps(), self.host_bytes), known)
+
+    # ---- every step ---------------------------------------------------------------------------------
+
+    def begin(self, step: int, *, must: bool = False) -> None:
+        """Start the copy of the state after `step` over a half that recovery does not need. Never waits.
+
+        Only every `every`-th step is kept, and what `must` be: the resume step, the last step. With parity that
+        lags behind both halves may be needed: then this snapshot goes to a spare buffer. If the job is stopped it also
+        goes to a half.
+        """
+        self.saver.tell(self._slot, self.steps(), self.durability)
+        if not self.enabled or (step % self.every and not must):
+            return
+        half = choose(self.steps(), step, self.durability, must=must)
+        half = 1 - half if half is not None and half == self._former else half
+        if half is None:
+            self._put_off(job := self._job(step))
+            if not self._start_spare(job):
+                self._count_skipped()
+            return
+        self._start(half, self._job(step))
+
+    def _start_spare(self, job: CopyJob) -> bool:
+        """Start a copy into a spare buffer if parity is what keeps both halves busy. Returns whether it did."""
+        spare = choose_spare(self._spares, self.durability)
+        if spare is not None:
+            self._start(spare, replace(job, replicas={}))
+        return spare is not None
+
+    def _count_skipped(self) -> None:
+        self.skipped += 1
+        self._session.lease.snapshot(max([*self.steps(), *self._spares.values()]), self.skipped)
+
+    def _put_off(self, job: CopyJob) -> None:
+        self._waiting, self._session.lease.on_hold = job, self._stopped
+
+    def _stopped(self) -> None:
+        """The last checkpoint is to be of the live state; if some rank lacks that, of the sealed step (any thread)."""
+        with self._gate:
+            job, sealed = self._waiting, self.durability.sealed
+            if job is not None and NO_STEP < sealed == max(told := self._told_steps()):
+                half = choose_half(told, sealed)
+                self._given_up[half] = told[half]
+                self._start(half, job)
+                self._waiting = None
+
+    def _leave_out(self) -> bool:
+        """Give up the copy that has no half; whether there was one."""
+        with self._gate:
+            job, self._waiting = self._waiting, None
+        if job is not None:
+            self._session.lease.owe(False)
+        return job is not None
+
+    @property
+    def settled(self) -> bool:
+        """Whether nothing is being copied, nor waits for it."""
+        with self._gate:
+            return self._waiting is None and self.whole(0)
+
+    def _job(self, step: int) -> CopyJob:
+        """What is to be copied of the state after `step`, which is the live one; what may change soon is copied now."""
+        self._session.snapshot_due = step
+        entries, meta, split = self._captured(clone=True)
+        # A step that is redone need not have the same bytes unless steps are exact: replicas are not compared then.
+        replicas = split if len(split) > 1 and self._exact else {}
+        return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas)
+
+    def _start(self, half: int, job: CopyJob) -> None:
+        """Have the copy thread fill `half`, which nobody needs."""
+        with self._gate:
+            self._record(half, NO_STEP)
+            self._under[half] = self._owner.partition
+            self._copies += 1
+            self._idle.clear()
+            self._jobs.put(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
+
+    def _record(self, index: int, step: int) -> None:
+        """Note which step a half or a spare holds."""
+        if index in HALVES:
+            self._steps[index] = step
+        elif index in self._spares:
+            self._spares[index] = step
+
+    def _discard(self, index: int) -> None:
+        """Make sure that nobody restores from this buffer."""
+        self._record(index, NO_STEP)
+        if index in self._buffers:
+            self._buffers[index].mapped.half.clear()
+
+    def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
+        """What this rank keeps of the state, and each holder's share of it. ConfigError for what it cannot keep."""
+        live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in self._owner.entries()]
+        split = shares(sorted(live, key=lambda entry: not entry.frozen), self._owner.peers())
+        entries = list(split[self._slot])
+        meta, extra = blob.encode(self._owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
+        entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
+        for entry in entries:
+            if entry.tensor.dtype not in DTYPES:
+                raise ConfigError(f"cannot capture {entry.name}: its type is {entry.tensor.dtype}")
+        return entries, marked(meta, replicated=len(split) > 1), split
+
+    def whole(self, timeout_s: float | None = None) -> bool:
+        """Whether the copy under way is whole, within that time."""
+        return self._idle.wait(timeout_s)
+
+    def fence(self) -> None:
+        """Wait until the copy under way is whole, and end what else reads the live state: it is about to change."""
+        self._leave_out()
+        self.whole()
+        self.redundancy.let_go()
+
+    # ---- the copy thread ----------------------------------------------------------------------------
+
+    def _copy_loop(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            work = None
+            try:
+                work = self._copy(job)
+            except Exception as error:  # whatever it is, training goes on: unprotected, and said so
+                self.skipped += 1
+                log.warning("snapshot skipped: %s", error)
+                self._reconnect()
+            finally:
+                if job.half in HALVES:  # a job that is stopped waits until its last step is in a half
+                    self._session.lease.owe(False)
+                with self._gate:
+                    self._copies -= 1
+                    if not self._copies:
+                        self._idle.set()
+            if work is not None:
+                self._deliver(job, work)
+            del job
+
+    def _deliver(self, job: CopyJob, work: ParityWork) -> None:
+        """Compute parity from this rank's replica. Training does not wait for it: the next update ends it."""
+        try:
+            self.redundancy.deliver(work, images_of(job.replicas, work.slots, self._device, job.mark))
+        except Exception as error:  # the protector fetches the data; a copy thread that ended would stop training
+            log.info("parity of step %d is not computed here: %s", job.step, error)
+
+    def _copy(self, job: CopyJob) -> ParityWork | None:
+        """Fill a half or a spare. Returns the parity to compute next."""
+        heard = job.half in HALVES and self.redundancy.keep(job.protected)
+        work = self.redundancy.announce(self._slot, job.step) if heard and job.replicas else None
+        for spare, step in list(self._spares.items()):
+            if NO_STEP < step <= job.sealed:
+                self._buffer(spare, 1)
+                self._discard(spare)
+        try:
+            buffer = self._buffer(job.half, arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata))
+        except SnapshotError as error:
+            if job.half in HALVES:
+                raise
+            self._give_up_spare(job.half, error)
+            return None
+        midway = partial(self._session.injector.at, "snapshot", job.step)
+        buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
+        self.connect().copied(self._slot, job.half, job.step)
+        self._record(job.half, job.step)
+        self._session.lease.snapshot(job.step, self.skipped)
+        return work
+
+    def _give_up_spare(self, spare: int, error: SnapshotError) -> None:
+        """Do without this spare, and the ones after it that are empty, until the next generation."""
+        self._discard(spare)
+        self._spares = {index: step for index, step in self._spares.items() if index < spare or step != NO_STEP}
+        self._count_skipped()
+        if not self._spares:
+            log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
+
+    def _buffer(self, index: int, nbytes: int) -> SnapshotBuffer:
+        """A half or a spare of at least this size. The manager allocates what is missing."""
+        buffer = self._buffers.get(index)
+        if buffer is None or buffer.mapped.nbytes < nbytes:
+            mapped = self.connect().arena(self._slot, index, nbytes)
+            self._unmap(index)
+            buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
+        return buffer
+
+    def _unmap(self, index: int) -> None:
+        if (buffer := self._buffers.pop(index, None)) is not None:
+            buffer.close()
+
+    # ---- the manager --------------------------------------------------------------------------------
+
+    def connect(self) -> SmpClient:
+        """The connection to this host's manager; a restarted one is offered the buffers first. Raises PeerLost."""
+        if self._client is not None and not self._client.is_lost:
+            return self._client
+        self._disconnect()
+        identity = self._session.identity
+        who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
+        client = self._client = SmpClient(
+            identity.smp, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
+        )
+        for index, buffer in list(self._buffers.items()):
+            # Also a half that holds nothing: what the manager does not have must not be written to.
+            with contextlib.suppress(SnapshotError):
+                if client.adopt(self._slot, index, buffer.mapped):
+                    continue
+            self._record(index, NO_STEP)
+            self._unmap(index)
+        return client
+
+    def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
+
+    def _reconnect(self) -> None:
+        """After an error: offer the manager, or its successor, the buffers that this rank still maps."""
+        self._disconnect()
+        try:
+            self.connect()
+        except (PeerLost, SnapshotError, ConfigError) as error:
+            log.warning("no snapshot manager: %s", error)
+
+    def reserve(self) -> None:
+        """Claim the memory of both halves. Raises ConfigError with the numbers if it is not there.
+
+        The first processes of a job only declare their size here. They allocate when the first generation has formed,
+        because the need of the whole host is known then.
+        """
+        if not self.enabled:
+            return
+        identity = self._session.identity
+        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.together)
+        if not self._deferred:
+            self._allocate()
+            return
+        with contextlib.suppress(PeerLost):  # reported when the memory is allocated
+            self.connect().expect(self._slot, self._whole()[1])
+
+    def _allocate(self) -> None:
+        nbytes = self._whole()[1]
+        try:
+            client = self.connect()
+            if self._deferred:
+                self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
+                if line := client.admit(parity=bool(self.redundancy.placement), report=True):
+                    print(f"holdfast: {line}", file=sys.stderr, flush=True)
+            # Of another plan, and smaller: it holds what this job goes on from, and grows when it is overwritten.
+            smaller = {half.half for half in client.list() if self._own(half) and half.nbytes < nbytes}
+            for half in sorted(self._steps.keys() - self._buffers.keys() - smaller):
+                self._buffer(half, nbytes)
+            self.host_bytes = client.held_bytes()
+        except SnapshotError as error:
+            raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
+        except PeerLost as error:
+            log.warning("no snapshot manager yet: %s", error)
+        if self._deferred:
+            self._session.lease.renew(Phase.RECOVERING)
+
+    def _own(self, half: HalfInfo) -> bool:
+        return half.slot == self._slot and half.whole
+
+    def finish(self, group: Group, step: int) -> None:
+        """Wait until every rank holds the state after `step` whole, with its parity if there is any. Collective.
+
+        A rank that dies after this is replaced alone and restores that state. Raises Fenced or PeerLost.
+        """
+        self._leave_out()
+        for _ in range(TRIES):
+            self._session.lease.renew(Phase.WAITING)
+            self.whole()
+            self._tell(group)
+            if self.durability.sealed == step or not self.enabled:
+                self._await_parity(group, step)
+                return
+            if step not in self.steps():
+                self.begin(step, must=True)
+        log.warning("the state after the last step %d is not in memory on every rank", step)
+
+    def _tell(self, group: Group) -> None:
+        self.heard([Holdings(*row.tolist()) for row in group.allgather(torch.tensor(self.holdings()))])
+
+    def _await_parity(self, group: Group, step: int) -> None:
+        if not self.durability.placement:
+            return
+        pause = threading.Event()
+        # Every rank must give up after the same number of rounds.
+        largest = max(int(row.item()) for row in group.allgather(torch.tensor([self.host_bytes])))
+        for _ in range(PAUSES + int(allowance_s(largest) / PAUSE_S)):
+            if self.durability.protected >= step or not self.enabled:
+                return
+            self._session.lease.renew(Phase.WAITING)
+            pause.wait(PAUSE_S)
+            self._tell(group)
+        log.warning("the state after the last step %d has no parity yet", step)
+
+    def leave(self) -> None:
+        """Training is over: of the memory only the last state is kept, for a process that comes late."""
+        if not self.enabled:
+            return
+        self.redundancy.let_go()  # the script may change the state now
+        self._jobs.put(None)
+        try:
+            with self.connect() as client:
+                last = max(self._steps.values())
+                unneeded = [half for half, step in self._steps.items() if step != last]
+                for half in unneeded + [spare for spare in SPARES if self._spares.get(spare, NO_STEP) <= last]:
+                    client.drop(self._slot, half)
+        except (PeerLost, SnapshotError) as error:
+            log.warning("no snapshot manager: %s", error)
+        for half in list(self._buffers):
+            self._unmap(half)
+        self._tracker = WriteTracker()  # releases the tracked tensors
+
+    # ---- a generation -------------------------------------------------------------------------------
+
+    def held(self) -> dict[int, dict[int, frozenset[int]]]:
+        """Partition -> slot -> steps that this host's manager holds whole, the newest partition last."""
+        if not self.enabled:
+            return {}
+        try:
+            listed = self.connect().list()
+        except (PeerLost, SnapshotError) as error:
+            log.warning("no snapshot manager: %s", error)
+            self._reconnect()
+            return {self._owner.partition: {self._slot: frozenset(self.steps()) - {NO_STEP}}}
+        held: dict[int, dict[int, frozenset[int]]] = {}
+        self._steps, self._spares = dict.fromkeys(HALVES, NO_STEP), dict.fromkeys(SPARES, NO_STEP)
+        for half in sorted(listed, key=lambda half: half.partition):
+            if half.whole and half.slot != PARITY_SLOT:
+                slots = held.setdefault(half.partition, {})
+                slots[half.slot] = slots.get(half.slot, frozenset()) | {half.step}
+                if half.slot == self._slot:
+                    self.rebuilt(half.half, half.step, half.partition)
+        return held
+
+    def held_parity(self) -> tuple[HeldParity, ...]:
+        """The parity that this host holds."""
+        if not self.enabled or not self._session.identity.protector:
+            return ()
+        try:
+            return held_parity(self.connect())
+        except (PeerLost, SnapshotError) as error:
+            log.warning("no snapshot manager: %s", error)
+            return ()
+
+    def image_bytes(self) -> int:
+        """Bytes of this rank's snapshot that parity is computed over, once the optimizer has its state; 0: none."""
+        if not self.enabled or not self._session.identity.protector:
+            return 0
+        if self._image_bytes is None:
+            self._image_bytes = self._whole(at_most=True)[0]
+        return self._image_bytes
+
+    def _whole(self, *, at_most: bool = False) -> tuple[int, int]:
+        """Sizes of image and arena of this rank's state after the first step; `at_most`: parity's size cannot grow."""
+        entries, meta, split = self._captured()
+        future = self._owner.future_entries(at_most=at_most)
+        return whole_sizes(entries, future, meta, replicated=len(split) > 1)
+
+    def rebuilt(self, half: int, step: int, partition: int) -> None:
+        """This host has made that state of this rank's from what others hold."""
+        self._record(half, step)
+        self._under[half] = partition
+
+    def relaid(self) -> None:
+        """The owner has other tensors than it had."""
+        self._image_bytes = None
+
+    def heard(self, told: Sequence[Holdings]) -> None:
+        """A barrier told what every rank holds."""
+        self.durability = Durability.of(told, self.redundancy.placement, self.durability)
+        if self.durability.sealed != NO_STEP:
+            self._former = None
+
+    def resumed(self, step: int, told: Sequence[Holdings], before: int = 0) -> None:
+        """The generation trains on from `step`: forget what is newer, and keep this step if nobody does.
+
+        `before`: number of the partition under which that state was kept. If it is another one, its snapshots stay
+        until all ranks hold a later step under the present one: no slot ever has one step twice.
+        """
+        self._prepare(step)
+        self.durability = Durability.of(told, self.redundancy.placement)
+        halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
+        self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
+        for index, held in self._steps.items():
+            if held > step:
+                self._steps[index] = NO_STEP  # of a history that is being redone
+                if self._session.identity.recovery != "exact":  # the step need not become the same again
+                    self._discard(index)
+        if self.enabled and before == self._owner.partition and step not in self.steps():
+            self.begin(step, must=not self._sparse)
+
+    def _prepare(self, step: int) -> None:
+        """Get the buffers ready for a generation that trains on from `step`. Raises ConfigError."""
+        if self._deferred:
+            self._allocate()
+            self._deferred = False
+        # Unlike a half, a spare is not overwritten soon: a step that is done again must not stay in it.
+        for spare, held in list(self._spares.items()):
+            if held > step:
+                self._unmap(spare)
+                self.connect().drop(self._slot, spare)
+                self._record(spare, NO_STEP)

@@ -1,0 +1,1 @@
+"""The interface to a rank's training state that snapshots, checkpoints and recovery use."""

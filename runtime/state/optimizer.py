@@ -1,0 +1,210 @@
+"""What an optimizer keeps, by the names of its parameters: as entries of a state, and put back.
+
+    optimizer.state[parameter]    tensors  "exp_avg" of "0.weight"   entries() ──▶  ┐
+                                  numbers                            scalars() ──▶  ├──▶ load(), also where the process
+    optimizer.param_groups        settings, with names               groups()  ──▶  ┘    has made no step yet
+
+A parameter may have several names (one memory in two places), and may be a part of one: a DTensor, or what ZeRO-1 gives
+the optimizer instead. Which elements an entry is of, the state says that owns it. Not here: when the optimizer steps.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from operator import is_
+from typing import Any
+
+import torch
+from torch import nn
+
+from ..device.backend import prefer_huge_pages
+from .dtensor import is_sharded, like, local_of
+from .owner import MODEL_STATES, Entry, Tensors
+
+MakeEntry = Callable[[str, str, torch.Tensor], Entry]
+"""From a parameter's name, the optimizer's key and its tensor."""
+
+
+class OptimizerState:
+    """Of one optimizer."""
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, trained: Mapping[str, nn.Parameter], make_entry: MakeEntry
+    ) -> None:
+        """`trained`: name -> what the optimizer updates."""
+        self.optimizer = optimizer
+        self.trained = trained
+        self._make_entry = make_entry
+        self._seen: list[Any] = []
+        self._names: dict[int, list[str]] = {}
+        for name, parameter in trained.items():
+            self._names.setdefault(id(parameter), []).append(name)
+
+    def entries(self, name: str) -> list[Entry]:
+        """The tensors that are kept of a parameter; none before the first step."""
+        kept = self.optimizer.state.get(self.trained[name], {})
+        return [
+            self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
+        ]
+
+    def _of_parameters(self) -> list[tuple[torch.Tensor, Any]]:
+        """Some optimizers also keep values under keys that are not parameters."""
+        return [(key, kept) for key, kept in self.optimizer.state.items() if isinstance(key, torch.Tensor)]
+
+    def unchanged(self) -> bool:
+        """Whether entries() are of the same tensors as when this was called last. Cheap: called at every step."""
+        before, now = self._seen, list(chain.from_iterable(kept.values() for _, kept in self._of_parameters()))
+        self._seen = now
+        return _same(now, before) or _same(
+            *([v for v in seen if isinstance(v, torch.Tensor)] for seen in (now, before))
+        )
+
+    def future_entries(self, *, at_most: bool = False) -> list[Entry]:
+        """What will be kept after the first step, with examples; none if it cannot be told.
+
+        One of torch's own is tried on a miniature of one parameter of each shape, with zero gradients. Any other class
+        may keep what it is made with, so it meets no tensors but the user's. `at_most`: it is then taken to keep two
+        tensors like each parameter, as Adam does.
+        """
+        ours = is_torchs(self.optimizer)
+        if not ours and not at_most:
+            return []
+        made: dict[tuple[torch.Size, torch.dtype], dict[str, torch.Tensor]] = {}
+        found = []
+        for name, parameter in self.trained.items():
+            if not parameter.requires_grad:
+                continue
+            part = local_of(parameter)
+            kind = (part.shape, part.dtype)
+            if kind not in made:
+                assumed = {"first": part.detach(), "second": part.detach()}
+                made[kind] = _tried(type(self.optimizer), self.optimizer.defaults, part) if ours else assumed
+            found += [self._make_entry(name, state, tensor) for state, tensor in made[kind].items()]
+        return found
+
+    def groups(self) -> list[dict[str, Any]]:
+        """Settings of the parameter groups, with the names of their parameters."""
+        return [
+            {
+                **{key: value for key, value in group.items() if _is_setting(key, value)},
+                "names": [name for p in group["params"] for name in self._names[id(p)]],
+            }
+            for group in self.optimizer.param_groups
+        ]
+
+    def stacked(self) -> str:
+        """The key of a tensor that one parameter keeps for all of its group; empty if there is none."""
+        for group in self.optimizer.param_groups:
+            kept = [(p, state) for p in group["params"] if (state := self.optimizer.state.get(p))]
+            if len(kept) == 1 < len(group["params"]):
+                shape = (len(group["params"]), *kept[0][0].shape)
+                if keys := [key for key, value in kept[0][1].items() if getattr(value, "shape", None) == shape]:
+                    return str(keys[0])
+        return ""
+
+    def scalars(self) -> dict[str, dict[str, Any]]:
+        """Name -> what is kept of it that is no tensor; only parameters that have such."""
+        found: dict[str, dict[str, Any]] = {}
+        for parameter, kept in self._of_parameters():
+            for key, value in kept.items():
+                if not isinstance(value, torch.Tensor):
+                    for name in self._names.get(id(parameter), ()):
+                        found.setdefault(name, {})[key] = value
+        return found
+
+    def load(
+        self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], groups: Sequence[Mapping[str, Any]]
+    ) -> None:
+        """Undo entries(), scalars() and groups(). Tensors are copied, in place where the optimizer has one."""
+        self.load_groups(groups)
+        self.load_moments(tensors, scalars)
+
+    def load_groups(self, groups: Sequence[Mapping[str, Any]]) -> None:
+        """Undo groups()."""
+        for group, saved in zip(self.optimizer.param_groups, groups, strict=False):
+            group.update({key: value for key, value in saved.items() if key != "names"})
+
+    def load_moments(self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], *, keep: bool = False) -> None:
+        """Undo entries() and scalars(). `keep`: the tensors are nobody else's, and are copied only where they must."""
+        keys: dict[str, list[str]] = {}
+        for name, state in tensors:
+            if state not in MODEL_STATES:
+                keys.setdefault(name, []).append(state)
+        for group in self.optimizer.param_groups:
+            step_apart = not (group.get("fused") or group.get("capturable"))
+            for parameter in group["params"]:
+                name = self._names[id(parameter)][0]
+                old = self.optimizer.state.get(parameter, {})
+                kept: dict[str, Any] = dict(scalars.get(name, {}))
+                for key in keys.get(name, ()):
+                    tensor = tensors[name, key]  # just before the copy: the lookup may pull it into the cache
+                    # torch's optimizers keep `step` on the CPU, unless a kernel reads it.
+                    device = torch.device("cpu") if key == "step" and step_apart else parameter.device
+                    fits = tensor.stride() == parameter.stride() if tensor.shape == parameter.shape else True
+                    as_it_is = keep and fits and key not in old and tensor.device == device
+                    kept[key] = tensor if as_it_is else _placed(tensor, old.get(key), parameter, device)
+                if kept:
+                    self.optimizer.state[parameter] = kept
+                else:
+                    self.optimizer.state.pop(parameter, None)
+
+
+def is_torchs(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether it is one of torch's own: what these keep follows from parameters and gradients alone."""
+    return type(optimizer).__module__.startswith("torch.optim.")
+
+
+def _is_setting(key: str, value: Any) -> bool:
+    """Types, devices and functions in a group are configuration that the restarted script passes again."""
+    return key not in ("params", "param_names") and not (
+        isinstance(value, (torch.dtype, torch.device)) or callable(value)
+    )
+
+
+def _same(these: list[Any], those: list[Any]) -> bool:
+    return len(these) == len(those) and all(map(is_, these, those))
+
+
+def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device: torch.device) -> torch.Tensor:
+    """`tensor` in place of `current`, or as the optimizer would have made it, on `device`.
+
+    What is kept for each element of a part comes as a flat range.
+    """
+    part = local_of(parameter)
+    if is_sharded(parameter) and tensor.dim() and tensor.numel() == part.numel():
+        tensor = tensor.reshape(part.shape)
+    if isinstance(current, torch.Tensor) and local_of(current).shape == tensor.shape:
+        local_of(current).copy_(tensor)
+        return current
+    # With the parameter's strides (channels_last): fused kernels pair the elements as they lie in memory.
+    model = part if part.shape == tensor.shape else tensor
+    made = torch.empty_like(model, dtype=tensor.dtype, device=device)
+    prefer_huge_pages(made)
+    made.copy_(tensor)
+    return like(made, parameter) if tensor.dim() else made
+
+
+def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part: torch.Tensor) -> dict[str, Any]:
+    """Examples, without memory of their own, of what an optimizer of this kind keeps for a parameter like `part`.
+
+    The trial runs on a miniature whose dims have distinct sizes, so each size in the result names the dim it came from.
+    It does not call the user's global step hooks.
+    """
+    small = [size if size < 2 else 2 + dim for dim, size in enumerate(part.shape)]
+    sizes = dict(zip(small, part.shape, strict=True))
+    copy = nn.Parameter(torch.zeros(small, dtype=part.dtype, device=part.device))
+    copy.grad = torch.zeros_like(copy)
+    try:
+        taken = inspect.signature(kind).parameters
+        optimizer: Any = kind([copy], **{name: value for name, value in defaults.items() if name in taken})
+        with torch.no_grad():
+            inspect.unwrap(kind.step)(optimizer)
+    except (RuntimeError, ValueError, TypeError, AttributeError):
+        return {}
+    return {
+        str(name): value.new_empty(()).expand([sizes.get(size, size) for size in value.shape])
+        for name, value in optimizer.state[copy].items()
+        if isinstance(value, torch.Tensor)
+    }

@@ -1,0 +1,139 @@
+"""Writes a rank's trace for `holdfast check`, and ends the script after the requested number of steps.
+
+Tracing only reads: it draws no random numbers and changes no state, so a traced run computes what any other run does.
+Without HOLDFAST_TRACE there is no Tracer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final, Literal, NoReturn
+
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from holdfast.proto import env
+from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
+
+from ..snapshot.writer import Snapshots
+from ..state.owner import MODEL_STATES, StateOwner
+from .values import combined, simple_digest, tensor_digest
+from .variables import script_variables
+
+BOOKKEEPING: Final = frozenset(
+    {"step", "signature", "origin", "outside", "early", "separate", "config", "by_hand", "lossy"}
+)
+"""Topics of the metadata that describe the job or its recoveries, and may change at a restart."""
+_LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}
+
+
+class Tracer:
+    """The trace of one StateOwner. Main thread only."""
+
+    def __init__(self, owner: StateOwner, request: str, snapshot_every: int, trainer: int) -> None:
+        """`request` is the value of HOLDFAST_TRACE."""
+        steps, _, folder = request.partition(":")
+        self.last_step: Final = int(steps)
+        self._owner, self._snapshot_every, self._trainer = owner, snapshot_every, trainer
+        self._rank, self._incarnation = int(os.environ.get("RANK", "0")), int(os.environ.get(env.INCARNATION, "0"))
+        self._path = Path(folder) / f"{self._rank}.{self._incarnation}.jsonl"
+        self._path.touch()  # tells a script that never commits from one that protects nothing
+        self._resuming = self._incarnation > 0
+        self._hook: RemovableHandle | None = None
+
+    @staticmethod
+    def from_environment(owner: StateOwner, snapshots: Snapshots, trainer: int = 1) -> Tracer | None:
+        """A Tracer if `holdfast check` has started this job."""
+        request = os.environ.get(env.TRACE)
+        return Tracer(owner, request, snapshots.every if snapshots.enabled else 1, trainer) if request else None
+
+    def await_forward(self) -> None:
+        """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""
+        if self._resuming:
+            self._hook = register_module_forward_pre_hook(self._on_forward)
+
+    def _on_forward(self, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            self.resumed()
+
+    def resumed(self) -> None:
+        """The loop is about to compute its first step. Of several calls the last one counts."""
+        self._remove_hook()
+        if self._resuming:
+            self._write("resume", variables=script_variables(self._owner.entries()))
+
+    def committed(self, loss: float, finish: Callable[[], None] | None = None) -> None:
+        """A step has been committed. If it is the last one to trace, `finish` is called and the process exits."""
+        self._remove_hook()
+        self._resuming = False
+        entries = self._owner.entries()
+        tensors = {
+            entry.name if entry.state in MODEL_STATES else f"{entry.state} of {entry.name}": tensor_digest(entry.tensor)
+            for entry in entries
+        }
+        state, logged = map(leaf_digests, split_metadata(self._owner.metadata()))
+        logged["loss"] = repr(float(loss))
+        self._write("commit", tensors=tensors, state=state, logged=logged, variables=script_variables(entries))
+        if finish is not None and self._owner.step >= self.last_step:
+            finish()
+            self.exit()
+
+    def exit(self) -> NoReturn:
+        """End the process without the rest of the script, which would save a barely trained model over a real one."""
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            with contextlib.suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(0)
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+        self._hook = None
+
+    def _write(self, event: Literal["commit", "resume"], **fields: Any) -> None:
+        fields |= {"rank": self._rank, "incarnation": self._incarnation, "trainer": self._trainer}
+        record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **fields)
+        with self._path.open("a", encoding="ascii") as file:
+            file.write(record.encode())
+
+
+def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """A StateOwner's metadata under names for users: what a recovery must reproduce, and what is only logged."""
+    topics = {name: value for name, value in metadata.items() if name not in BOOKKEEPING}
+    objects, logged = dict(topics.pop("user", {})), {}
+    if (report := topics.pop("report", None)) is not None:  # only a Trainer has one
+        topics["ledger"] = report["ledger"]
+        topics[MEMORY_NAME] = topics.pop("loop", {}).get("memory")
+        logged = {"metrics": report["metrics"], GENERATORS_NAME: topics.pop("rng")}  # its steps seed their own
+    else:
+        run = objects.pop("run")
+        topics |= {MEMORY_NAME: run["memory"], "data": run["data"]}
+        logged = {"trainer": objects.pop("trainer")} if "trainer" in objects else {}
+    state = {_LABELS.get(name, name): value for name, value in topics.items()}
+    return state | {f"{name}.state_dict()": value for name, value in objects.items()}, logged
+
+
+def leaf_digests(values: Mapping[str, Any]) -> dict[str, str]:
+    """Digests by path. All items of a list share one path, so that a growing log of times is one differing value."""
+    found = defaultdict[str, list[str]](list)
+    for name, value in values.items():
+        for path, digest in _leaves(name, value):
+            found[path].append(digest)
+    return {path: digests[0] if len(digests) == 1 else combined(digests) for path, digests in found.items()}
+
+
+def _leaves(path: str, value: Any) -> Iterator[tuple[str, str]]:
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _leaves(f"{path}.{key}" if isinstance(key, str) else f"{path}[*]", item)
+    elif isinstance(value, (list, tuple)):
+        for item in value:
+            yield from _leaves(f"{path}[*]", item)
+    else:
+        yield path, simple_digest(value) or combined([type(value).__qualname__])

@@ -1,0 +1,566 @@
+"""One rank's training step, from microbatches to the state after it; and validation. No recovery in here.
+
+    compute()   forward/backward ▸ gradient exchange ▸ barrier: everybody's losses, gradient norms and snapshots
+    apply()     optimizer, scheduler: the state after the step
+
+Until the optimizer runs nothing of the state has changed, so an error before it costs only the step. The barrier tells
+every rank that every rank has final gradients. Not here: snapshots, and what comes before and after a step (worker.py).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import torch
+
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import Pace, UnitCost
+from holdfast.proto.plan import AT_FIRST, Partition, Plan, Stage, stages_of
+from holdfast.proto.recovery.durability import Holdings
+
+from ..comm.group import Group
+from ..comm.shares import SocketShares
+from ..data.microbatch import parameters_of
+from ..device import rng
+from ..device.backend import choose_device, numerics_identity
+from ..layers.state import check_layers, kind_of
+from ..layers.tied_weights import Tie, agree
+from ..model.split import SplitModel
+from ..parallel.grad_norm import squared_norms, take_turns
+from ..parallel.grad_reducer import GradientReducer
+from ..parallel.metrics import gather_metrics
+from ..parallel.step_barrier import Brought, DataRead, Gathered, add, check_data, entered, exact
+from ..pipeline.executor import LOSS, Executor, Numerics, Outcome
+from ..pipeline.schedule import make_schedule
+from ..pipeline.shadow_layers import Shadows
+from ..pipeline.tied_gradients import TiedGradients
+from ..rank.config import Identity
+from ..rank.fault_injection import Injector
+from ..rank.heartbeat import Lease
+from ..state.owner import Entry, Tensors
+from ..state.untracked import Outside
+from .config import TrainerConfig
+from .layer_builder import LayerBuilder, origin_of
+from .layout import Layout
+from .loop_memory import LoopMemory
+from .loss_scaler import LossScaler
+from .lr_overrides import Adjustments
+from .prefetch import Feed
+from .recovery.inexact import Boosts, Lossy
+from .recovery.roll_forward import Gradients, PendingStep, RollForward
+from .resume_checks import check_position, check_settings, settings
+from .rollback import Undo
+from .validation import Validation
+
+log = logging.getLogger(__name__)
+_UPDATE = 0x09DA7E
+
+
+@dataclass(frozen=True, slots=True)
+class StepReport:
+    """Result of a committed step, equal on all ranks."""
+
+    step: int
+    loss: float
+    tokens: int
+    grad_norm: float
+    lr: float
+    skipped: bool
+    snapshot_step: int
+    ledger: int = 0
+    """Tells the data of all steps so far, each once and in their order."""
+    metrics: dict[str, float] = field(default_factory=dict)
+
+
+class Engine:
+    """Model, data, plan and executor of one rank: a StateOwner. Lives as long as the process; see attach()."""
+
+    def __init__(self, config: TrainerConfig, identity: Identity, lease: Lease, injector: Injector) -> None:
+        self.config = config = config.with_zero(identity.zero, identity.recovery)
+        self.rank = identity.rank
+        self.step = 0
+        self.born = 0  # generation that committed the state in memory
+        self.begun = False  # whether this process has, or had, the job's state and not only what the script made
+        self.report: StepReport | None = None
+        self._identity = identity
+        self._lease = lease
+        self.injector = injector
+        self.layers = check_layers(config.layers) if config.layers is not None else []
+        layout = (
+            Layout.of(config, self.layers, identity.world_size, identity.recovery) if config.model is None else None
+        )
+        # Before the device is touched: processes that load data are forked here.
+        self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
+        self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
+        self.device = choose_device(config.device, identity.local_rank)
+        self.model: SplitModel | None = None
+        self.layout = layout or self._split_model()
+        self.division = AT_FIRST
+        self.plan = self.layout.training()
+        self._home = self.plan.digest()
+        self.scaler = LossScaler(config.loss_scale)
+        self.roll_forward = RollForward()
+        self.adjustments = Adjustments()
+        self.loop = LoopMemory(self.rank)
+        self.numerics = Numerics(config.seed, config.autocast, config.checkpoint_activations)
+        self.compute_identity = numerics_identity(config.autocast, self.device.device)
+        self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
+        self._group: Group | None = None
+        self._movable = False  # the optimizer was seen to keep its state by parameter
+        self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank brings to the barrier
+        self._trained_ties: tuple[Tie, ...] = ()
+        self._tied = TiedGradients()
+        # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
+        self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
+        self._builder = LayerBuilder(config, self.layers, self.model, self.device.device)
+        self._host(filled=not (identity.incarnation or identity.resume))
+        self._lay_out()
+
+    # ---- building -----------------------------------------------------------------------------------
+
+    def _split_model(self) -> Layout:
+        identity = self._identity
+        with self.feed.sample() as sample:
+            self.model = model = SplitModel(self.config, self.device.device, sample)
+        self.layers = [*model.layers]
+        layout = Layout.of(self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs)
+        if layout.swap:
+            model.check_swap()
+        return layout
+
+    def _host(self, *, filled: bool) -> None:
+        """Build this rank's layers and their optimizer. Unless `filled`, load() is to give the weights their values."""
+        config, identity = self.config, self._identity
+        first = not identity.incarnation and self.division is AT_FIRST
+        self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
+        self.ties, self._filled = self._builder.ties, filled
+        self.outside = Outside(self.state.modules if self.model is None else {"the model": self.model.module})
+        if config.zero:
+            self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0)
+        self.adjustments.watch(self.state)
+        boosts = Boosts(self.state.optimizer, self.state.by_unit, config.neighbours, lambda: self.step)
+        self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
+
+    def _lay_out(self) -> None:
+        """All that follows from the plan for what is hosted here."""
+        self.plan_digest = bytes.fromhex(self.plan.digest())
+        self.feed.follow(self.plan, self.rank)
+        self.feed.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
+        self._worked = self.state.keys(self.plan.worked(self.rank))
+        self.shadows = Shadows(self.plan, self.rank, self.state)
+        self._reducer = self._make_reducer({})
+        # Stages that were cut anew differ in length, and a schedule that does not know it makes them wait.
+        costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.units
+        self._executor = self._make_executor(self.plan, costs)
+        if self._validation is not None:
+            self._validation.prepare(self.layout, self.division, self.feed.source.names, self._make_executor)
+        self._origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
+        if self.partition:
+            self._origin["ranks"] = [rank for rank in range(self.plan.world_size) if self.plan.worked(rank)]
+
+    def follow(self, division: Partition, step: int = 0, warn: Callable[[Collection[int]], None] | None = None) -> bool:
+        """Be a rank of that partition from now on. Whether anything has changed.
+
+        Only layers that come are built. If any come or go there is no state until load() of `step`: but for that of
+        step 0, which is the same wherever it is made. `warn` is told the new units before that.
+        """
+        # A replacement has skipped the initialisation, which it needs after all if the job starts from step 0.
+        initialise = not step and not self._filled and not self.begun
+        if division.number == self.division.number and not initialise:
+            return False
+        before, self.division, self.plan = self.plan, division, self.layout.training(division)
+        mine, same = self.plan.hosted(self.rank), self.plan.hosted(self.rank) == before.hosted(self.rank)
+        if (
+            initialise
+            or not same
+            or (self.config.zero and any(self.plan.workers(u) != before.workers(u) for u in mine))
+        ):
+            if self.step or step:
+                self.forget()
+            if warn is not None:
+                warn(mine)
+            self._reducer.abort()
+            self._builder.let_go(self.state, mine, rebuild=initialise)
+            self._host(filled=not step)
+            self._proven.update(mine if self.partition else ())
+        self._lay_out()
+        return True
+
+    def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
+        return GradientReducer(
+            self.plan,
+            self.rank,
+            self.state.by_unit,
+            apart=apart,
+            exact=self.config.exact,
+            accumulate=self.config.accumulate,
+        )
+
+    def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
+        if self.rank >= plan.world_size:  # the job has grown by this rank, which has no layers until follow()
+            plan = replace(plan, world_size=self.rank + 1)
+        return Executor(
+            plan=plan,
+            schedule=make_schedule(plan, unit_costs=costs).ranks[self.rank],
+            rank=self.rank,
+            modules=self.state.modules,
+            loss=self.config.loss,
+            numerics=self.numerics,
+            device=self.device.device,
+            lease=self._lease,
+            injector=self.injector,
+            proven=self._proven,
+            resting=self._builder.resting,
+            metrics=self.config.metrics,
+            model=self.model,
+        )
+
+    def _take_parts(self, whole: Collection[str]) -> None:
+        """With ZeRO-1 only this rank's parts of large gradients come, but for those that are needed `whole`."""
+        shards, state = self.state.shards, self.state
+        if shards is None:
+            return
+        keys = [key for key in self._worked if key[0] not in self.shadows.units and f"{key[0]}.{key[1]}" not in whole]
+        shards.take_parts(keys)
+        units = self.plan.worked(self.rank)
+        apart = {unit: {i for i, key in enumerate(state.keys([unit])) if key in shards.apart} for unit in units}
+        self._reducer = self._make_reducer(apart)
+
+    def signature(self) -> str:
+        """What ranks must agree on besides numerics: the script's plan, and what counts of its configuration."""
+        config, identity = self.config, self._identity
+        parts = [self._home[:16], config.seed, config.microbatch_size, config.clip_norm, config.exact]
+        parts += [config.validate_every, config.snapshot_every, config.zero]
+        parts += [f"accumulate={config.accumulate}"] if config.accumulate > 1 else []
+        parts += [self.model.digest] if self.model is not None else []
+        # Only jobs that may recover inexactly depend on how.
+        parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []
+        return ":".join(map(str, parts))
+
+    def peers(self) -> tuple[int, ...]:
+        """Ranks whose state is the same as this one's (data-parallel replicas), itself included.
+
+        If they do not replicate, each rank's snapshot holds all of its state, and a replica is no source for another.
+        """
+        if not self.replicates() or self.rank >= self.plan.world_size:
+            return (self.rank,)
+        mine = self.plan.hosted(self.rank)
+        return tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)
+
+    def replicates(self) -> bool:
+        """Whether ranks with the same layers have the same state.
+
+        Buffers and the user's objects see only their own replica's microbatches; with ZeRO-1 each has other moments.
+        """
+        own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero)
+        return not own and not any(map(self.state.buffers, self.state.modules))
+
+    # ---- a generation -------------------------------------------------------------------------------
+
+    def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
+        """Train over `group` from now on, once all ranks agree on where they are (raises ConfigError if not).
+
+        Parameters' names are exchanged too: ties are found by them; and what each rank holds of the state.
+        `left`: Adjustments.parting() of ranks that have left. Returns what is not exact from here on, and the holdings
+        of all.
+        """
+        self._group, self._tied = group, TiedGradients()
+        self._executor.attach(group)
+        if self._validation is not None:
+            self._validation.attach(group)
+        self._lease.renew(Phase.USER)
+        data = self.feed.tell(self.step)
+        names = [f"{unit}.{name}" for unit, name in self._worked]
+        layers: dict[str, Any] = {"names": names, "gate": self.gate()}
+        layers |= {"outside": self.outside.names, "by_hand": self.adjustments.tell(self.step)}
+        layers |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
+        self._lease.renew(Phase.WAITING)
+        rows = group.allgather_bytes(json.dumps(layers).encode())
+        own = {
+            rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps([data, holdings]).encode()).items()
+        }
+        self._lease.renew(Phase.RECOVERING)
+        first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage say the same
+        told = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
+        everybody = list(told.values())
+        self._trained_ties = agree([row["ties"] for row in everybody], [row["names"] for row in everybody])
+        tied = {name for tie in self._trained_ties for name in tie.names}
+        self._take_parts(whole=tied)
+        self._counted = self._norms_here()
+        check_position({rank: row["gate"] for rank, row in told.items()})
+        check_settings({rank: row["groups"] for rank, row in told.items()}, self._trained_ties)
+        other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
+        by_hand, groups = ([one for row in everybody for one in row[key]] for key in ("by_hand", "groups"))
+        by_hand += [one for text in left for one in json.loads(text)]
+        forgotten = ", ".join(sorted({name for row in everybody for name in row["outside"]}))
+        notes = (
+            other,
+            self.adjustments.agree(self.step, by_hand, groups),
+            forgotten and f"no snapshot keeps {forgotten}",
+        )
+        if other := "; ".join(filter(None, notes)):
+            self.lossy.began(self.step + 1)
+        return other, [Holdings(*held) for _, held in own.values()]
+
+    def _norms_here(self) -> set[tuple[int, str]]:
+        """Parameters whose norm this rank brings to the barrier: its ZeRO-1 parts, and its turn of the others."""
+        later = {place for tie in self._trained_ties for place in tie.places[1:]}  # a tie counts in its first place
+        parts = self.state.shards.apart if self.state.shards is not None else frozenset()
+        workers = {unit: self.plan.workers(unit) for unit in self.plan.worked(self.rank)}
+        whole = [key for key in self._worked if key not in later and key not in parts]
+        measurers = take_turns([(workers[key[0]], self.state.parameters[key].numel()) for key in whole])
+        return {*parts, *(key for key, rank in zip(whole, measurers, strict=True) if rank == self.rank)}
+
+    # ---- a step -------------------------------------------------------------------------------------
+
+    def compute(self, ready: Callable[[], Holdings]) -> tuple[Gathered, Gradients]:
+        """What all ranks bring to the next step, and its final gradients here. Raises Fenced or PeerLost: the state is
+        then what it was.
+
+        `ready` is called before the barrier, after which the state may change: what this rank holds of it.
+        """
+        group, step = self.group, self.step + 1
+        self._lease.renew(Phase.USER)  # reading data is the user's code
+        self.feed.begin(step, group)
+        before = Undo(self.state, self.device.device)
+        self.adjustments.begin(step)
+        gradients: Gradients | None = None
+        self._reducer.begin(SocketShares(group))
+        self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
+        try:
+            outcome = self._executor.run(step, self.feed.source, self._reducer, loss_scale=self.scaler.scale)
+            gradients = self._exchange(group, step)
+            return self._gather(group, step, outcome, gradients, ready()), gradients
+        except (Fenced, PeerLost):
+            self._reducer.abort()
+            # With ZeRO-1 the update needs the other holders, who may have made it.
+            if gradients is not None and self.state.shards is None:
+                self.roll_forward.pending = PendingStep(step, gradients, Undo(self.state, self.device.device))
+            before.restore()
+            self.adjustments.take_back()
+            raise
+
+    def _exchange(self, group: Group, step: int) -> Gradients:
+        self._lease.renew(Phase.EXCHANGE)
+        self.injector.at("exchange", step)
+        self._lease.renew(Phase.WAITING)
+        totals = self._reducer.finish()
+        gradients: Gradients = dict.fromkeys(self.state.parameters)
+        flat = [gradient for unit in sorted(totals) for gradient in totals[unit]]
+        gradients.update(zip(self._worked, flat, strict=True))
+        self._tied.finish(gradients)
+        self.shadows.hand_on(group, gradients)
+        return gradients
+
+    def _gather(self, group: Group, step: int, outcome: Outcome, gradients: Gradients, holdings: Holdings) -> Gathered:
+        """The step's barrier: everybody's losses, digests of data, gradient norms and newest whole snapshot."""
+        self._lease.renew(Phase.EXCHANGE)
+        losses, digests = outcome.losses, self.feed.source.digests(step)
+        # A shadow's norm is its worker's, but perhaps not to the bit: strides decide in which order it is added.
+        measured = [key for key in self._worked if self.lossy.allowed or key in self._counted]
+        present = [(key, g) for key in measured if (g := gradients[key]) is not None]
+        squares = squared_norms([(g, self.state.parameters[key].numel()) for key, g in present])
+        self.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
+        rate = self.state.learning_rate
+        mine = Brought(
+            (holdings,),
+            self.rank,
+            rate,
+            math.inf if math.isnan(rate) else self.rank,
+            DataRead.of(digests, self.plan, self.rank, every_hop=self.feed.every_hop),
+            exact(float(value) for value, _ in losses.values()),
+            exact(float(count) for _, count in losses.values()),
+            exact(map(float, (outcome.tokens[microbatch] for microbatch in losses))),
+            exact(part for (key, _), own in zip(present, squares, strict=True) if key in self._counted for part in own),
+        )
+        self._lease.renew(Phase.WAITING)
+        metrics = gather_metrics(group, outcome.metrics) if self.config.metrics is not None else {}
+        told = Brought.of(group.reduce(mine.vector(), add))
+        if not told.data.same:
+            row = torch.full((self.plan.microbatches,), math.nan, dtype=torch.float64)
+            for microbatch, read in digests.items():
+                row[microbatch] = read
+            check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
+        return replace(Gathered.of(told), metrics=metrics)
+
+    def apply(self, gathered: Gathered, gradients: Gradients) -> None:
+        """Become the state after the next step. Only this process can fail in it, until ranks send each other parts."""
+        config, lease, step = self.config, self._lease, self.step + 1
+        lease.renew(Phase.OPTIMIZER)
+        if self.model is not None:
+            self.model.weights.release()
+        # Where nothing counts (all labels masked) there is nothing to learn, and nothing wrong either.
+        scale = mean = 1.0 / (gathered.count * self.scaler.scale) if gathered.count else 0.0
+        norm = gathered.norm * scale if gathered.count else 0.0
+        finite = math.isfinite(norm)
+        skipped = not gathered.count or (not finite and (config.skip_nonfinite or config.loss_scale is not None))
+        if not skipped:
+            if config.clip_norm is not None and norm > config.clip_norm:
+                scale *= config.clip_norm / (norm + 1e-6)
+            if present := [gradient for gradient in gradients.values() if gradient is not None]:
+                torch._foreach_mul_(present, scale)
+            self.injector.at("optimizer", step)
+            if (shards := self.state.shards) is not None:
+                self.forget()  # weights of two steps, until the other holders' parts are here
+            with rng.seeded(self.device.device, rng.key(config.seed, _UPDATE, step)):
+                self.state.apply_gradients(gradients)
+            self.injector.at("applied", step)
+            if self._identity.elastic and not self._movable:
+                self.state.check_movable()
+                self._movable = True
+            if shards is not None:
+                lease.renew(Phase.WAITING)
+                shards.gather(self.group, lambda: self.injector.at("gather", step))
+                lease.renew(Phase.OPTIMIZER)
+        if gathered.count:
+            self.scaler.update(finite)
+        self.adjustments.applied(step)
+        self.step, self.born = step, self.group.generation
+        ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
+        told = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
+        self.report = StepReport(step, *told, ledger, gathered.metrics)
+        self.roll_forward.applied(step, gathered)
+        self.lossy.applied(mean, scale)
+
+    def apply_pending(self, gathered: Gathered, born: int) -> None:
+        """Commit the pending step with what its barrier told the others: the bits of a commit that was not cut off."""
+        pending = self.roll_forward.pending
+        assert pending is not None, "the coordinator knows what this rank has ready"
+        pending.after.restore()
+        self.adjustments.begin(pending.step)
+        self.apply(gathered, pending.gradients)
+        self.born = born
+
+    # ---- validation and the end ---------------------------------------------------------------------
+
+    def validate_if_due(self) -> tuple[int, float] | None:
+        """Step and loss, if a validation of the current step is due and not done. Collective. Changes no state."""
+        every, validation = self.config.validate_every, self._validation
+        if not every or validation is None or self.step == 0 or self.step % every:
+            return None
+        if validation.newest is not None and validation.newest[0] == self.step:
+            return None
+        return validation.run(self.group, self.step)
+
+    def validated(self, step: int) -> tuple[float | None, dict[str, float]]:
+        """Validation loss and metrics of `step`, if a validation was due there."""
+        validation = self._validation
+        if validation is None or validation.newest is None or validation.newest[0] != step:
+            return None, {}
+        return validation.newest[1], validation.metrics
+
+    def leave(self) -> None:
+        """Training is over: nothing is read any more."""
+        self._reducer.abort()
+        for user in (self.feed, self._validation):
+            if user is not None:
+                user.source.close()
+
+    @property
+    def group(self) -> Group:
+        """Of the generation that stands."""
+        assert self._group is not None, "no generation stands"
+        return self._group
+
+    def kinds(self) -> dict[int, str]:
+        """Hosted units and their kinds: those of one kind have tensors of the same names, shapes and types."""
+        return {unit: kind_of(module) for unit, module in self.state.modules.items()}
+
+    def forget(self) -> None:
+        """The state in this process' memory is not to be trained from: it is about to be, or may be, of two steps."""
+        self.step = NO_STEP
+
+    def gate(self) -> dict[str, Any]:
+        """What all ranks must agree on before a generation trains; None: this rank does not know."""
+        schedule = getattr(self.state.scheduler, "last_epoch", None)
+        return {"step": self.step, "loss scale": self.scaler.scale, "position of the schedule": schedule}
+
+    # ---- the owner of a state (owner.py) --------------------------------------------------------------
+
+    @property
+    def partition(self) -> int:
+        """Number of the partition that stands."""
+        return self.division.number
+
+    def costs(self) -> dict[int, UnitCost]:
+        """What the units that are worked on here take."""
+        nbytes = dict.fromkeys(self.plan.worked(self.rank), 0)
+        for entry in self.entries():
+            unit = int(entry.name.partition(".")[0])
+            nbytes[unit] = nbytes.get(unit, 0) + entry.tensor.nbytes
+        return {unit: UnitCost(self._executor.seconds.get(unit, 0.0), size) for unit, size in nbytes.items()}
+
+    def pace(self, generation: int, step_s: float) -> Pace:
+        """Of the last step, which took `step_s` seconds."""
+        return Pace(generation, dict(self._executor.latest), self._executor.busy_s / step_s)
+
+    def stages(self) -> tuple[Stage, ...]:
+        """Those of the script's own plan, if a coordinator may make others of them."""
+        return stages_of(self.layout.of_groups()) if self.lossy.mode == "exact" else ()
+
+    def keepers(self, before: Partition) -> tuple[int, ...]:
+        """Ranks that kept any of the layers that are here, when the job was divided so."""
+        if before.number == self.partition:
+            return self.peers()
+        plan, mine = self.layout.training(before), {*self.plan.hosted(self.rank)}
+        return tuple(rank for rank in range(plan.world_size) if not mine.isdisjoint(plan.hosted(rank)))
+
+    def entries(self) -> list[Entry]:
+        """Every tensor of the state, in a fixed order."""
+        return self.state.entries()
+
+    def future_entries(self, *, at_most: bool = False) -> list[Entry]:
+        """What the optimizer will add in its first step."""
+        return self.state.future_entries(at_most=at_most)
+
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
+        """The elements that are kept here; None: all."""
+        return self.state.region(name, state)
+
+    def metadata(self) -> dict[str, Any]:
+        """Everything to capture that is not a tensor of the model or the optimizer.
+
+        With the generation that made it: what two of them computed for one step need not be the same bits.
+        """
+        due = self._origin["validates"] and self.step > 0 and self.step % self.config.validate_every == 0
+        return {
+            "step": self.step,
+            "signature": self.signature(),
+            "origin": {**self._origin, "generation": self.born, "validation_due": due},
+            **self.state.metadata(),
+            "report": asdict(self.report) if self.report is not None else None,
+            "scaler": self.scaler.state_dict(),
+            **self.feed.metadata(self.step),
+            "rng": rng.capture(self.device.device),
+            "outside": self.outside.names,
+            "by_hand": self.adjustments.newest,
+            **self.lossy.metadata(),
+            **self.loop.metadata(self.step),
+            **(self.model.description if self.model is not None else {}),
+        }
+
+    def load(self, step: int, tensors: Tensors, metadata: Any, *, moments: bool = True) -> None:
+        """Become the state after `step`. `moments` False: the caller loads them, before the next update."""
+        self.forget()
+        if self.model is not None:
+            self.model.weights.restored(step)
+        self.state.load(tensors, metadata, moments=moments)
+        self.adjustments.captured()
+        self.adjustments.newest = metadata.get("by_hand", NO_STEP)
+        self.scaler.load_state_dict(metadata["scaler"])
+        self.feed.load(step, metadata)
+        rng.restore(metadata["rng"], self.device.device)
+        self.outside.names = sorted({*self.outside.names, *metadata.get("outside", ())})
+        self.roll_forward.forget()
+        self.lossy.load(metadata)
+        self.loop.load(step, metadata)
+        # A survivor may be moved forward to a step that it never finished, and must still report it.
+        self.report = StepReport(**metadata["report"]) if metadata["report"] is not None else None
+        self.step, self.born, self.begun = step, metadata["origin"]["generation"], True

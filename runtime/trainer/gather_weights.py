@@ -1,0 +1,135 @@
+"""Collects a model's weights on the lowest rank, for `trainer.state_dict()` and `trainer.save_pretrained()`.
+
+This is not a collective. The lowest rank asks, and a thread on the first replica of each stage answers. So a script
+may call it on every rank or on rank 0 only, and a replacement that never reaches the call cannot make others wait.
+Invariant: weights do not change while they are sent, since the next update needs the asking rank at its barrier.
+Buffers do change in the next forward, so they are copied at each commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+from typing import Final
+
+import torch
+
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.ids import NO_STEP
+
+from ..background import in_background
+from ..comm.group import Group
+from ..comm.tags import WEIGHTS
+from ..model.split import Collected, SplitModel
+from ..recovery.memory import Memory
+from ..recovery.peer import receive_parcel, send_parcel
+from .engine import Engine
+from .weight_sync import tensors_of
+
+LINGER_S: Final = 60.0
+"""How long a rank whose script broke out of the loop waits at exit for the lowest rank to ask for its weights."""
+
+
+class WeightGatherer:
+    """One rank's part. Main thread only; the answering thread is inside."""
+
+    def __init__(self, engine: Engine, model: SplitModel) -> None:
+        self._engine, self._model = engine, model
+        self._changed = threading.Condition()
+        self._group: Group | None = None
+        self._published = NO_STEP, Collected()
+        self._serving: Future[None] | None = None
+        self._sending = threading.Lock()
+        self.asks = engine.rank == 0
+        """Whether this rank is the one that collects."""
+        self._names: dict[int, list[str]] = {}
+        """Rank -> the tensors that come from it."""
+
+    def attach(self, group: Group) -> None:
+        """A generation begins, and this rank has its state."""
+        plan, source = self._engine.plan, dict[str, int]()
+        for unit, layer in enumerate(self._model.layers):
+            for name in layer.state_dict(keep_vars=True):
+                source.setdefault(name, plan.workers(unit)[0])
+        self._names = {rank: [name for name in source if source[name] == rank] for rank in sorted({*source.values()})}
+        with self._changed:
+            self._group, self._serving, self.asks = group, None, group.rank == group.ranks[0]
+            self.publish()
+        if not self.asks and group.rank in self._names:
+            self._serving = in_background(partial(self._serve, group), "holdfast-weights")
+
+    def publish(self) -> None:
+        """The engine has the state after another step."""
+        state, names = self._engine.state, {*self._names.get(self._engine.rank, ())}
+        found = Collected(extra={name.partition(".")[2]: copy.deepcopy(one) for name, one in state.extra().items()})
+        for entry in state.entries() if names and not self.asks else ():
+            if entry.state in ("weight", "buffer") and (name := entry.name.partition(".")[2]) in names:
+                found.tensors[name] = entry.tensor.clone() if entry.early else entry.tensor
+        with self._changed:
+            self._published = self._engine.step, found
+            self._changed.notify_all()
+
+    def _serve(self, group: Group) -> None:
+        asker, request = group.ranks[0], torch.zeros(1, dtype=torch.int64)
+        with contextlib.suppress(Fenced, PeerLost):
+            while True:
+                group.wait(group.irecv(request, asker, WEIGHTS[0]), forever=True)
+                if int(request) == NO_STEP:
+                    return
+                with self._changed:
+                    self._changed.wait_for(lambda: self._group is not group or self._published[0] == int(request))
+                    current, found = self._group is group, self._published[1]
+                if not current:
+                    return
+                with self._sending:
+                    send_parcel(group, asker, found.extra, [(name, "weight", t) for name, t in found.tensors.items()])
+
+    def collect(self) -> Collected:
+        """What the other ranks have after the current step. Lowest rank only. Raises Fenced or PeerLost."""
+        group, found = self._group, Collected()
+        assert group is not None
+        own = self._published[1].extra
+        for rank in self._ask(group, self._engine.step):
+            parcel = receive_parcel(group, rank)
+            found.tensors |= {name: tensor for (name, _), tensor in parcel.tensors.items()}
+            found.extra |= {path: state for path, state in parcel.metadata.items() if path not in own}
+        return found
+
+    def _ask(self, group: Group, step: int) -> Iterator[int]:
+        for rank in self._names.keys() - {group.rank}:
+            group.wait(group.isend(torch.tensor([step]), rank, WEIGHTS[0]))
+            yield rank
+
+    def recall(self, memory: Memory) -> Collected:
+        """The same when the other ranks have left, from the snapshots on this host, as far as those have it."""
+        places: dict[str, str] = {}
+        for unit, layer in enumerate(self._model.layers):
+            for name in tensors_of(layer) if unit not in self._engine.state.modules else ():
+                places.setdefault(name, f"{unit}.{name}")
+        like = {name: tensor for layer in self._model.layers for name, tensor in tensors_of(layer).items()}
+        wished = {places[name]: torch.empty(like[name].shape, dtype=like[name].dtype) for name in places}
+        lost = {*memory.fill(self._engine.step, wished)}
+        return Collected({name: wished[place] for name, place in places.items() if place not in lost})
+
+    def detach(self, collected: Collected | None) -> None:
+        """Training is over. With `collected` the script's model becomes complete, on the CPU."""
+        with self._changed:
+            self._group, self._published = None, (NO_STEP, Collected())
+            self._changed.notify_all()
+        if collected is not None:
+            self._model.finish(collected)
+
+    def linger(self) -> None:
+        """The script ends without having finished its loop. It may have left it in order to save the model."""
+        if self._group is not None and self.asks:
+            with contextlib.suppress(Fenced, PeerLost):
+                list(self._ask(self._group, NO_STEP))
+        elif self._group is not None and self._serving is not None:
+            with contextlib.suppress(TimeoutError):
+                self._serving.result(LINGER_S)
+            with self._sending:
+                pass

@@ -1,0 +1,89 @@
+"""Builds the layers that a plan gives one rank, and the state over them; again when the plan changes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from holdfast.proto.plan import Plan
+
+from ..layers.state import LayerSpec, ModelState, build_unit, resting
+from ..layers.tied_weights import Tie, equalise, find_ties, living, refuse_parts, reunite, separate
+from ..model.split import SplitModel
+from .config import TrainerConfig
+
+
+class LayerBuilder:
+    """For one rank. `layers` are those of `model`, if there is one."""
+
+    def __init__(
+        self, config: TrainerConfig, layers: Sequence[LayerSpec], model: SplitModel | None, device: torch.device
+    ) -> None:
+        self._config, self._layers, self._model, self._device = config, layers, model, device
+        self._kept: dict[int, nn.Module] = {}
+        self.ties: tuple[Tie, ...] = ()
+        self.resting: list[nn.Module] = []
+        """Modules that stay in evaluation mode."""
+
+    def build(self, hosted: Sequence[int], *, filled: bool, first: bool) -> ModelState:
+        """The state of these layers. Raises ConfigError.
+
+        Args:
+            filled: False skips the initialisation of weights, which a restore is about to overwrite.
+            first: No process of this rank has built layers yet, so layer functions are checked for hidden ties.
+        """
+        config, layers, device, kept = self._config, self._layers, self._device, self._kept
+        if self._model is not None:
+            self._model.host(hosted, filled=filled)
+        makes = any(not isinstance(layers[unit], nn.Module) for unit in hosted)
+        before = {id(parameter) for parameter in living(nn.Parameter)} if makes and first else None
+        modules = {u: build_unit(kept.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
+        if before is not None:
+            refuse_parts(layers, modules, before, config.seed)
+        self.ties, self._kept = find_ties(layers, modules), {}
+        separate(layers, modules)
+        self.resting = resting(layers, modules) if self._model is None else []
+        # ZeRO-1 cuts each layer for its own holders: there every place keeps its memory.
+        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
+        if self._model is not None:
+            self._model.bind(modules)
+        return ModelState(modules, config.optimizer, config.scheduler, config.state, same)
+
+    def let_go(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
+        """Make room on the device for other layers. What functions made for `staying` is reused, unless `rebuild`."""
+        tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
+        if state.optimizer is not None:
+            state.optimizer.state.clear()
+        reunite(self.ties, state.modules)
+        for unit in state.modules.keys() - staying if self._model is None else ():
+            state.modules[unit].to("cpu")  # it may be the script's, also if a function gave it, and come back
+        made = {unit for unit in staying if not isinstance(self._layers[unit], nn.Module)} - tied
+        self._kept = {unit: module for unit, module in state.modules.items() if unit in made and not rebuild}
+
+
+def origin_of(
+    config: TrainerConfig, plan: Plan, rank: int, state: ModelState, ties: Sequence[Tie], compute: str
+) -> dict[str, Any]:
+    """What a checkpoint records of a rank once per plan: who had what, and what data order and numerics depend on."""
+    worked, optimizer = plan.worked(rank), state.optimizer
+    return {
+        "world_size": plan.world_size,
+        "ranks": [],
+        "units": plan.units,
+        "hosted": list(worked),
+        "replica": plan.workers(worked[0]).index(rank) if worked else 0,
+        "replicas": len(plan.workers(0)),
+        "ties": [[tie.names[0], name] for tie in ties for name in tie.names[1:]],
+        "optimizer": f"{type(optimizer).__module__}.{type(optimizer).__qualname__}" if optimizer else "",
+        "seed": config.seed,
+        "shuffle": config.shuffle,
+        "microbatch_size": config.microbatch_size,
+        "microbatches": config.step_microbatches,
+        "exact": config.exact,
+        "compute": compute,
+        "validates": config.validation is not None and config.validate_every > 0,
+        **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
+    }

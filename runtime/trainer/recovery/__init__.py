@@ -1,0 +1,1 @@
+"""Recovery that is specific to the Trainer: restoring stages, migrating layers and inexact recovery."""

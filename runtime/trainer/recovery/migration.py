@@ -1,0 +1,363 @@
+"""Layers move from rank to rank when the job is divided anew: weights at the switch, moments behind the next step.
+
+    the switch      who has the resume step live? ▸ givers list their pieces ▸ takers ask by name and range ▸ weights
+    the next step   forward and backward, while two threads send and receive the optimizer's state
+    its barrier     finish(): all has come, with the right digests, and is in place before the update
+
+Non-blocking migration, as in ElasWave (arXiv 2510.00606). Layers that stay are not copied. What no live rank has
+comes from snapshots. The coordinator has made sure that those hold everything, so a failure at any point of a move is
+simply the next generation (docs/adr/0016-layers-move-behind-a-step.md). Invariants:
+
+* a giver's tensors do not change until they are sent: no rank passes the barrier before finish();
+* a rank whose moments did not all come has no state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack
+from dataclasses import astuple, replace
+from typing import Any, Final
+
+import torch
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.digest import DIGEST_BYTES, digest_of
+from holdfast.ckpt.pieces import Piece
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import Fetched, Form
+from holdfast.proto.plan import Plan
+
+from ...background import in_background
+from ...comm.group import Group, Work
+from ...comm.tags import MOVES
+from ...rank.heartbeat import Lease
+from ...recovery.assemble import Keeper, Pieces, Region, old_of
+from ...recovery.memory import Memory, Snapshot
+from ...recovery.peer import receive_json, send_json
+from ...recovery.remap import compose, trained, wanted
+from ...state.owner import MODEL_STATES, Entry
+from ...state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of
+from ..engine import Engine
+
+Key = tuple[str, str]
+_THREAD: Final = "holdfast-migration"
+CHUNK_BYTES: Final = 2 << 20
+"""Activations go over the same connections, and wait for at most one chunk."""
+_LISTING, _REQUEST, _DATA, _DIGEST = range(4)
+_INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def givers(
+    before: Plan, after: Plan, rank: int, unit: int, live: Collection[int], *, alike: bool, zero: bool
+) -> list[int]:
+    """The ranks of `before` whose state of `unit` goes to `rank`; of what several have, the first one's counts.
+
+    `live`: they have it in their memory. `alike`: replicas have the same state; else each has buffers of its own, which
+    follow its place among them. `zero`: each has a part of the moments.
+    """
+    old, new = before.workers(unit), after.workers(unit)
+    usable = [other for other in old if other in live] if alike else []
+    among = usable or old
+    first = rank if rank in among and (usable or len(old) != len(new)) else among[new.index(rank) % len(among)]
+    return [first] if first in live and not zero else [first, *(other for other in old if other != first)]
+
+
+class Live(Keeper):
+    """This rank's own state, as it was before it followed another partition."""
+
+    def __init__(self, engine: Engine) -> None:
+        encoded, extra = blob.encode(engine.metadata(), is_tensor=lambda value: isinstance(value, torch.Tensor))
+        tied = {name for tie in engine.ties for name in tie.names}
+        # The script's modules may share memory with layers that come, which are given their initial values first.
+        entries = [
+            replace(entry, tensor=entry.tensor.clone())
+            if entry.early or (entry.state == "weight" and entry.name in tied)
+            else entry
+            for entry in engine.entries()
+        ]
+        entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
+        pieces = [Piece(*astuple(arena_entry(entry))[:6]) for entry in entries]
+        super().__init__(engine.rank, pieces, encoded)
+        self.alike = engine.replicates()
+        self._tensors = {piece: entry.tensor for piece, entry in zip(pieces, entries, strict=True)}
+        self._checksums: dict[Piece, int] = {}
+
+    def set_aside(self, staying: Collection[int]) -> None:
+        """The engine is about to make layers and an optimizer. What leaves waits on the host, out of their way."""
+        for piece, tensor in self._tensors.items():
+            if piece.state != "extra" and _unit(piece.name) not in staying:
+                self._tensors[piece] = tensor.cpu()
+            elif piece.state == "weight":
+                self._checksums[piece] = _checksum(tensor)
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the weights are what they were: the script's function that makes an optimizer may write to them."""
+        return all(_checksum(self._tensors[piece]) == before for piece, before in self._checksums.items())
+
+    def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
+        """See Keeper."""
+        tensor = self._tensors[piece]
+        return tensor if part == piece else tensor.reshape(-1)[part.start - piece.start : part.stop - piece.start]
+
+    def listing(self, units: Collection[int]) -> list[Any]:
+        """What a taker of these units can ask for, and the metadata."""
+        return [[astuple(p) for p in self.pieces if p.state == "extra" or _unit(p.name) in units], self._encoded]
+
+    def keep(self, pieces: Collection[Piece]) -> None:
+        """Let go of the memory of all others."""
+        self._tensors = {piece: self._tensors[piece] for piece in pieces}
+
+
+class _Remote(Keeper):
+    """Another rank's live state: what is asked of it arrives here."""
+
+    def __init__(self, slot: int, listing: Sequence[Any]) -> None:
+        super().__init__(slot, [_piece(row) for row in listing[0]], listing[1])
+        self.asked: dict[Piece, tuple[Piece, torch.Tensor]] = {}
+        """Its piece -> the part that is wanted, and memory for that."""
+
+    def ask(self, piece: Piece, part: Piece) -> None:
+        """Have room for it."""
+        self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype])
+
+    def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
+        """See Keeper."""
+        return self.asked[piece][1]
+
+
+class _Shipment:
+    """Tensors to and from other ranks, each rank's with a digest. Receives are posted at once."""
+
+    def __init__(self, group: Group, incoming: Mapping[int, Sequence[torch.Tensor]]) -> None:
+        self._group = group
+        self.outgoing: dict[int, list[torch.Tensor]] = {}
+        self._incoming: dict[int, tuple[list[torch.Tensor], torch.Tensor, list[Work]]] = {}
+        for giver, tensors in incoming.items():
+            chunks, digest = _chunks(tensors), torch.empty(DIGEST_BYTES, dtype=torch.uint8)
+            works = [group.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
+            self._incoming[giver] = chunks, digest, [*works, group.irecv(digest, giver, MOVES[_DIGEST])]
+
+    def send(self) -> None:
+        """Raises Fenced or PeerLost."""
+        group = self._group
+        while self.outgoing:
+            taker, tensors = self.outgoing.popitem()
+            digests = []
+            for chunk in (chunk for tensor in tensors for chunk in _chunks([tensor.cpu().contiguous()])):
+                work = group.isend(chunk, taker, MOVES[_DATA])
+                digests.append(digest_of(bytes_of(chunk).data))
+                group.wait(work)
+            group.wait(group.isend(_joined(digests), taker, MOVES[_DIGEST]))
+
+    def receive(self) -> None:
+        """Wait for what comes. Raises Fenced, or PeerLost, also for a wrong digest."""
+        group = self._group
+        for giver, (chunks, digest, works) in self._incoming.items():
+            digests = []
+            for chunk, work in zip(chunks, works, strict=False):
+                group.wait(work)
+                digests.append(digest_of(bytes_of(chunk).data))
+            group.wait(works[-1])
+            if not digest.equal(_joined(digests)):
+                raise PeerLost(f"the layers that came from rank {giver} are not what it sent", rank=group.rank)
+
+
+class Migration:
+    """One rank's part in one change of the partition. Main thread only; the threads for the moments are inside."""
+
+    def __init__(self, engine: Engine, memory: Memory, group: Group, formed: Form, lease: Lease) -> None:
+        self._engine, self._memory, self._group, self._formed, self._lease = engine, memory, group, formed, lease
+        self.takes = formed.sources[engine.rank].rung in ("snapshot", "parity")
+        """Whether this rank's state comes by it."""
+        self._opened = ExitStack()
+        self._snapshots: list[Snapshot] = []
+        self._pieces = Pieces(())
+        self._regions: dict[Key, Region] = {}
+        self._metadata: Any = None
+        self._moments = _Shipment(group, {})
+        self._under_way: tuple[Future[None], Future[dict[Key, torch.Tensor]]] | None = None
+        """The moments: that they are sent, and those that have come."""
+
+    # ---- the switch -----------------------------------------------------------------------------------
+
+    def switch(self, own: Live | None) -> list[Fetched]:
+        """Give and take all but the moments; what is taken from where. `own`: this rank's state of the resume step.
+
+        Collective. Raises Fenced, PeerLost or SnapshotError.
+        """
+        group, rank = self._group, self._engine.rank
+        own = own if own is not None and own.is_intact else None
+        self._lease.renew(Phase.WAITING)
+        sources, takers, live = self._routes(own)
+        listings = [send_json(group, own.listing(units), to, MOVES[_LISTING]) for to, units in takers.items() if own]
+        slots = {slot for unit in sources for slot in sources[unit]}
+        others = [_Remote(slot, receive_json(group, slot, MOVES[_LISTING])) for slot in sorted(slots & live - {rank})]
+        rung, self._snapshots = self._memory.open(self._formed, slots - live, self._opened)
+        self._lease.renew(Phase.RECOVERING)
+        keepers: list[Keeper] = [*others, *self._snapshots, *([own] if own is not None and rank in slots else [])]
+        parts = self._choose(keepers, sources) if self.takes else []
+        for keeper, piece, part in parts:
+            if isinstance(keeper, _Remote):
+                keeper.ask(piece, part)
+        weights, self._moments = (_Shipment(group, _coming(others, late=late)) for late in (False, True))
+        asked = {one.slot: [(astuple(p), astuple(part)) for p, (part, _) in one.asked.items()] for one in others}
+        requests = [send_json(group, rows, giver, MOVES[_REQUEST]) for giver, rows in asked.items()]
+        self._lease.renew(Phase.WAITING)
+        if own is not None:
+            self._serve(own, takers, weights)
+            own.keep([piece for keeper, piece, _ in parts if keeper is own])
+        weights.send()
+        weights.receive()
+        for work in (work for works in (*listings, *requests) for work in works):
+            group.wait(work)
+        self._lease.renew(Phase.RECOVERING)
+        if self.takes:
+            self._load(keepers)
+        for other in others:
+            other.asked = {piece: one for piece, one in other.asked.items() if _is_late(piece.state)}
+        return _fetched(parts, {Live: "live", _Remote: "peer", Snapshot: rung})
+
+    def _routes(self, own: Live | None) -> tuple[dict[int, list[int]], dict[int, list[int]], set[int]]:
+        """Unit -> who gives it to this rank; rank -> the units that it takes from this one; who has live state."""
+        engine, group = self._engine, self._group
+        row = torch.tensor([own is not None, own is None or own.alike, self.takes])
+        told = dict(zip(group.ranks, (row.tolist() for row in group.allgather(row)), strict=True))
+        live = {rank for rank, (has, _, _) in told.items() if has}
+        before, after = engine.layout.training(self._formed.kept), engine.plan
+        how = {"alike": all(alike for _, alike, _ in told.values()), "zero": bool(engine.config.zero)}
+        mine = after.hosted(engine.rank) if self.takes else ()
+        sources = {unit: givers(before, after, engine.rank, unit, live, **how) for unit in mine}
+        takers: dict[int, list[int]] = {}
+        for unit in before.hosted(engine.rank) if own is not None else ():
+            for rank in after.workers(unit):
+                if (
+                    rank != engine.rank
+                    and told[rank][2]
+                    and engine.rank in givers(before, after, rank, unit, live, **how)
+                ):
+                    takers.setdefault(rank, []).append(unit)
+        return sources, takers, live
+
+    def _choose(self, keepers: Sequence[Keeper], sources: Mapping[int, list[int]]) -> list[tuple[Keeper, Piece, Piece]]:
+        """Where each element of this rank's new state comes from."""
+        engine = self._engine
+        self._pieces = pieces = Pieces(keepers)
+        own, old = engine.metadata(), old_of(keepers, "the job's memory")
+        if dropped := {name for name in old.group_of() if _unit(name) in sources} - {*trained(own, old)}:
+            raise ConfigError(
+                f"{min(dropped)} was trained until layers moved, and the optimizer's function now leaves it out: it "
+                "must treat a parameter alike whichever others it is given"
+            )
+        for key in wanted(engine.entries(), own, old):
+            pieces.prefer(*key, sources[_unit(key[0])])
+            self._regions[key] = engine.region(*key, pieces.shape(*key))
+        extra = [(keeper, piece, piece) for keeper in keepers for piece in keeper.pieces if piece.state == "extra"]
+        return [*extra, *(part for key, region in self._regions.items() for part in pieces.parts(*key, region))]
+
+    def _serve(self, own: Live, takers: Iterable[int], weights: _Shipment) -> None:
+        """Hear what each taker wants."""
+        for taker in takers:
+            rows = receive_json(self._group, taker, MOVES[_REQUEST])
+            asked = [(_piece(piece), _piece(part)) for piece, part in rows]
+            for shipment, late in ((weights, False), (self._moments, True)):
+                shipment.outgoing[taker] = [own.elements(*one) for one in asked if _is_late(one[0].state) is late]
+
+    def _load(self, keepers: Sequence[Keeper]) -> None:
+        engine, pieces = self._engine, self._pieces
+        self._metadata = compose(engine, old_of(keepers, "the job's memory"), pieces.copy)
+        tensors = {key: pieces.read(*key, region) for key, region in self._regions.items() if not _is_late(key[1])}
+        engine.load(self._formed.resume_step, tensors, self._metadata, moments=False)
+
+    # ---- behind the next step -------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Have the moments move. Call it when all ranks have switched: it takes the network that those need."""
+        self._engine.injector.at("move", self._formed.resume_step)
+        self._under_way = in_background(self._moments.send, _THREAD), in_background(self._receive, _THREAD)
+
+    def _receive(self) -> dict[Key, torch.Tensor]:
+        self._moments.receive()
+        try:
+            found = {key: self._owned(key, region) for key, region in self._regions.items() if _is_late(key[1])}
+            for snapshot in self._snapshots:
+                snapshot.confirm()
+        except SnapshotError as error:
+            raise PeerLost(f"layers could not move: {error}") from None
+        return found
+
+    def _owned(self, key: Key, region: Region) -> torch.Tensor:
+        """In memory that the optimizer can keep: an update may depend on where a tensor begins."""
+        tensor = self._pieces.read(*key, region)
+        match self._pieces.parts(*key, region):
+            case [(Snapshot(), _, _)]:
+                return tensor.clone()
+            case [(Live(), piece, part)] if part != piece:
+                return tensor.clone()
+        return tensor
+
+    def finish(self) -> None:
+        """Wait until all is sent and received, and put it in place. Raises Fenced or PeerLost."""
+        assert self._under_way is not None
+        sent, received = self._under_way
+        sent.result()
+        self._put_in_place(received.result())
+
+    def end(self) -> None:
+        """Its group is closed: this rank has its state if all has come, whatever became of what it sent; else none."""
+        if self._under_way is not None:
+            sent, received = self._under_way
+            sent.exception()  # until nothing reads this rank's tensors any more
+            if received.exception() is None:
+                return self._put_in_place(received.result())
+        self._opened.close()
+        if self.takes:
+            self._engine.forget()
+            self._engine.roll_forward.forget()
+
+    def _put_in_place(self, moments: Mapping[Key, torch.Tensor]) -> None:
+        if self.takes:
+            self._engine.state.load_moments(moments, self._metadata, keep=True)
+        self._opened.close()
+
+
+def _checksum(tensor: torch.Tensor) -> int:
+    """Of its bits, computed where it lies."""
+    kind = _INTEGERS[tensor.element_size()]
+    return int(tensor.view(kind).sum(dtype=kind).cpu())
+
+
+def _is_late(state: str) -> bool:
+    """Whether it is not needed before the update."""
+    return state not in (*MODEL_STATES, "extra")
+
+
+def _coming(others: Iterable[_Remote], *, late: bool) -> dict[int, list[torch.Tensor]]:
+    return {one.slot: [t for part, t in one.asked.values() if _is_late(part.state) is late] for one in others}
+
+
+def _chunks(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    flat = [torch.from_numpy(bytes_of(tensor)) for tensor in tensors if tensor.numel()]
+    return [chunk for tensor in flat for chunk in tensor.split(CHUNK_BYTES)]
+
+
+def _joined(digests: Iterable[bytes]) -> torch.Tensor:
+    return torch.tensor(list(digest_of(b"".join(digests))), dtype=torch.uint8)
+
+
+def _fetched(parts: Iterable[tuple[Keeper, Piece, Piece]], rungs: Mapping[type, str]) -> list[Fetched]:
+    sizes = [(rungs[type(keeper)], part.nbytes) for keeper, _, part in parts if part.state != "extra"]
+    counts = Counter(rung for rung, _ in sizes)
+    return [Fetched(rung, sum(n for of, n in sizes if of == rung), count) for rung, count in counts.items()]
+
+
+def _piece(row: Sequence[Any]) -> Piece:
+    return Piece(row[0], row[1], row[2], tuple(row[3]), row[4], row[5])
+
+
+def _unit(name: str) -> int:
+    return int(name.partition(".")[0])

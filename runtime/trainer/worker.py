@@ -1,0 +1,300 @@
+"""One rank's trainer, put together: engine, snapshots, checkpoints and recovery; and its way from step to step.
+
+    train_step()   compute ▸ copy of the state before is whole ▸ barrier ▸ apply ▸ told ▸ copy of the new state begins,
+                                                                                          and overlaps the next step
+    survive()      a fence, or a lost peer ──▶ Session.rejoin: report() ▸ enter() ──▶ the same attempt again
+
+The barrier tells which snapshot everybody holds whole: only then may the half of an older one be overwritten. A step
+counts when every rank's snapshot of it is whole, which the next step's barrier tells. Not here: what a step computes
+(engine.py), how generations are formed (recovery/rejoin.py), the script's loop (trainer.py).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
+from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.recovery.durability import Holdings
+
+from ..comm.group import Group
+from ..model.split import Collected
+from ..rank.session import Session
+from ..recovery.disk import Checkpoints
+from ..recovery.memory import Memory
+from ..snapshot.writer import Snapshots
+from ..trace.writer import Tracer
+from .config import TrainerConfig
+from .engine import Engine
+from .gather_weights import WeightGatherer
+from .initial_weights import share_initial_weights
+from .recovery.migration import Live, Migration
+from .recovery.restore import restore_state
+from .step_timing import PaceWindow
+from .weight_sync import recall, spread, start_alike
+
+
+class Worker:
+    """See the module's docstring. Main thread only."""
+
+    def __init__(self, config: TrainerConfig, session: Session) -> None:
+        """Raises ConfigError for what cannot be trained, captured or resumed."""
+        identity = session.identity
+        self.session = session
+        self.until = 0
+        """The last step that the script wants."""
+        self.engine = engine = Engine(config, identity, session.lease, session.injector)
+        self.checkpoints = Checkpoints(engine, session)
+        self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
+        self.snapshots.reserve()
+        self.memory = Memory(engine, self.snapshots, session)
+        self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
+        self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
+        self._divisions: tuple[Partition, ...] = (AT_FIRST,)
+        self._migration: Migration | None = None
+        """Until the moments of layers that have moved are in place."""
+        self._pace = PaceWindow()
+        self._first = True
+        """Whether the next step is the first of its generation."""
+        self._began = 0
+        """The first step of this generation."""
+
+    @property
+    def step(self) -> int:
+        """The step after which the state is; NO_STEP if it is of none."""
+        return self.engine.step
+
+    # ---- a step -------------------------------------------------------------------------------------
+
+    def advance(self, number: int) -> None:
+        """Come to the state after `number` from wherever the generation resumed. Raises Fenced or PeerLost.
+
+        Every rank does the same collectives on the way, whether it is told of a step for the first time or
+        redoes it: so the validation that was due at the resume step comes first.
+        """
+        self._validate()
+        while self.step < number:
+            self.train_step()
+            self._validate()
+
+    def train_step(self) -> None:
+        """Compute and commit the next step. Raises Fenced or PeerLost; the state is then what it was, or forgotten."""
+        engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
+        started = time.monotonic()
+        session.check()
+        gathered, gradients = engine.compute(self._ready)
+        seconds = time.monotonic() - started
+        lease.owe(True)
+        engine.apply(gathered, gradients)
+        step, first, before = engine.step, self._first, snapshots.durability
+        snapshots.heard(gathered.holdings)
+        durability, self._first = snapshots.durability, False
+        self._began = step if first else self._began
+        lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
+        tell = first or durability.protected_under() != before.protected_under()
+        tell = tell or before.sealed < self._began <= durability.sealed  # what is planned may begin now
+        session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
+        if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
+            session.pace(pace)
+        lease.renew(Phase.USER)
+        for kept in (engine.feed, engine.loop):
+            kept.forget(durability.reached() if snapshots.enabled else step - 2)
+        if self.gatherer is not None:
+            self.gatherer.publish()
+        engine.outside.look()
+        try:
+            engine.feed.begin(step + 1, engine.group)
+        finally:  # this step was told: it is kept, whatever becomes of the next one's data
+            snapshots.begin(step)
+        if snapshots.settled:
+            lease.owe(False)
+        if self.tracer is not None:
+            self.tracer.committed(gathered.loss)
+
+    def _ready(self) -> Holdings:
+        """The optimizer may change the state: it is all here, and the copy of it is whole."""
+        self.settle()
+        self.session.lease.renew(Phase.SNAPSHOT)  # the manager's own deadlines bound it
+        self.snapshots.fence()
+        self.session.injector.at("commit", self.step + 1)
+        return self.snapshots.holdings()
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether settle() has something to wait for."""
+        return self._migration is not None
+
+    def settle(self) -> None:
+        """Wait until all of the layers that move has left and come. Raises Fenced or PeerLost."""
+        if self._migration is not None:
+            self.session.lease.renew(Phase.WAITING)
+            self._migration.finish()
+            self._migration = None
+
+    def _validate(self) -> None:
+        validated = self.engine.validate_if_due() if not self.session.solo else None
+        if validated is not None and self.engine.rank == 0:
+            self.snapshots.saver.validated(*validated)
+
+    # ---- generations --------------------------------------------------------------------------------
+
+    def survive(self, attempt: Callable[[], None]) -> list[str]:
+        """Run `attempt` to its end, through as many generations as it takes; a line for people for each."""
+        recovered: list[str] = []
+        while True:
+            try:
+                attempt()
+                return recovered
+            except (Fenced, PeerLost) as error:
+                started, session = time.monotonic(), self.session
+                before = "between two steps" if self.step == NO_STEP else f"at {self.step}"
+                # Its traceback holds the broken step's tensors, just when a copy of the state may be needed.
+                session.rejoin(self, error.with_traceback(None))
+                inexact = f"; NOT exact: {session.announced}" if session.announced else ""
+                recovered.append(
+                    f"generation {session.generation}: {session.reason}; resumed from step {self.step} (was {before}) "
+                    f"after {(time.monotonic() - started) * 1e3:.0f} ms{inexact}"
+                )
+
+    def report(self) -> Join:
+        """What this rank tells when it joins a generation, once the copy under way is whole."""
+        engine, snapshots, lossy = self.engine, self.snapshots, self.engine.lossy
+        snapshots.fence()
+        if (migration := self._migration) is not None:
+            self._migration = None
+            migration.end()
+        held = snapshots.held()
+        under = max(held, default=0)
+        return Join(
+            rank=engine.rank,
+            live_step=self.live_step,
+            peers=engine.peers(),
+            held=held.pop(under, {}),
+            disk=frozenset(self.checkpoints.steps()),
+            ready_step=engine.roll_forward.ready_step,
+            told_step=engine.roll_forward.told_step,
+            units=engine.kinds() if lossy.allowed else {},
+            plan=engine.signature(),
+            compute=engine.compute_identity,
+            until=self.until,
+            image_bytes=snapshots.image_bytes(),
+            parity=snapshots.held_parity(),
+            recovery=lossy.mode,
+            inexact_since=lossy.since,
+            trainer=self.session.trainer,
+            partitions=self._divisions,
+            held_under=under,
+            before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
+            stages=engine.stages() if engine.rank == 0 else (),
+            costs=engine.costs() if lossy.mode == "exact" else {},
+            replicates=engine.replicates(),
+            by_hand=engine.adjustments.parting(),
+        )
+
+    @property
+    def live_step(self) -> int:
+        """Step of the state in this process' memory. A replacement's initial state counts only if it must be
+        what the first process had, and what the job starts from."""
+        lost = self.session.identity.incarnation > 0 and not self.engine.deterministic_start
+        return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self.step
+
+    def enter(self, formed: Form, group: Group | None) -> Restored:
+        """Restore the state that the generation goes on from, and train over `group`; None: this rank is alone."""
+        engine, session, snapshots = self.engine, self.session, self.snapshots
+        snapshots.redundancy.placement = formed.placement
+        self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
+        moved = self._follow(formed, group)
+        restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease, moved)
+        session.lease.joined(formed.generation, formed.resume_step)
+        session.lease.describe(self.until, engine.plan.worked(engine.rank))
+        if group is None:
+            return replace(restored, inexact_since=engine.lossy.since)
+        ahead, told = engine.attach(group, snapshots.holdings(), formed.by_hand)
+        if self._migration is not None:
+            self._migration.start()
+        if engine.step == 0:
+            if engine.model is None:
+                start_alike(engine, group)
+            else:
+                share_initial_weights(engine.model, engine.state.modules, group)
+            engine.shadows.start(group)
+        if self.gatherer is not None:
+            self.gatherer.attach(group)
+        engine.begun = self._first = True
+        self._pace = PaceWindow()
+        session.lease.owe(True)  # others may have told of this step
+        snapshots.resumed(engine.step, told, formed.kept.number)
+        if snapshots.settled:
+            session.lease.owe(False)
+        session.announced = "; ".join(filter(None, (formed.inexact, ahead)))
+        note = "; ".join(filter(None, (restored.note, ahead)))
+        return replace(restored, note=note, inexact_since=engine.lossy.since)
+
+    def _follow(self, formed: Form, group: Group | None) -> list[Fetched] | None:
+        """Take up the generation's partition. What this rank's state came from, if layers have moved here."""
+        engine, step = self.engine, formed.resume_step
+        moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
+        own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
+        if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
+            self.snapshots.relaid()
+        if group is None or not moves:
+            return None
+        self._migration = Migration(engine, self.memory, group, formed, self.session.lease)
+        moved = self._migration.switch(own)
+        return moved if self._migration.takes else None
+
+    # ---- the end ------------------------------------------------------------------------------------
+
+    def finish(self) -> list[str]:
+        """Wait until every rank holds the last state whole, so that none can lose what another reported; then leave."""
+        engine, session, gatherer = self.engine, self.session, self.gatherer
+        collected: Collected | None = None
+
+        def attempt() -> None:
+            nonlocal collected
+            self.advance(self.until)  # a rank that died now may have taken everybody back a step
+            self.settle()
+            session.lease.renew(Phase.WAITING)
+            if gatherer is not None:
+                collected = self._collect(gatherer)
+            elif session.solo:
+                recall(engine, self.memory)
+            elif session.managed:
+                spread(engine, engine.group)
+            if session.managed and not session.solo:
+                self.snapshots.finish(engine.group, self.step)
+
+        recovered = self.survive(attempt)
+        session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)
+        engine.leave()
+        self.snapshots.leave()
+        if gatherer is not None:
+            gatherer.detach(collected)
+        return recovered
+
+    def collect(self) -> Collected | None:
+        """What the other ranks have of the model after the current step; None on all ranks but the lowest."""
+        gatherer, step = self.gatherer, self.step
+        collected: Collected | None = None
+        assert gatherer is not None
+
+        def attempt() -> None:
+            nonlocal collected
+            self.advance(step)
+            self.session.lease.renew(Phase.WAITING)
+            collected = self._collect(gatherer)
+
+        if gatherer.asks:
+            self.survive(attempt)
+            self.session.lease.renew(Phase.USER)
+        return collected
+
+    def _collect(self, gatherer: WeightGatherer) -> Collected | None:
+        if not gatherer.asks:
+            return None
+        return gatherer.recall(self.memory) if self.session.solo else gatherer.collect()
