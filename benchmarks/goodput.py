@@ -28,7 +28,7 @@ from environments import draw
 from soak import HOLDFAST, chaos
 from table import Report, add_markdown, markdown
 
-from holdfast.launcher import goodput
+from holdfast.launcher import goodput_model as goodput
 
 HOUR_S, STEP_S, RANKS, GOAL = 3600.0, 1.0, 4, 0.05
 HEALTHY_S, CALIBRATION_FAULTS = 30.0, 6

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
-from holdfast.launcher.eventlog import records_folder
+from holdfast.launcher.event_log import records_folder
 from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.report import write_report
 from holdfast.launcher.observe.steps import STEP

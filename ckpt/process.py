@@ -2,7 +2,8 @@
 
     parser() ──▶ begin(): the job's token ──▶ work of its own ──▶ tell(): a line of JSON to the agent ──▶ exit code
 
-The agent's side is launcher/agent/child.py: it holds their standard input, which ends when the agent does. Exit 2: bad
+The agent's side is launcher/agent/services/process.py: it holds their standard input, which ends when the agent
+does. Exit 2: bad
 arguments; 3: another process has the socket. Needs neither torch nor numpy.
 """
 

@@ -25,7 +25,7 @@ from rich.live import Live
 from rich.text import Text
 from safetensors import deserialize
 
-from holdfast.launcher.eventlog import claim
+from holdfast.launcher.event_log import claim
 from holdfast.launcher.observe.model import RunModel
 from holdfast.launcher.observe.records import RunRecords
 from holdfast.launcher.observe.report import write_report

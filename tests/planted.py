@@ -35,7 +35,7 @@ PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher")
 # "blind": chosen by somebody who had not seen the tests. Those find holes; the others keep them closed.
 BUGS: Final = """
 detection: who waits for a slow peer is taken for hung
-    launcher/agent/detector.py ─▶ unit/test_detector.py
+    launcher/agent/ranks/failure_detector.py ─▶ unit/test_detector.py
     silence_ns = sample.silence_ns ─▶ silence_ns = sample.idle_ns
 resume decision: half of a replicated snapshot counts as all of it
     proto/recovery/decide.py ─▶ unit/test_decide.py
@@ -86,13 +86,13 @@ election: a coordinator begins before those who ask for it have promised to foll
     launcher/coordinator/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
     [one for one in asking if one.promised == self.term] ─▶ asking
 takeover: of each coordinator only the first word is learnt
-    launcher/agent/protocol.py ─▶ unit/test_agent_protocol.py
+    launcher/agent/control/protocol.py ─▶ unit/test_agent_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
 rank: a coordinator that is new does not hear of the join that the last one heard
     runtime/rank/protocol.py ─▶ sim/test_hosts.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 agent: what it promises is forgotten at once
-    launcher/agent/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
+    launcher/agent/control/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
     self.promised = max(self.promised, term) ─▶ pass
 coordinator: a rank that comes from an old generation is taken for a member of this one
     launcher/coordinator/membership.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
@@ -125,10 +125,10 @@ data order: every epoch has the order of the first
     runtime/data/sampler.py ─▶ unit/test_data.py
     if epoch != self._epoch: ─▶ if self._epoch < 0:
 end of programs: after an exception exit handlers are not run
-    launcher/agent/program.py ─▶ unit/test_program.py
+    launcher/agent/forkserver/run_script.py ─▶ unit/test_program.py
     code = _finish(loaded) or code ─▶ code = code or _finish(loaded)
 stopping: ranks are ended although some still copy their last step
-    launcher/agent/detector.py ─▶ unit/test_ending.py
+    launcher/agent/ranks/failure_detector.py ─▶ unit/test_ending.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
 transport: a message of an older generation is taken
     runtime/comm/endpoint.py ─▶ unit/test_transport.py
@@ -158,13 +158,13 @@ growth: a new rank of a script draws the numbers of the rank whose state it take
     runtime/protect/state.py ─▶ unit/test_script_state.py
     if origin["replica"] != self._rank: ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
-    launcher/agent/services.py ─▶ multiprocess/test_exit_codes.py
+    launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
     if not self._saved and trained > max(step, 0): ─▶ if False:
 full disk: room is made only for a checkpoint beyond those that are kept
     ckpt/saver/room.py ─▶ unit/test_saver_room.py
     keep_last=keep_last - 1 ─▶ keep_last=keep_last
 blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
-    launcher/agent/watcher.py ─▶ unit/test_watcher.py
+    launcher/agent/ranks/watcher.py ─▶ unit/test_watcher.py
     marks.stopped_at_ns = -1 ─▶ pass
 blind, resume decision: what one host reports of a slot replaces what parity and other hosts have of it
     proto/recovery/decide.py ─▶ unit/test_decide.py
@@ -182,7 +182,7 @@ blind, checkpoint retention: checkpoints of steps without a validation are rated
     ckpt/saver/service.py ─▶ unit/test_saver.py
     if not composed.validates: ─▶ if not composed.validation_due:
 blind, checkpoint saver: --resume of an older checkpoint is let into a folder that holds newer ones
-    launcher/agent/saving.py ─▶ unit/test_saving.py
+    launcher/agent/services/checkpoint_options.py ─▶ unit/test_saving.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
 blind, ZeRO-1: the optimizer is tried at the warm-up's rate of 0, so one that looks at whole tensors is accepted
     runtime/parallel/zero1_check.py ─▶ unit/test_zero.py
@@ -224,7 +224,7 @@ blind, in-memory snapshots: buffers are copied behind the next step without bein
     runtime/snapshot/writer.py ─▶ unit/test_owner.py
     self._captured(clone=True) ─▶ self._captured()
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
-    launcher/agent/program.py ─▶ unit/test_program.py
+    launcher/agent/forkserver/run_script.py ─▶ unit/test_program.py
     (env.JOB, "RANK") ─▶ (env.JOB, "LOCAL_RANK")
 blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
     launcher/cli/run.py ─▶ multiprocess/test_ends.py

@@ -12,7 +12,7 @@ import time
 from typing import Final
 
 from ..processes import kill_group, tell
-from .loop import Loop
+from .event_loop import Loop
 
 POLL_S: Final = 0.5
 COMMAND_S: Final = 10.0

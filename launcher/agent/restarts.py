@@ -19,9 +19,9 @@ from torch.distributed.elastic.utils.store import synchronize
 
 from holdfast.ckpt.rpc import Key
 
-from .memory_mirror import MemoryMirror
-from .saving import LATEST
-from .site import HostServices
+from .host import HostServices
+from .memory_dir.mirror import MemoryMirror
+from .services.checkpoint_options import LATEST
 
 
 class Restarts:

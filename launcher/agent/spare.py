@@ -18,13 +18,13 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 
-from ..client import ControlClient
+from ..coordinator_client import ControlClient
 from ..processes import tell
-from .bootstrap import Bootstrap, own_address, running
-from .localrun import LocalRun
-from .site import HostServices, Site
-from .starter import Program, python_argv
-from .store import join_timeout_s
+from .host import HostServices, Site
+from .ranks.spawner import Program, python_argv
+from .rendezvous.bootstrap import Bootstrap, own_address, running
+from .rendezvous.store_deadlines import join_timeout_s
+from .run_context import LocalRun
 
 POLL_S: Final = 0.1
 WAIT_S: Final = 1.0

@@ -19,12 +19,12 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from holdfast.proto.errors import HoldfastError, JobFailed, TryAgain
 
 from ..options import JobOptions
-from .liveness import Ending, farewell, refuses
-from .session import CONNECT_S
-from .signs import BUSY, processor_ns
-from .site import HostServices
-from .startup import ARRIVAL_NS, StartupDeadlines
-from .store import disconnect_from
+from .control.client import CONNECT_S
+from .control.liveness_port import Ending, farewell, refuses
+from .control.startup_deadlines import ARRIVAL_NS, StartupDeadlines
+from .host import HostServices
+from .ranks.activity import BUSY, processor_ns
+from .rendezvous.store_deadlines import disconnect_from
 
 POLL_S: Final = 0.25
 STOPPED_S: Final = 5.0

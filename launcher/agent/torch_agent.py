@@ -26,14 +26,14 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
-from .bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
-from .localrun import LocalRun
-from .program import Assignment
+from .forkserver.import_env import protects_state
+from .forkserver.run_script import Assignment
+from .forkserver.standby_pool import Standby
+from .host import HostServices, Site
+from .ranks.spawner import Program, python_argv
+from .rendezvous.bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
 from .restarts import Restarts
-from .settings import protects_state
-from .site import HostServices, Site
-from .standby import Standby
-from .starter import Program, python_argv
+from .run_context import LocalRun
 from .startup_guard import StartupGuard
 
 multiprocessing: Any = importlib.import_module("torch.distributed.elastic.multiprocessing.api")

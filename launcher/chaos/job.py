@@ -25,8 +25,8 @@ from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 
-from .. import registry
-from ..client import ControlClient
+from .. import job_registry as registry
+from ..coordinator_client import ControlClient
 from ..processes import become_subreaper, read_stat, reap_orphans
 from .invariants import History, broken_in_record
 from .namespaces import SHARED_MEMORY, EmulatedHosts

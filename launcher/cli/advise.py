@@ -17,9 +17,9 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.values import size_argument
 
-from .. import goodput
+from .. import goodput_model as goodput
 from ..chaos.schedule import read_events
-from ..goodput import Forecast, UnitCosts, Workload
+from ..goodput_model import Forecast, UnitCosts, Workload
 from .values import (
     OneLineParser,
     at_least,

@@ -25,10 +25,10 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
 from holdfast.proto.recovery.ladder import MODES
 
-from .. import scheduler
-from ..agent import saving
-from ..agent.bootstrap import endpoint_of
-from ..agent.standby import program_at
+from .. import scheduler_env as scheduler
+from ..agent.forkserver.standby_pool import program_at
+from ..agent.rendezvous.bootstrap import endpoint_of
+from ..agent.services import checkpoint_options as saving
 from ..options import DEFAULT, MANAGED_BUDGET, JobOptions, Limits, Recovering
 from .values import given_options, naming, unused_options
 

@@ -8,8 +8,8 @@ from typing import Final
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
 
-from .. import registry
-from ..client import ControlClient
+from .. import job_registry as registry
+from ..coordinator_client import ControlClient
 from .values import OneLineParser
 
 ANSWER_S: Final = 5.0

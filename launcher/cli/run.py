@@ -36,14 +36,15 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
 
-from .. import registry, scheduler
-from ..agent.bootstrap import Bootstrap, await_name, own_address, place
-from ..agent.localrun import LocalRun, RunFolder
-from ..agent.outcome import JobInterrupted, after_finish, after_interruption, after_stop
-from ..agent.saving import Saving, check_history, plan_saving
-from ..agent.settings import Settings, settings_of_program
-from ..agent.standby import begin_early
-from ..eventlog import EventLog
+from .. import job_registry as registry
+from .. import scheduler_env as scheduler
+from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
+from ..agent.forkserver.import_env import Settings, settings_of_program
+from ..agent.forkserver.standby_pool import begin_early
+from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
+from ..agent.run_context import LocalRun, RunFolder
+from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
+from ..event_log import EventLog
 from ..options import MANAGED_BUDGET
 from ..processes import tell
 from .arguments import add_options, job_options, parse_on_cluster, unused_run_options
@@ -301,7 +302,7 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.errors import record
 
-    from ..agent.site import save_own
+    from ..agent.host import save_own
 
     _check_history(run.saving)
     try:
@@ -317,7 +318,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.run import parse_min_max_nnodes
 
-    from ..agent.rendezvous import FileRendezvous
+    from ..agent.rendezvous.file import FileRendezvous
     from ..agent.spare import serve
 
     least, most = parse_min_max_nnodes(arguments.nnodes)
@@ -352,7 +353,7 @@ def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[obje
     """From before the rendezvous, which may take longer than a liveness probe waits."""
     if not bind:
         return contextlib.nullcontext()
-    from ..agent.metrics import serving
+    from ..agent.telemetry.metrics import serving
 
     return serving(bind, lambda: not run.host or run.host.is_alive(), lambda: run.host.status() if run.host else None)
 

@@ -32,7 +32,7 @@ from holdfast.proto.address import join, split
 from holdfast.proto.channel import TOKEN_HEADER
 from holdfast.proto.gen import control_pb2_grpc
 
-from ..eventlog import EventLog, has_formed, last_generation
+from ..event_log import EventLog, has_formed, last_generation
 from ..options import JobOptions
 from .job import Job
 from .protocol import CoordinatorProtocol

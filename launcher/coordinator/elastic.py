@@ -25,8 +25,8 @@ from ..messages import LEASE_NS, Host, Notice
 from .actions import Action, Record, Tell
 from .hosts import HostBook, assign
 from .membership import Membership, State
-from .partitioner import Partitioner
-from .recovery import Recovery
+from .recovery_record import Recovery
+from .repartition import Partitioner
 
 GATHER_NS: Final = 500_000_000
 """A stop notice waits this long for those of other hosts: a job that is stopped as a whole is not divided anew."""

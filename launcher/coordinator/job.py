@@ -38,9 +38,9 @@ from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .elastic import ElasticMembership
 from .hosts import PROBE_NS
 from .membership import State
-from .partitioner import Division
-from .protection import ProtectionMonitor
+from .protection_monitor import ProtectionMonitor
 from .quorum import JointQuorum, configurations
+from .repartition import Division
 from .status import host_rows, redundancy_row, stage_rows
 from .stragglers import Stragglers
 

@@ -49,12 +49,12 @@ from .actions import Action, Record
 from .exactness import Exactness
 from .fanout import AddressBook, links
 from .join_checks import mismatch, why_lost, why_not
-from .partitioner import Division, Partitioner
 from .ranks import RankRecord
-from .recovery import Recovery, Resumed, formed_event, span_ms
+from .recovery_record import Recovery, Resumed, formed_event, span_ms
+from .repartition import Division, Partitioner
 from .retention import Retention
 from .status import rank_rows
-from .trainers import catch_up, left_behind
+from .trainer_sequence import catch_up, left_behind
 from .verification import Difference, Verifier
 
 SUSPECT_GRACE_NS = 500_000_000

@@ -26,7 +26,7 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, RankMessage, RankOrder
 
-from ..eventlog import EventLog
+from ..event_log import EventLog
 from ..messages import AgentMessage
 from .actions import Probe, Record
 from .fanout import told

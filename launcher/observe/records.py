@@ -28,8 +28,8 @@ from holdfast.proto.inputs.limits import RECORD_BYTES, TEXT_BYTES, InputError
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
-from .. import registry
-from ..eventlog import records_folder
+from .. import job_registry as registry
+from ..event_log import records_folder
 from .model import HostState, RankState, RunModel
 from .steps import STEP, Commits
 

@@ -2,7 +2,8 @@
 
     SIGTERM to all processes ──▶ a rank goes on; its agent, which got it too, sets HOLD in the lease page
     HOLD ──▶ no rank begins a step, none reports one: between two steps it waits for its end
-    the agent ends the ranks as soon as what the last barrier made is copied everywhere (launcher/agent/detector.py)
+    the agent ends the ranks as soon as what the last barrier made is copied everywhere
+    (launcher/agent/ranks/failure_detector.py)
 
 A script that has a handler of its own for SIGTERM keeps it: its loop goes on then, to end as it wants to. A rank that
 is alone with the signal ends by it, a moment later. Not here: what is written to disk then, and by whom (ckpt/saver).

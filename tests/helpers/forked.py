@@ -21,9 +21,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.launcher.agent.program import Assignment
-from holdfast.launcher.agent.standby import Standby, Zygote
-from holdfast.launcher.agent.zygote import FORK
+from holdfast.launcher.agent.forkserver.run_script import Assignment
+from holdfast.launcher.agent.forkserver.server import FORK
+from holdfast.launcher.agent.forkserver.standby_pool import Standby, Zygote
 from holdfast.launcher.processes import AdoptedProcess, become_subreaper
 
 DEADLINE_S = 240.0

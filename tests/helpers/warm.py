@@ -175,7 +175,8 @@ def serve(control: socket.socket) -> None:
 
 def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     """Become the program that is asked for."""
-    from holdfast.launcher.agent import standby, zygote
+    from holdfast.launcher.agent.forkserver import server as zygote
+    from holdfast.launcher.agent.forkserver import standby_pool as standby
 
     environment, argv, is_module, cwd, session, enter = request
     if session:
@@ -287,7 +288,7 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
 
 def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[str, str]) -> Any:
     """The agent's zygote as a fork of the agent, which has imported everything and has no thread yet."""
-    from holdfast.launcher.agent import zygote
+    from holdfast.launcher.agent.forkserver import server as zygote
     from holdfast.launcher.processes import AdoptedProcess
 
     class Fork(AdoptedProcess):
@@ -310,7 +311,8 @@ def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[s
 
 
 if __name__ == "__main__":
-    from holdfast.launcher.agent import standby, zygote
+    from holdfast.launcher.agent.forkserver import server as zygote
+    from holdfast.launcher.agent.forkserver import standby_pool as standby
 
     if not sys.flags.safe_path:
         sys.path.pop(0)  # ours; a program gets its own folder

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from holdfast.ckpt.saver.choose import committed_steps
-from holdfast.launcher.agent.rendezvous_file import RendezvousFile
+from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile
 from holdfast.launcher.chaos.schedule import events_in
 
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"

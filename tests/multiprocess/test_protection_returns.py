@@ -15,7 +15,7 @@ import jobs  # noqa: E402
 from hosts import wait_for  # noqa: E402
 from loopback import LoopbackJob  # noqa: E402
 
-from holdfast.launcher.client import ControlClient  # noqa: E402
+from holdfast.launcher.coordinator_client import ControlClient  # noqa: E402
 
 DEADLINE_S = 120.0
 TOKEN = "test-token"

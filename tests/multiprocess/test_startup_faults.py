@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.launcher.agent import store
+from holdfast.launcher.agent.rendezvous import store_deadlines as store
 from holdfast.proto.errors import TryAgain
 
 HELPERS = Path(__file__).resolve().parents[1] / "helpers"

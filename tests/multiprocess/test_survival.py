@@ -23,7 +23,7 @@ from jobs import put_together  # noqa: E402
 from recovery import lines  # noqa: E402
 
 from holdfast.ckpt.memory.client import SmpClient  # noqa: E402
-from holdfast.launcher import registry  # noqa: E402
+from holdfast.launcher import job_registry as registry  # noqa: E402
 
 DEADLINE_S = 240.0
 

@@ -24,7 +24,7 @@ from simhosts.play import simulate, when
 from simhosts.scenario import Fault, Scenario
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.partitioner import Division, Partitioner
+from holdfast.launcher.coordinator.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage

@@ -25,7 +25,7 @@ from simhosts.play import simulate, when
 from simhosts.scenario import Fault, Scenario
 from simhosts.world import World
 
-from holdfast.launcher.agent.protocol import AgentProtocol
+from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator import job as job_module
 from holdfast.launcher.coordinator import quorum as quorum_module
 from holdfast.launcher.coordinator.hosts import HostBook, has_quorum

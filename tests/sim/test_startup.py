@@ -20,7 +20,7 @@ from simhosts.network import MS, S
 from simhosts.play import simulate
 from simhosts.scenario import Fault, Scenario
 
-from holdfast.launcher.agent.startup import StartupDeadlines
+from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.job import Job
 
 KINDS = ("kill", "kill", "power", "power", "cut", "coordinator", "frozen coordinator", "rank")

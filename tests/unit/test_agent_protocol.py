@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent.protocol import (
+from holdfast.launcher.agent.control.protocol import (
     LEADER_RETRY_NS,
     RETRY_NS,
     STANDBY_NS,

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from holdfast.launcher.agent.causes import OomKills, Raised
-from holdfast.launcher.agent.detector import Death, Refuse, Replace, decide_replacement
+from holdfast.launcher.agent.ranks.exit_reason import OomKills, Raised
+from holdfast.launcher.agent.ranks.failure_detector import Death, Refuse, Replace, decide_replacement
 from holdfast.runtime.rank.excepthook import told
 from holdfast.runtime.trainer.config import TrainerConfig
 

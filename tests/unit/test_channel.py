@@ -14,7 +14,7 @@ from typing import Any, Final
 import grpc
 import pytest
 
-from holdfast.launcher.agent.session import CoordinatorSession, Hooks
+from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
 from holdfast.launcher.messages import Host
 from holdfast.proto.channel import CHANNEL
 from holdfast.proto.gen import control_pb2_grpc

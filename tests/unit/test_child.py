@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent import child
-from holdfast.launcher.agent.child import LocalJob, Service
-from holdfast.launcher.agent.loop import Loop
+from holdfast.launcher.agent.event_loop import Loop
+from holdfast.launcher.agent.services import process as child
+from holdfast.launcher.agent.services.process import LocalJob, Service
 from holdfast.proto.errors import ConfigError, JobFailed
 
 DEADLINE_S = 20.0

@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from holdfast.ckpt.sockets import listen
-from holdfast.launcher import scheduler
-from holdfast.launcher.agent.metrics import METRICS, exposition, serving
-from holdfast.launcher.agent.rendezvous import FileRendezvous, Lobby
-from holdfast.launcher.agent.rendezvous_file import RendezvousFile, Round
-from holdfast.launcher.agent.site import HostServices
+from holdfast.launcher import scheduler_env as scheduler
+from holdfast.launcher.agent.host import HostServices
+from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
+from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
+from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
 from holdfast.launcher.cli.run import build_parser

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent.detector import (
+from holdfast.launcher.agent.ranks.failure_detector import (
     ALIVE,
     Death,
     Health,

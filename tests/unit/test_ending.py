@@ -14,9 +14,9 @@ import pytest
 from holdfast.ckpt.memory.manager import watch_ranks
 from holdfast.ckpt.process import deaf_children
 from holdfast.ckpt.sockets import readable
-from holdfast.launcher.agent.child import LocalJob
-from holdfast.launcher.agent.detector import LOST, Standing, settled
-from holdfast.launcher.agent.services import Protection
+from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
+from holdfast.launcher.agent.services.daemons import Protection
+from holdfast.launcher.agent.services.process import LocalJob
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from test_job import Cluster, S, host, of
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.partitioner import Partitioner
+from holdfast.launcher.coordinator.repartition import Partitioner
 from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
 from holdfast.proto.plan import Stage, stages_of
 from holdfast.proto.planner import grid_plan

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 from torch.distributed import TCPStore
 
-from holdfast.launcher.agent.bootstrap import (
+from holdfast.launcher.agent.host import Site
+from holdfast.launcher.agent.rendezvous.bootstrap import (
     ALONE,
     MANAGED,
     MEETING,
@@ -23,7 +24,6 @@ from holdfast.launcher.agent.bootstrap import (
     publish,
     running,
 )
-from holdfast.launcher.agent.site import Site
 from holdfast.launcher.cli.run import parse
 from holdfast.proto.errors import ConfigError
 

@@ -10,7 +10,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from test_job import S, host, of, state_told
 from test_stragglers import CHAIN, Paced
 
-from holdfast.launcher.agent.protocol import AgentProtocol
+from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Fence, Form, Restored, Retire, StopJob
 

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.launcher.coordinator.actions import Action, Record
 from holdfast.launcher.coordinator.membership import REPORT_NS, Membership, State
-from holdfast.launcher.eventlog import last_generation
+from holdfast.launcher.event_log import last_generation
 from holdfast.proto.messages import Announce, Fence, Fetched, Form, Hello, Join, RankExited, Restored, StopJob
 
 HELD = {0: frozenset({4, 5}), 1: frozenset({4, 5})}

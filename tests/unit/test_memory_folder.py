@@ -17,10 +17,11 @@ import pytest
 import torch
 
 from holdfast.ckpt.rpc import Key, connect
-from holdfast.launcher.agent import memory_folder, site
-from holdfast.launcher.agent.memory_folder import SETTLED_S, MemoryFolder
-from holdfast.launcher.agent.memory_mirror import BLOCK_BYTES, MemoryMirror, choose
-from holdfast.launcher.agent.saving import Saving
+from holdfast.launcher.agent import host as site
+from holdfast.launcher.agent.memory_dir import folder as memory_folder
+from holdfast.launcher.agent.memory_dir.folder import SETTLED_S, MemoryFolder
+from holdfast.launcher.agent.memory_dir.mirror import BLOCK_BYTES, MemoryMirror, choose
+from holdfast.launcher.agent.services.checkpoint_options import Saving
 from holdfast.proto.errors import ConfigError, JobFailed
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
-from holdfast.launcher.client import state_of
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator_client import state_of
 from holdfast.launcher.messages import (
     AgentHello,
     AgentMessage,

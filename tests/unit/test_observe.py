@@ -19,7 +19,7 @@ from rich.console import Console
 from holdfast.launcher.cli import main
 from holdfast.launcher.cli.status import as_json
 from holdfast.launcher.cli.top import Selection
-from holdfast.launcher.eventlog import claim
+from holdfast.launcher.event_log import claim
 from holdfast.launcher.observe.model import LIVES, HostState, RankState, RunModel, kind_of
 from holdfast.launcher.observe.records import RunRecords, open_run
 from holdfast.launcher.observe.report import compare_losses

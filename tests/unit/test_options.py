@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from holdfast.launcher.agent.standby import FLAGS, early_arguments
+from holdfast.launcher.agent.forkserver.standby_pool import FLAGS, early_arguments
 from holdfast.launcher.cli import COMMANDS, main
 from holdfast.launcher.cli.arguments import job_options, parse_before_script
 from holdfast.launcher.cli.run import Stopped, build_parser

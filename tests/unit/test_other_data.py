@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
 import warm
 from crew import Crew, assert_equal
 
-from holdfast.launcher.coordinator.recovery import Recovery
+from holdfast.launcher.coordinator.recovery_record import Recovery
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Restored
 from holdfast.runtime.data.digest import digest

@@ -13,8 +13,8 @@ import pytest
 from torch.distributed import DistNetworkError, DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousTimeoutError
 
-from holdfast.launcher.agent.localrun import RunFolder
-from holdfast.launcher.agent.outcome import JobInterrupted, OnDisk, after_finish, after_stop
+from holdfast.launcher.agent.exit_code import JobInterrupted, OnDisk, after_finish, after_stop
+from holdfast.launcher.agent.run_context import RunFolder
 from holdfast.launcher.cli.run import _outcome
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 

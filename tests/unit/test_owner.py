@@ -268,7 +268,7 @@ def test_a_step_that_was_told_is_kept_although_the_next_ones_data_cannot_be_read
 
 
 def test_what_is_copied_behind_a_recovery_is_owed_to_who_heard_of_that_step(host: Host) -> None:
-    """A job that is stopped at that moment waits for it (launcher/agent/detector.py)."""
+    """A job that is stopped at that moment waits for it (launcher/agent/ranks/failure_detector.py)."""
     crew = Crew(
         2,
         "exact",

@@ -7,7 +7,7 @@ import pytest
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
 from holdfast.launcher.coordinator.actions import Record
-from holdfast.launcher.coordinator.protection import ProtectionMonitor
+from holdfast.launcher.coordinator.protection_monitor import ProtectionMonitor
 from holdfast.proto.messages import Committed
 
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from holdfast.ckpt import rpc
 from holdfast.ckpt.parity.encode import Encoder
 from holdfast.ckpt.parity.options import ProtectorOptions
-from holdfast.launcher.agent.child import LocalJob
-from holdfast.launcher.agent.services import Protection
+from holdfast.launcher.agent.services.daemons import Protection
+from holdfast.launcher.agent.services.process import LocalJob
 from holdfast.launcher.messages import Topology
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.agent.recorder import Recorder
-from holdfast.launcher.agent.starter import Program
-from holdfast.launcher.agent.watcher import Slot
+from holdfast.launcher.agent.ranks.spawner import Program
+from holdfast.launcher.agent.ranks.watcher import Slot
+from holdfast.launcher.agent.telemetry.recorder import Recorder
 from holdfast.launcher.observe.records import open_run
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, LeasePage, StepCommit, Word
 from holdfast.runtime.rank.heartbeat import Lease
@@ -21,7 +21,7 @@ from holdfast.runtime.rank.heartbeat import Lease
 @pytest.fixture
 def recorder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Recorder]:
     monkeypatch.setenv("HOLDFAST_REPORT", "1")
-    monkeypatch.setattr("holdfast.launcher.agent.recorder.CLOSE_S", 120.0)  # for a loaded machine
+    monkeypatch.setattr("holdfast.launcher.agent.telemetry.recorder.CLOSE_S", 120.0)  # for a loaded machine
     (tmp_path / "events.jsonl").touch()
     (tmp_path / "events.d").mkdir()
     made = Recorder(tmp_path / "events.jsonl", "job", "node", lambda: 0, 1)

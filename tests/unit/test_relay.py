@@ -15,7 +15,7 @@ import pytest
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol
 from holdfast.launcher.coordinator.server import Control
-from holdfast.launcher.eventlog import EventLog
+from holdfast.launcher.event_log import EventLog
 from holdfast.proto.channel import CHANNEL, LEADER_HEADER
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb

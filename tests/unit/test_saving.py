@@ -15,10 +15,10 @@ import pytest
 
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions
-from holdfast.launcher.agent.bootstrap import Bootstrap
-from holdfast.launcher.agent.child import LocalJob
-from holdfast.launcher.agent.saving import add_options, check_history, mark, plan_saving, refusal
-from holdfast.launcher.agent.services import SaverProcess
+from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap
+from holdfast.launcher.agent.services.checkpoint_options import add_options, check_history, mark, plan_saving, refusal
+from holdfast.launcher.agent.services.daemons import SaverProcess
+from holdfast.launcher.agent.services.process import LocalJob
 from holdfast.proto.errors import ConfigError
 
 
@@ -117,7 +117,7 @@ def test_the_first_host_says_what_the_job_starts_from(runs: Path) -> None:
 def test_a_folder_that_another_host_does_not_see_is_refused_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.launcher.agent.saving.SEEN_S", 0.2)
+    monkeypatch.setattr("holdfast.launcher.agent.services.checkpoint_options.SEEN_S", 0.2)
     here, there = tmp_path / "here", tmp_path / "there"
     mark(here, "j", "secret")
     first = Bootstrap("j", "secret", "h:1", "host0", 2, resume="", checkpoints=True)

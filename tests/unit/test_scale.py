@@ -14,8 +14,8 @@ from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
 from holdfast.launcher.coordinator.fanout import told
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.partitioner import Partitioner
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, Send
+from holdfast.launcher.coordinator.repartition import Partitioner
 from holdfast.launcher.messages import BEAT_NS, AgentHello, ClusterChange, ClusterState, Host, placement_of
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.agent.settings import Settings, apply, settings_of_program
+from holdfast.launcher.agent.forkserver.import_env import Settings, apply, settings_of_program
 
 OMP = "OMP_NUM_THREADS"
 

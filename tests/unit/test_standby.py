@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent import standby
-from holdfast.launcher.agent.loop import Loop
-from holdfast.launcher.agent.program import HEADER, Assignment
-from holdfast.launcher.agent.standby import Standby, StandbyPool, Zygote, early_environment
-from holdfast.launcher.agent.zygote import Imported
+from holdfast.launcher.agent.event_loop import Loop
+from holdfast.launcher.agent.forkserver import standby_pool as standby
+from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
+from holdfast.launcher.agent.forkserver.server import Imported
+from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.processes import append_logs
 
 

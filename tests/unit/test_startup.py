@@ -9,12 +9,12 @@ import threading
 import pytest
 
 from holdfast.ckpt.sockets import has_ended, listen
-from holdfast.launcher.agent.liveness import LivenessPort
-from holdfast.launcher.agent.loop import Loop
-from holdfast.launcher.agent.protocol import AgentProtocol, HangUp
-from holdfast.launcher.agent.settings import protects_state
-from holdfast.launcher.agent.startup import StartupDeadlines
-from holdfast.launcher.agent.store import disconnect_from, join_timeout_s
+from holdfast.launcher.agent.control.liveness_port import LivenessPort
+from holdfast.launcher.agent.control.protocol import AgentProtocol, HangUp
+from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
+from holdfast.launcher.agent.event_loop import Loop
+from holdfast.launcher.agent.forkserver.import_env import protects_state
+from holdfast.launcher.agent.rendezvous.store_deadlines import disconnect_from, join_timeout_s
 from holdfast.launcher.messages import ClusterState, Host
 from holdfast.proto.address import split
 

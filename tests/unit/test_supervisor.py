@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent import starter as starter_module
-from holdfast.launcher.agent.session import CoordinatorSession, Hooks
-from holdfast.launcher.agent.supervisor import Supervisor
-from holdfast.launcher.agent.watcher import Slot, SlotState
+from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
+from holdfast.launcher.agent.ranks import spawner as starter_module
+from holdfast.launcher.agent.ranks.supervisor import Supervisor
+from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
 from holdfast.launcher.messages import Host, Topology
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed

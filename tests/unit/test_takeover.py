@@ -16,11 +16,11 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from holdfast.launcher.agent.session import CoordinatorSession, Hooks
+from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, Output, Send
 from holdfast.launcher.coordinator.server import Control
-from holdfast.launcher.eventlog import EventLog
+from holdfast.launcher.event_log import EventLog
 from holdfast.launcher.messages import Host
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, Hello, Join, RankMessage, RankStarted, Term

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.agent.detector import Health, judge
-from holdfast.launcher.agent.signs import Signs, system_call
-from holdfast.launcher.agent.watcher import Page, Slot, Watcher, users_part
+from holdfast.launcher.agent.ranks.activity import Signs, system_call
+from holdfast.launcher.agent.ranks.failure_detector import Health, judge
+from holdfast.launcher.agent.ranks.watcher import Page, Slot, Watcher, users_part
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Finding, LeasePage, Phase, Word
 from holdfast.runtime.rank.hang_probe import offer_stack

@@ -23,7 +23,7 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from holdfast.launcher.client import ControlClient
+from holdfast.launcher.coordinator_client import ControlClient
 from holdfast.runtime import Trainer
 from holdfast.runtime.trainer import step_timing as pace
 

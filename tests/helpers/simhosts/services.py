@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from helpers.simhosts.network import MS, SERVER, Client, Pipe, S
 from helpers.simhosts.process import Process
 
-from holdfast.launcher.agent.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
-from holdfast.launcher.agent.startup import StartupDeadlines
+from holdfast.launcher.agent.control.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
+from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send

@@ -18,7 +18,7 @@ from helpers.simhosts.services import LEASE_NS, WAIT_NS, Agent, Coordinator
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.ckpt.parity.placement.redundancy import Placement, SlotInfo
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.eventlog import has_formed, last_generation
+from holdfast.launcher.event_log import has_formed, last_generation
 from holdfast.launcher.messages import placement_of
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import Form

@@ -31,24 +31,24 @@ from holdfast.proto.address import join
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.ids import NO_STEP
 
-from .. import registry
-from ..client import ControlClient
-from ..eventlog import claim
+from .. import job_registry as registry
+from ..coordinator_client import ControlClient
+from ..event_log import claim
 from ..messages import Host
 from ..processes import as_typed, become_subreaper, kill_leaders, tell
-from .bootstrap import Bootstrap
-from .child import LocalJob, Service
-from .liveness import Ending, LivenessPort, farewell
-from .localrun import LocalRun
-from .loop import Loop
-from .memory_folder import KEPT, MemoryFolder
+from .control.client import CoordinatorSession, Hooks
+from .control.liveness_port import Ending, LivenessPort, farewell
+from .event_loop import Loop
+from .forkserver.standby_pool import StandbyPool
+from .memory_dir.folder import KEPT, MemoryFolder
 from .preemption import Preemption
-from .recorder import Recorder
-from .saving import END_S, LATEST, OWN, Saving, mark, refusal
-from .services import Coordinator, Protection, SaverProcess, SnapshotManager
-from .session import CoordinatorSession, Hooks
-from .standby import StandbyPool
-from .supervisor import Supervisor
+from .ranks.supervisor import Supervisor
+from .rendezvous.bootstrap import Bootstrap
+from .run_context import LocalRun
+from .services.checkpoint_options import END_S, LATEST, OWN, Saving, mark, refusal
+from .services.daemons import Coordinator, Protection, SaverProcess, SnapshotManager
+from .services.process import LocalJob, Service
+from .telemetry.recorder import Recorder
 
 log = logging.getLogger(__name__)
 GLOO: Final = "GLOO_SOCKET_IFNAME"

@@ -26,7 +26,7 @@ from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
 
-from ..processes import has_descriptors, tell
+from ...processes import has_descriptors, tell
 
 MEMORY: Final = Path("/dev/shm")
 ROOM_LEAST_BYTES: Final = 256 << 20

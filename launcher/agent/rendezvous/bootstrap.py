@@ -26,8 +26,8 @@ from holdfast.proto import env
 from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
 
-from ..processes import tell
-from .store import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
+from ...processes import tell
+from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
 
 KEY: Final = "holdfast/bootstrap"
 PHASE: Final = "holdfast/phase"

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..options import JobOptions
-from .bootstrap import Bootstrap
-from .memory_folder import MemoryFolder
-from .outcome import OnDisk
-from .saving import Saving
-from .settings import Setting
-from .standby import Zygote
+from .exit_code import OnDisk
+from .forkserver.import_env import Setting
+from .forkserver.standby_pool import Zygote
+from .memory_dir.folder import MemoryFolder
+from .rendezvous.bootstrap import Bootstrap
+from .services.checkpoint_options import Saving
 
 
 class RunningHost(Protocol):

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ..processes import tell
+from ...processes import tell
 
 OUT_OF_MEMORY: Final = "killed by the kernel: out of memory"
 _COUNT: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The zygote, `python -m holdfast.launcher.agent.zygote FD`: imports torch once, then forks warm standbys.
+"""The zygote, `python -m holdfast.launcher.agent.forkserver.server FD`: imports torch once, then forks warm standbys.
 
     agent ──"fork" + socket──▶ zygote ──fork──▶ (intermediate, exits) ──fork──▶ standby, now the agent's child
     agent ◀──────{"ready": pid}──────────────────────────────────────────────── standby
@@ -33,8 +33,8 @@ from typing import Any, Final, NoReturn
 from holdfast.ckpt.collecting import uncollected
 from holdfast.ckpt.sockets import readable
 
-from .program import HEADER, Assignment, become, run_to_exit
-from .settings import apply
+from .import_env import apply
+from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"
 PRELOADED: Final = (

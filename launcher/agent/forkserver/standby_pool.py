@@ -26,11 +26,11 @@ from typing import Final
 
 from holdfast.ckpt.process import deaf_children
 
-from ..processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
-from .loop import Loop
-from .program import Assignment
-from .settings import Setting, settings_of_program
-from .zygote import FORK, Imported
+from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
+from ..event_loop import Loop
+from .import_env import Setting, settings_of_program
+from .run_script import Assignment
+from .server import FORK, Imported
 
 ZYGOTE_STARTS: Final = 3  # so many in a row without a standby are worth a line
 ZYGOTE_RETRY_MOST_S: Final = 60.0
@@ -63,7 +63,15 @@ class Zygote:
         self.preload = tuple(preload)
         self.settings = tuple(settings)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        command = [sys.executable, "-u", "-m", "holdfast.launcher.agent.zygote", str(theirs.fileno()), "--room", ROOM]
+        command = [
+            sys.executable,
+            "-u",
+            "-m",
+            "holdfast.launcher.agent.forkserver.server",
+            str(theirs.fileno()),
+            "--room",
+            ROOM,
+        ]
         if preload:
             command += ["--preload", ",".join(preload)]
         if settings:

@@ -27,8 +27,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.inputs.limits import DURATION_S
 from holdfast.proto.inputs.values import argument_type, parse_duration
 
-from ..processes import tell
-from .bootstrap import Bootstrap
+from ...processes import tell
+from ..rendezvous.bootstrap import Bootstrap
 
 LATEST: Final = "latest"
 NONE: Final = "none"

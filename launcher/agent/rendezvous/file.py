@@ -30,13 +30,13 @@ from holdfast.ckpt.sockets import listen, readable
 from holdfast.proto.address import join, split
 from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 
-from ..client import ControlClient
-from ..options import JobOptions
-from ..processes import tell
+from ...coordinator_client import ControlClient
+from ...options import JobOptions
+from ...processes import tell
+from ..control.liveness_port import refuses
+from ..run_context import RunningHost
 from .bootstrap import CONNECT_S, Bootstrap, own_address
-from .liveness import refuses
-from .localrun import RunningHost
-from .rendezvous_file import RendezvousFile, Round
+from .file_format import RendezvousFile, Round
 
 POLL_S: Final = 0.1
 BEAT_S: Final = 2.0

@@ -26,8 +26,8 @@ from holdfast.ckpt.sockets import listen
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, JobFailed, PeerLost, ProtocolViolation, SnapshotIncomplete
 
-from ..processes import tell
-from .memory_folder import KEPT, MemoryFolder, entries, remove
+from ...processes import tell
+from .folder import KEPT, MemoryFolder, entries, remove
 
 log = logging.getLogger(__name__)
 LOOK_S: Final = 0.5

@@ -22,11 +22,11 @@ from holdfast.proto.address import join, split
 from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt
 
-from ..processes import RankHandler, has_descriptors, spawn_rank
-from .program import Assignment
-from .standby import Standby, StandbyPool
+from ...processes import RankHandler, has_descriptors, spawn_rank
+from ..forkserver.run_script import Assignment
+from ..forkserver.server import Imported
+from ..forkserver.standby_pool import Standby, StandbyPool
 from .watcher import Slot
-from .zygote import Imported
 
 REFILL_S: Final = 2.0  # standbys are refilled when the rank has committed again, at the latest after this
 FIRST_FORKS_S: Final = 60.0  # longest wait for the zygote's imports; each fresh rank would need as long for its own

@@ -42,16 +42,16 @@ from holdfast.proto.messages import (
     StopJob,
 )
 
-from ..messages import AgentOrder, Topology
-from ..options import JobOptions
-from ..processes import RankHandler, kill_sessions, reap_orphans, tell
-from .causes import OUT_OF_MEMORY, OomKills, Raised
-from .detector import Death, Health, Refuse, Verdict, decide_replacement
-from .link import AgentSocket, Welcome
-from .loop import Loop
-from .outcome import JobInterrupted
-from .session import CoordinatorSession
-from .starter import Program, Started, Starter
+from ...messages import AgentOrder, Topology
+from ...options import JobOptions
+from ...processes import RankHandler, kill_sessions, reap_orphans, tell
+from ..control.client import CoordinatorSession
+from ..event_loop import Loop
+from ..exit_code import JobInterrupted
+from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
+from .failure_detector import Death, Health, Refuse, Verdict, decide_replacement
+from .rank_socket import AgentSocket, Welcome
+from .spawner import Program, Started, Starter
 from .watcher import TICK_S, Page, Slot, SlotState, Watcher, describe_end, exit_of
 
 HOUSEKEEPING_S: Final = 1.0

@@ -29,9 +29,9 @@ from holdfast.ckpt.sockets import readable
 from holdfast.proto import env, exits
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 
-from ..processes import has_descriptors, tell
-from .detector import describe_exit
-from .loop import Loop
+from ...processes import has_descriptors, tell
+from ..event_loop import Loop
+from ..ranks.failure_detector import describe_exit
 
 START_DEADLINE_S: Final = 60.0
 BACKOFF_FIRST_S: Final = 0.1

@@ -22,13 +22,13 @@ from typing import Final
 from holdfast.proto import env
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, LeasePage, Word
 
-from ..eventlog import records_folder
-from ..observe.model import HostState, RankState
-from ..observe.records import RunRecords, replacing
-from ..observe.summary import counted, number, summarize
-from ..processes import tell
-from .starter import Program
-from .watcher import Slot, SlotState
+from ...event_log import records_folder
+from ...observe.model import HostState, RankState
+from ...observe.records import RunRecords, replacing
+from ...observe.summary import counted, number, summarize
+from ...processes import tell
+from ..ranks.spawner import Program
+from ..ranks.watcher import Slot, SlotState
 
 STEPS_S: Final = 0.1
 """How often the ring is emptied: enough for 2,500 steps a second."""
@@ -175,7 +175,7 @@ class Recorder:
         model = RunRecords([self._events]).refresh()
         if not model.generation and not model.steps.count:
             return  # it never trained, or it is a plain script, which runs as under torchrun
-        from ..observe.report import report_path, write_report  # not at the start of every job
+        from ...observe.report import report_path, write_report  # not at the start of every job
 
         now, path = time.time(), report_path(self._events)
         write_report([model], path, now)

@@ -18,7 +18,7 @@ from typing import Final, Literal
 from holdfast.ckpt.sockets import listen
 from holdfast.proto.address import split
 
-from .loop import Loop
+from ..event_loop import Loop
 
 ADDRESS_BYTES: Final = 300
 READ_S: Final = 1.0

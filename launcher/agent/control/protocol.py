@@ -34,7 +34,7 @@ from holdfast.proto.messages import (
     Retire,
 )
 
-from ..messages import (
+from ...messages import (
     FIRST,
     SILENT_NS,
     AgentHello,
@@ -46,7 +46,7 @@ from ..messages import (
     Notice,
     Topology,
 )
-from .startup import StartupDeadlines
+from .startup_deadlines import StartupDeadlines
 
 RETRY_NS: Final = 250_000_000
 LEADER_RETRY_NS: Final = 2_000_000_000

@@ -27,9 +27,9 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
 
-from ..messages import BEAT_NS, AgentMessage, AgentOrder, Host
+from ...messages import BEAT_NS, AgentMessage, AgentOrder, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
-from .startup import StartupDeadlines
+from .startup_deadlines import StartupDeadlines
 
 CONNECT_S: Final = 0.4
 LEFT_POLL_S: Final = 0.1

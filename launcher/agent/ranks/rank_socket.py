@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.sockets import user_of
 
-from .loop import Loop
+from ..event_loop import Loop
 
 LINE_LIMIT: Final = 1 << 20
 """Names of some thousand modules are the longest that a rank says."""

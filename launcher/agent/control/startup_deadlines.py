@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..messages import ClusterState
+from ...messages import ClusterState
 
 ARRIVAL_NS: Final = 20_000_000_000
 """Least time that a host gets to start its services after the rendezvous, however short --host-wait is."""

@@ -16,7 +16,7 @@ from holdfast.proto.messages import Restored
 from holdfast.proto.recovery.decide import Resume
 
 from .exactness import Formation, InexactRank
-from .partitioner import Division
+from .repartition import Division
 from .verification import Difference
 
 

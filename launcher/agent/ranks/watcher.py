@@ -28,10 +28,10 @@ from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import RankExited
 
-from ..options import Limits
-from ..processes import AdoptedProcess, is_running, kill_group, parse_stat
-from .detector import LOST, Death, Health, Sample, Standing, Verdict, judge, settled
-from .signs import LOOK_NS, Signs, halted
+from ...options import Limits
+from ...processes import AdoptedProcess, is_running, kill_group, parse_stat
+from .activity import LOOK_NS, Signs, halted
+from .failure_detector import LOST, Death, Health, Sample, Standing, Verdict, judge, settled
 
 TICK_S: Final = 0.01
 JUDGE_NS: Final = 100_000_000

@@ -36,7 +36,7 @@ from typing import Final
 
 from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
 
-from ..options import Limits
+from ...options import Limits
 
 SAME_STEP_DEATHS: Final = 3
 """So many deaths of one rank by its own doing without one newly committed step: a replacement repeats the bug."""

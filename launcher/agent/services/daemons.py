@@ -29,14 +29,14 @@ from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldBefore
 
-from ..client import ControlClient
-from ..eventlog import EventLog
-from ..messages import Topology, placement_of
-from ..processes import as_typed, tell
-from .child import GOODBYE_S, LocalJob, Service, python
-from .detector import describe_exit
-from .outcome import OnDisk
-from .saving import END_S, LATEST, NEVER, Saving
+from ...coordinator_client import ControlClient
+from ...event_log import EventLog
+from ...messages import Topology, placement_of
+from ...processes import as_typed, tell
+from ..exit_code import OnDisk
+from ..ranks.failure_detector import describe_exit
+from .checkpoint_options import END_S, LATEST, NEVER, Saving
+from .process import GOODBYE_S, LocalJob, Service, python
 
 SMP_TTL_S: Final = 3
 RETRY_S: Final = 0.5

@@ -18,7 +18,7 @@ from typing import Final
 
 from holdfast.proto.lease import Finding
 
-from ..processes import ProcStat, children, read_stat
+from ...processes import ProcStat, children, read_stat
 
 LOOK_NS: Final = 1_000_000_000
 BUSY: Final = 0.05

@@ -1,0 +1,1 @@
+"""The `HOLDFAST_MEMORY` folder, for checkpoints that a script writes itself."""

@@ -1,0 +1,1 @@
+"""Starts, monitors and replaces the ranks of one host."""

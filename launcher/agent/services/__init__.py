@@ -1,0 +1,1 @@
+"""The daemons that run beside the ranks: coordinator, snapshot manager, parity service and checkpoint saver."""

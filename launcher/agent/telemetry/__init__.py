@@ -1,0 +1,1 @@
+"""The run folder's step records and the Prometheus endpoint."""
