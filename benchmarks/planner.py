@@ -21,7 +21,7 @@ sys.path[:0] = [str(HERE), str(HERE.parent / "tests" / "property")]
 from table import Report, add_markdown, shown, spread
 from test_elastic import every_plan
 
-from holdfast.proto.elastic import Costs, repartition, step_seconds
+from holdfast.proto.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.plan import Stage, stages_of
 from holdfast.proto.planner import grid_plan
 

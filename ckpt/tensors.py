@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from .dtypes import ITEM_BYTES, TORCH_NAMES
 from .formats.registry import open_any
-from .universal.account import notes_of, strange
+from .universal.accounting import notes_of, strange
 from .universal.errors import IncompleteError, UsageError
 from .universal.geometry import intersect, lengths_of, share, volume
 from .universal.model import Box, Checkpoint, TensorState

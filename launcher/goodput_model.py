@@ -21,7 +21,7 @@ from typing import Any, Final
 from holdfast.ckpt.parity.placement.groups import parts
 from holdfast.ckpt.parity.placement.place import place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, HostInfo, Redundancy, SlotInfo
-from holdfast.proto.elastic import Costs, repartition, step_seconds
+from holdfast.proto.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import stages_of
 from holdfast.proto.planner import grid_plan

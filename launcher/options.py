@@ -29,7 +29,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovering:
-    """How lost state is made up for, as ranks find it in their environment (proto/recovery/ladder.py)."""
+    """How lost state is made up for, as ranks find it in their environment (proto/recovery/fallback.py)."""
 
     mode: str = "exact"
     snapshots: bool = True

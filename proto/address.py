@@ -1,6 +1,6 @@
 """HOST:PORT as text: the one place that reads and writes it. An IPv6 host stands in brackets: [::1]:29400.
 
-Inside the program a host has no brackets: sockets want none. Not here: sockets (holdfast.ckpt.sockets).
+Inside the program a host has no brackets: sockets want none. Not here: sockets (holdfast.ckpt.ipc.sockets).
 """
 
 from __future__ import annotations

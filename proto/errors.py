@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
-from . import exits
+from . import exit_codes as exits
 
 Effect = Literal["none", "unknown"]
 """Whether the operation that failed may have changed anything."""

@@ -38,7 +38,7 @@ detection: who waits for a slow peer is taken for hung
     launcher/agent/ranks/failure_detector.py ─▶ unit/test_detector.py
     silence_ns = sample.silence_ns ─▶ silence_ns = sample.idle_ns
 resume decision: half of a replicated snapshot counts as all of it
-    proto/recovery/decide.py ─▶ unit/test_decide.py
+    proto/recovery/resume_step.py ─▶ unit/test_decide.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
     runtime/parallel/grad_buckets.py ─▶ property/test_dyadic.py
@@ -98,7 +98,7 @@ coordinator: a rank that comes from an old generation is taken for a member of t
     launcher/coordinator/membership.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
      or generation != self.generation: ─▶ :
 saver: a step that one rank holds is taken for whole
-    ckpt/saver/choose.py ─▶ unit/test_saver.py
+    ckpt/saver/step_selection.py ─▶ unit/test_saver.py
     set.intersection( ─▶ set.union(
 digests: the last tensor of each file is not verified
     ckpt/universal/tools/verify.py ─▶ unit/test_universal_verify.py
@@ -116,10 +116,10 @@ torch.save reader: a view begins at bytes of the storage's type, not of its own
     ckpt/formats/torch_files/read.py ─▶ unit/test_formats_torchzip.py
     storage.offset + start * item, dtype ─▶ storage.offset + start * ITEM_BYTES[storage.dtype], dtype
 account of losses: steps of parameters without a group vanish in silence
-    ckpt/universal/account.py ─▶ property/test_nothing_vanishes.py
+    ckpt/universal/accounting.py ─▶ property/test_nothing_vanishes.py
     else keeps.ungrouped or name in grouped)) ─▶ else True))
 groups for DeepSpeed: parameters of 64 bits are rounded to 32 beside others
-    ckpt/universal/convert.py ─▶ property/test_nothing_vanishes.py
+    ckpt/universal/dtype_conversion.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
 data order: every epoch has the order of the first
     runtime/data/sampler.py ─▶ unit/test_data.py
@@ -161,13 +161,13 @@ exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
     if not self._saved and trained > max(step, 0): ─▶ if False:
 full disk: room is made only for a checkpoint beyond those that are kept
-    ckpt/saver/room.py ─▶ unit/test_saver_room.py
+    ckpt/saver/disk_space.py ─▶ unit/test_saver_room.py
     keep_last=keep_last - 1 ─▶ keep_last=keep_last
 blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
     launcher/agent/ranks/watcher.py ─▶ unit/test_watcher.py
     marks.stopped_at_ns = -1 ─▶ pass
 blind, resume decision: what one host reports of a slot replaces what parity and other hosts have of it
-    proto/recovery/decide.py ─▶ unit/test_decide.py
+    proto/recovery/resume_step.py ─▶ unit/test_decide.py
     held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
 blind, fence: a Join that is not answered yet is not said again to a new coordinator
     runtime/rank/protocol.py ─▶ unit/test_rank_protocol.py

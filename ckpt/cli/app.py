@@ -16,9 +16,9 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError
 from holdfast.proto.inputs.terminal import discard, printable
 
-from ..collecting import uncollected
-from ..universal.causes import naming_causes
+from ..universal.error_causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
+from ..util.gc_pause import uncollected
 from .arguments import Parser, make_parser, parse_paths
 from .console import Console
 from .effects import refuse_ignored

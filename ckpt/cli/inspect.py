@@ -9,7 +9,7 @@ import argparse
 from collections import Counter
 from typing import Any, Final
 
-from ..universal.account import framework_of, notes_of
+from ..universal.accounting import framework_of, notes_of
 from ..universal.inventory import fates
 from ..universal.manifest import facts_of
 from ..universal.model import Checkpoint, TensorState

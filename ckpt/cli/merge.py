@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from ..universal.account import Keeps, framework_of, keeps_of, left_out, some
+from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, some
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader

@@ -16,7 +16,7 @@ from typing import Final
 
 from ..universal.disk import Disk
 from ..universal.errors import UsageError
-from ..universal.latest import Candidate, committed, plan_prune, prune
+from ..universal.retention import Candidate, committed, plan_prune, prune
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import available, metric_of
 from ..universal.tools.plan import Wanted

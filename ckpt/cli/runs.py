@@ -17,11 +17,11 @@ from typing import Any, Final
 from ..formats.configs import read_json
 from ..formats.frameworks.folders import TRAINER_STATE
 from ..formats.registry import detect
-from ..universal.account import framework_of
+from ..universal.accounting import framework_of
 from ..universal.errors import CheckpointError
 from ..universal.file_kinds import kinds_of
-from ..universal.latest import POINTER, committed, read_latest
 from ..universal.model import Checkpoint
+from ..universal.retention import POINTER, committed, read_latest
 from ..universal.tools.damage import damaged_files
 from ..universal.tools.metrics import step_of
 from .source import open_path

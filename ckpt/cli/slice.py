@@ -18,13 +18,13 @@ from typing import Final
 
 from ..dtypes import ITEM_BYTES
 from ..formats.source import box_stream
-from ..universal.account import is_private
+from ..universal.accounting import is_private
 from ..universal.disk import explained
 from ..universal.errors import UsageError
 from ..universal.geometry import lengths_of, share, volume
 from ..universal.model import Box, Checkpoint, TensorState
 from ..universal.read import Reader
-from ..universal.stheader import build_header
+from ..universal.safetensors_header import build_header
 from ..universal.view import is_optimizer
 from ..universal.write.output import Folder
 from .arguments import Parser, add_layout

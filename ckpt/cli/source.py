@@ -18,10 +18,10 @@ from holdfast.proto.inputs.values import parse_path
 
 from ..universal.errors import CheckpointError, UsageError
 from ..universal.inventory import with_files, with_neighbours
-from ..universal.latest import ITERATION, POINTER, committed, read_latest, read_pointer
 from ..universal.model import Checkpoint, safe_path
 from ..universal.model_names import under_model_names
 from ..universal.open import is_ours, open_checkpoint
+from ..universal.retention import ITERATION, POINTER, committed, read_latest, read_pointer
 from ..universal.tools.adopt import default_home
 from .arguments import variables
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..formats.registry import native_target
-from ..universal.account import framework_of
+from ..universal.accounting import framework_of
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from .console import Console

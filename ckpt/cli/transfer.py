@@ -19,7 +19,7 @@ from typing import Any
 from ..dtypes import ITEM_BYTES
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.registry import kind_for, parse_target, write_as
-from ..universal.account import (
+from ..universal.accounting import (
     TARGETS,
     UNREAD,
     copied,
@@ -30,9 +30,9 @@ from ..universal.account import (
     notes_of,
     some,
 )
-from ..universal.convert import float_dtype
-from ..universal.copies import agree
 from ..universal.disk import Disk, Unsynced
+from ..universal.dtype_conversion import float_dtype
+from ..universal.duplicate_check import agree
 from ..universal.errors import CorruptError, UsageError
 from ..universal.files import scratch
 from ..universal.manifest import TOPIC

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from ..universal.account import notes_of
-from ..universal.causes import ordinary_cause
+from ..universal.accounting import notes_of
 from ..universal.chunks import digest, stored_offsets
+from ..universal.error_causes import ordinary_cause
 from ..universal.errors import CheckpointError
 from ..universal.file_kinds import NO_LOSS
 from ..universal.files import Files

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
-from ..universal.account import FRAMEWORK
+from ..universal.accounting import FRAMEWORK
 from ..universal.errors import CorruptError
 from ..universal.geometry import validate
-from ..universal.hyper import Small, spelt
+from ..universal.hyperparameters import Small, spelt
 from ..universal.model import Checkpoint, Kept, ParamGroup, Role, Slab, TensorState
 from .pickles.inert import Instance
 from .torch_files.read import Storage, Stored, opened, plain

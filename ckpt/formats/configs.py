@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import TORCH_NAMES
-from ..universal.account import CONFIGS, FRAMEWORK, framework_of
+from ..universal.accounting import CONFIGS, FRAMEWORK, framework_of
 from ..universal.disk import explained
 from ..universal.errors import CorruptError
 from ..universal.jsonio import parse_saved

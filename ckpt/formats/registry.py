@@ -17,15 +17,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ..collecting import uncollected
-from ..universal.account import framework_of, keeps_of, unevenness
-from ..universal.causes import naming_causes
+from ..universal.accounting import framework_of, keeps_of, unevenness
 from ..universal.disk import local_path
+from ..universal.error_causes import naming_causes
 from ..universal.errors import CorruptError, LossyError, UsageError
 from ..universal.inventory import with_files, with_neighbours
-from ..universal.latest import POINTER, read_latest
 from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, open_checkpoint
+from ..universal.retention import POINTER, read_latest
+from ..util.gc_pause import uncollected
 
 if TYPE_CHECKING:
     from ..universal.read import Reader
@@ -188,7 +188,7 @@ def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lo
     Raises LossyError if the source has copies that differ, or parameters of a group steps or states that differ and the
     target has no room for that, but for `allow_lossy`.
     """
-    from ..universal.copies import agree
+    from ..universal.duplicate_check import agree
     from .source import Presented
 
     agree(reader, allow_lossy=allow_lossy)

@@ -25,16 +25,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ..universal.account import framework_parts, some, texts_of
-from ..universal.convert import FLOATS, float_dtype
+from ..universal.accounting import framework_parts, some, texts_of
 from ..universal.disk import Disk, explained
+from ..universal.dtype_conversion import FLOATS, float_dtype
 from ..universal.errors import CorruptError, IncompleteError, UsageError
 from ..universal.geometry import box_of, full_box
 from ..universal.jsonio import parse
 from ..universal.layout import binned
 from ..universal.model import Checkpoint, Slab, Span, TensorState, safe_path
 from ..universal.read import Reader
-from ..universal.stheader import Header, HeaderEntry, build_header, read_header
+from ..universal.safetensors_header import Header, HeaderEntry, build_header, read_header
 from ..universal.write.direct import DirectFile
 from ..universal.write.output import Folder
 from .building import Builder

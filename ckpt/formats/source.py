@@ -16,9 +16,9 @@ from functools import partial
 from typing import Final
 
 from ..dtypes import ITEM_BYTES
-from ..universal.account import FRAMEWORK, Keeps, copied, evened, framework_of, framework_parts, is_unnamed
-from ..universal.convert import FLOATS, overflows
+from ..universal.accounting import FRAMEWORK, Keeps, copied, evened, framework_of, framework_parts, is_unnamed
 from ..universal.disk import explained
+from ..universal.dtype_conversion import FLOATS, overflows
 from ..universal.errors import IncompleteError, LossyError, UsageError
 from ..universal.geometry import pieces_of, volume
 from ..universal.model import Box, Checkpoint, Region, Role, TensorState

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotError
 
-from ..rpc import Client, FrameLimits
+from ..ipc.rpc import Client, FrameLimits
 from .deadlines import allowance_s
 from .memfd import MappedHalf
 

@@ -41,9 +41,9 @@ from typing import IO, Any, Final
 from holdfast.proto import env
 from holdfast.proto.errors import ProtocolViolation
 
-from .. import process
-from ..rpc import Call, Channel, Doorman, Operations, Server, integer
-from ..sockets import readable
+from ..ipc import daemon as process
+from ..ipc.rpc import Call, Channel, Doorman, Operations, Server, integer
+from ..ipc.sockets import readable
 from .arena import SPARES
 from .client import LIMITS
 from .digest import DIGEST_BYTES, DigestWorker, from_hex

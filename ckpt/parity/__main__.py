@@ -17,12 +17,12 @@ import socket
 import sys
 from collections.abc import Sequence
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.address import join, split
 from holdfast.proto.errors import HoldfastError, PeerLost
 
-from .. import process
-from ..sockets import listen
+from ..ipc import daemon as process
+from ..ipc.sockets import listen
 from .options import ProtectorOptions
 from .service import Protector
 

@@ -16,11 +16,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from ..ipc.rpc import Client, FrameLimits
 from ..memory.budget import PARITY_SLOT
 from ..memory.deadlines import allowance_s
-from ..rpc import Client, FrameLimits
 from .options import BLOCK_BYTES
-from .page import NO_DUTY, ProtectedPage
+from .shared_page import NO_DUTY, ProtectedPage
 
 if TYPE_CHECKING:
     from .placement.redundancy import Placement

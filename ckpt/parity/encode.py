@@ -25,17 +25,17 @@ from typing import Final
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
+from ..ipc.rpc import Channel
 from ..memory.parallel import map_spans
-from ..rpc import Channel
-from .changes import ChangeCounter
-from .local import is_spare
+from .change_signal import ChangeCounter
+from .local_snapshots import is_spare
 from .options import BLOCK_BYTES, ProtectorOptions
 from .peers import LOST, Peers, Sealed
 from .placement.redundancy import Placement, Stripe
-from .reader import Sources, StripeReader, StripeShard
-from .record import SealRecord, blocks_of, digest_of_block
 from .replicas import Found, Replicas
+from .seal_record import SealRecord, blocks_of, digest_of_block
 from .store import ParityStore
+from .stripe_reader import Sources, StripeReader, StripeShard
 
 log = logging.getLogger("holdfast.protect")
 

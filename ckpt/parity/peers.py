@@ -21,11 +21,11 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation
 
-from ..rpc import Channel, Key, connect
-from ..sockets import readable
-from .changes import ChangeCounter
+from ..ipc.rpc import Channel, Key, connect
+from ..ipc.sockets import readable
+from .change_signal import ChangeCounter
 from .options import ProtectorOptions
-from .record import SealRecord
+from .seal_record import SealRecord
 
 log = logging.getLogger("holdfast.protect")
 

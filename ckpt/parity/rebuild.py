@@ -28,12 +28,12 @@ from ..memory.arena import Half, arena_bytes
 from ..memory.client import HalfInfo, SmpClient
 from ..memory.digest import DIGEST_BLOCK_BYTES, RunningDigest
 from ..memory.table import HEADER_BYTES, Table
-from ..pages import populate
+from ..util.madvise import populate
 from .client import Rebuilt
 from .peers import LOST, Sealed
-from .reader import Sources, StripeReader, StripeShard
-from .record import BlockDigests, digest_of_block
+from .seal_record import BlockDigests, digest_of_block
 from .store import ParityStore
+from .stripe_reader import Sources, StripeReader, StripeShard
 from .survey import Holder, Survey, SurveyedStripes, check_tail, counts, survey
 
 if TYPE_CHECKING:

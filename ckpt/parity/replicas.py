@@ -27,12 +27,12 @@ from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from .changes import ChangeCounter
+from .change_signal import ChangeCounter
 from .options import BLOCK_BYTES, ProtectorOptions
-from .page import ProtectedPageWriter
 from .peers import Sealed
 from .placement.redundancy import Placement, Stripe
-from .record import DIGEST_BYTES, blocks_of
+from .seal_record import DIGEST_BYTES, blocks_of
+from .shared_page import ProtectedPageWriter
 from .store import Delivered, ParityStore
 
 Found = tuple[int, int, Sealed]

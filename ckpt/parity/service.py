@@ -23,22 +23,22 @@ from typing import Any, Final
 from holdfast.proto.address import split
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
 
+from ..ipc.rpc import WIDE, Call, Doorman, FrameLimits, Key, Operations, Server
 from ..memory.client import SmpClient
 from ..memory.digest import from_hex
-from ..rpc import WIDE, Call, Doorman, FrameLimits, Key, Operations, Server
-from .changes import ChangeCounter
+from .change_signal import ChangeCounter
 from .client import LIMITS, NO_DUTY
 from .encode import Duty, Encoder
-from .local import Local, LocalHalf
+from .local_snapshots import Local, LocalHalf
 from .options import BLOCK_BYTES, ProtectorOptions
-from .page import ProtectedPageWriter
+from .peer_requests import PeerService
 from .peers import Peers
 from .placement.redundancy import Placement
-from .reader import Sources
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
 from .replicas import Replicas
-from .serve import PeerService
+from .shared_page import ProtectedPageWriter
 from .store import ParityStore
+from .stripe_reader import Sources
 
 log = logging.getLogger("holdfast.protect")
 

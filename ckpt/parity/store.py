@@ -26,12 +26,12 @@ from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, HalfState, arena_bytes
 from ..memory.client import MappedHalf, SmpClient
 from .client import NO_DUTY, PARITY_SLOT
-from .local import Local, LocalHalf
+from .local_snapshots import Local, LocalHalf
 from .options import BLOCK_BYTES
-from .page import ProtectedPageWriter
 from .peers import Sealed
 from .placement.redundancy import Placement
-from .record import BlockDigests, SealRecord, blocks_of, digest_of_block
+from .seal_record import BlockDigests, SealRecord, blocks_of, digest_of_block
+from .shared_page import ProtectedPageWriter
 
 _TAIL_BYTES = 64 << 10
 _PLACEMENTS_KEPT = 4

@@ -19,9 +19,9 @@ from ..memory.digest import digest_of
 from .client import PARITY_SLOT
 from .peers import LOST, Inventory, Sealed
 from .placement.redundancy import Placement, Stripe
-from .reader import Sources, StripeShard
-from .record import SealRecord
+from .seal_record import SealRecord
 from .store import ParityStore
+from .stripe_reader import Sources, StripeShard
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,12 +25,12 @@ from typing import Any
 
 from holdfast.proto.errors import ConfigError, HoldfastError
 
-from .. import process
+from ..ipc import daemon as process
 from ..memory.client import SmpClient
-from .choose import folder_of
 from .multihost import MultiHostSaver
-from .page import SaverPage
 from .service import Options, Saver
+from .shared_page import SaverPage
+from .step_selection import folder_of
 
 log = logging.getLogger("holdfast.saver")
 

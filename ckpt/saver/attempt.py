@@ -32,8 +32,8 @@ from typing import Any, Final, Self
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 
 from ..universal.disk import Disk, explained
-from ..universal.latest import leftovers
-from .choose import Holdings, name_of
+from ..universal.retention import leftovers
+from .step_selection import Holdings, name_of
 
 BEAT_S: Final = 1.0
 SILENT_S: Final = 10.0

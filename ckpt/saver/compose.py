@@ -27,13 +27,13 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
-from ..universal.hyper import Small, spelt
+from ..universal.hyperparameters import Small, spelt
 from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
 from ..universal.write.save import Part
 from ..universal.write.writer import Details
-from .copy import Taken
-from .describe import Description, is_setting
+from .share_description import Description, is_setting
+from .snapshot_copy import Taken
 
 STEP_FORMATS: Final = {"F32": "<f", "F64": "<d", "I64": "<q", "I32": "<i"}
 

@@ -37,19 +37,19 @@ from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
-from ..universal.latest import remove_hidden
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
+from ..universal.retention import remove_hidden
 from ..universal.write.save import Part, save_universal
 from ..universal.write.writer import Assembled, WriteOptions, Writer
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
-from .choose import Holdings, committed_steps, common, holders, holdings, name_of, next_due
 from .compose import Composed, compose
-from .copy import Taken, free, take
-from .describe import Description, RemoteBytes, describe
-from .page import SaverPage
 from .parts import Work, assign, merge, renamed, written_as
 from .service import Options, Saver, interrupted
+from .share_description import Description, RemoteBytes, describe
+from .shared_page import SaverPage
+from .snapshot_copy import Taken, free, take
+from .step_selection import Holdings, committed_steps, common, holders, holdings, name_of, next_due
 
 log = logging.getLogger("holdfast.saver")
 

@@ -24,7 +24,7 @@ from ..universal.errors import IncompleteError
 from ..universal.layout import FileLayout
 from ..universal.model import Checkpoint, Slab, TensorState
 from ..universal.write.save import Chosen, Part, choose_parts
-from .describe import RemoteBytes
+from .share_description import RemoteBytes
 
 Work = dict[str, Chosen]
 """Host -> the elements that it writes, and of which part."""

@@ -33,14 +33,14 @@ from ..memory.client import HalfInfo, SmpClient
 from ..parity.client import PARITY_SLOT
 from ..universal.disk import Disk
 from ..universal.errors import CheckpointError, StorageError
-from ..universal.latest import Candidate, leftovers, plan_prune, prune, write_latest
 from ..universal.model import Checkpoint
+from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
 from ..universal.write.save import save_universal
-from .choose import committed_steps, common, holdings, name_of, next_due, pick, pick_last
 from .compose import Composed, compose
-from .copy import Taken, free, ranks_of, take
-from .page import SaverPage
-from .room import is_disk_full, may_not_fit, plan_early_prune
+from .disk_space import is_disk_full, may_not_fit, plan_early_prune
+from .shared_page import SaverPage
+from .snapshot_copy import Taken, free, ranks_of, take
+from .step_selection import committed_steps, common, holdings, name_of, next_due, pick, pick_last
 
 log = logging.getLogger("holdfast.saver")
 

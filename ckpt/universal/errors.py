@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import Effect, HoldfastError
 
 CUT_SHORT: Final = "the file looks like an incomplete download or copy: fetch it again, or `holdfast ckpt repair` it"

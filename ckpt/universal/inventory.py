@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Literal
 
-from .account import FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
+from .accounting import FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
 from .errors import UsageError
 from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
 from .model import Checkpoint, Slab, Span, safe_path

@@ -23,7 +23,7 @@ from .errors import UsageError
 from .geometry import full_box, lengths_of
 from .jsonio import canonical
 from .model import Box, Slab, Span, TensorState
-from .stheader import HEADER_BYTES_MAX, build_header
+from .safetensors_header import HEADER_BYTES_MAX, build_header
 
 STATE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,63}\Z")
 WEIGHT_STATES: Final = ("weight", "buffer")

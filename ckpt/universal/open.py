@@ -17,7 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from ..collecting import uncollected
+from ..util.gc_pause import uncollected
 from .chunks import digest
 from .disk import explained, local_path
 from .errors import CheckpointError, CorruptError, IncompleteError

@@ -20,10 +20,10 @@ from typing import Any, Final, Self
 import xxhash
 
 from ..dtypes import ITEM_BYTES
-from ..pages import enlarge
-from ..threads import threads
+from ..util.madvise import enlarge
+from ..util.threads import threads
 from .chunks import Codec, digest, stored_offsets
-from .convert import convert
+from .dtype_conversion import convert
 from .errors import CorruptError, IncompleteError, UsageError
 from .files import BLOCK_BYTES, Files, scratch
 from .geometry import StridedCopy, is_flat, pieces_of, region_size, taken, united

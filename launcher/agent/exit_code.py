@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import JobFailed
 from holdfast.proto.ids import NO_STEP
 

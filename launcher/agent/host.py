@@ -23,9 +23,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.ckpt.ipc.sockets import interface_of
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.saver.page import SaverPage
-from holdfast.ckpt.sockets import interface_of
+from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.address import join
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost

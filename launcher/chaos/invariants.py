@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from holdfast.proto.recovery.ladder import INEXACT
+from holdfast.proto.recovery.fallback import INEXACT
 
 from ..observe.model import SPANS
 from ..observe.summary import percentiles

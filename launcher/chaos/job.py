@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import psutil
 
-from holdfast.ckpt.universal.latest import committed
+from holdfast.ckpt.universal.retention import committed
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
 

@@ -23,7 +23,7 @@ from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
-from holdfast.proto.recovery.ladder import MODES
+from holdfast.proto.recovery.fallback import MODES
 
 from .. import scheduler_env as scheduler
 from ..agent.forkserver.standby_pool import program_at

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument

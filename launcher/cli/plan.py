@@ -1,6 +1,6 @@
 """`holdfast plan`: who would train which layers if ranks were lost or came. It starts nothing and asks nobody.
 
-the full job, who is lost, costs ──▶ proto/elastic.py ──▶ the same layers without the lost, and layers cut anew
+the full job, who is lost, costs ──▶ proto/elastic_planner.py ──▶ the same layers without the lost, and layers cut anew
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
 from holdfast.ckpt.cli.console import human, table
-from holdfast.proto.elastic import Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import excerpt

@@ -3,7 +3,7 @@
     argv ──▶ torchrun's parser + our options ──▶ checks (exit 2 before anything starts)
          ──▶ torch.distributed.run.run, with our agent in the place of torch's LocalElasticAgent
 
-Exit codes are those of proto/exits.py.
+Exit codes are those of proto/exit_codes.py.
 What the user got wrong is one line on stderr. Not here: supervision (torch_agent.py, supervisor.py).
 """
 
@@ -29,9 +29,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NoReturn
 
-from holdfast.ckpt.collecting import uncollected
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
-from holdfast.proto import env, exits
+from holdfast.ckpt.util.gc_pause import uncollected
+from holdfast.proto import env
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable

@@ -20,7 +20,7 @@ from rich.live import Live
 from rich.segment import Segment
 from rich.text import Text
 
-from holdfast.ckpt.sockets import readable
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.inputs.terminal import printable
 
 from ..observe.model import RankState

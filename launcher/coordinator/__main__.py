@@ -27,7 +27,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from holdfast.ckpt import process
+from holdfast.ckpt.ipc import daemon as process
 from holdfast.proto.address import join, split
 from holdfast.proto.channel import TOKEN_HEADER
 from holdfast.proto.gen import control_pb2_grpc

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.proto.recovery.decide import Resume
-from holdfast.proto.recovery.ladder import INEXACT, announce
+from holdfast.proto.recovery.fallback import INEXACT, announce
+from holdfast.proto.recovery.resume_step import Resume
 
 WHAT_HELPS: Final = (
     "What helps: snapshots (--recovery auto), --recovery neighbours+ for the first and last layers, --checkpoint-dir"

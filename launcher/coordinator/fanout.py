@@ -19,7 +19,7 @@ from typing import Any
 from holdfast.proto.codec import envelope, to_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import Addresses, Form, Join, Participant
-from holdfast.proto.recovery.ladder import INEXACT
+from holdfast.proto.recovery.fallback import INEXACT
 
 
 def told(form: Form) -> Iterator[tuple[int, Any]]:

@@ -7,7 +7,7 @@
                                         new placement with the Form: redundancy is rebuilt while training goes on
 
 Everything that another coordinator would need to go on is in the cluster state, which every agent is told whenever it
-changes. Not here: sockets and clocks (server.py), which step to resume from (proto/recovery/decide.py).
+changes. Not here: sockets and clocks (server.py), which step to resume from (proto/recovery/resume_step.py).
 Invariants:
 
 * ranks are given away only with a quorum, and only from a host that is proven dead, ended them itself, or whose
@@ -27,11 +27,11 @@ from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.messages import Announce, Committed, Form, Hello, Holds, JobDone, Join, Keep, StopJob, Term
 from holdfast.proto.plan import Partition
-from holdfast.proto.recovery.decide import Impossible, united
-from holdfast.proto.recovery.ladder import stages
+from holdfast.proto.recovery.fallback import stages
+from holdfast.proto.recovery.resume_step import Impossible, united
 
 from ..messages import FIRST, ClusterState, Host, Topology, placement_message, placement_of
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent

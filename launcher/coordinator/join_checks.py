@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 from operator import attrgetter
 
 from holdfast.proto.messages import Join
-from holdfast.proto.recovery.decide import Impossible, Reachable, Resume
-from holdfast.proto.recovery.ladder import INEXACT, decide
+from holdfast.proto.recovery.fallback import INEXACT, decide
+from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
 from .exactness import WHAT_HELPS
 

@@ -42,8 +42,8 @@ from holdfast.proto.messages import (
     WhereAre,
 )
 from holdfast.proto.plan import Partition, Stage
-from holdfast.proto.recovery.decide import Impossible, Resume, decide_before
-from holdfast.proto.recovery.ladder import stages
+from holdfast.proto.recovery.fallback import stages
+from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_before
 
 from .actions import Action, Record
 from .exactness import Exactness

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Restored
-from holdfast.proto.recovery.decide import Resume
+from holdfast.proto.recovery.resume_step import Resume
 
 from .exactness import Formation, InexactRank
 from .repartition import Division

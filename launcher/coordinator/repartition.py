@@ -6,7 +6,7 @@
 
 Snapshots tell the partition under which they were made. The newest step counts that is whole under one of them: a rank
 then takes what it hosts from all that kept any of it, or stays as it is, if its layers are the same as before. Not
-here: what a partition is worth (proto/elastic.py), who is lost for good (elastic.py). Invariants:
+here: what a partition is worth (proto/elastic_planner.py), who is lost for good (elastic.py). Invariants:
 
 * a live state counts only for a rank whose layers do not change;
 * snapshots that were made under two partitions never mix;
@@ -22,11 +22,11 @@ from itertools import groupby
 from math import inf
 from typing import Final
 
-from holdfast.proto.elastic import EQUAL, Costs, repartition, reroute, step_seconds
+from holdfast.proto.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source, UnitCost
 from holdfast.proto.plan import AT_FIRST, Partition, Stage
-from holdfast.proto.recovery.decide import Impossible, Reachable, Resume, held_everywhere
+from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere
 
 from .join_checks import choose
 from .stragglers import Stragglers

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from holdfast.proto.messages import Form, Join, Participant, StopJob
 from holdfast.proto.plan import AT_FIRST, Partition
-from holdfast.proto.recovery.decide import Impossible
+from holdfast.proto.recovery.resume_step import Impossible
 
 from .actions import Action, Record
 from .join_checks import choose

@@ -27,7 +27,7 @@ from typing import Final
 
 import numpy as np
 
-from holdfast.ckpt.sockets import listen, readable
+from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.address import split
 from holdfast.proto.errors import PeerLost
 

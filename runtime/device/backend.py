@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from holdfast.ckpt.pages import enlarge
+from holdfast.ckpt.util.madvise import enlarge
 from holdfast.proto.errors import ConfigError
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from typing import Final
 import torch
 from torch import nn
 
-from holdfast.ckpt.pages import enlarge
+from holdfast.ckpt.util.madvise import enlarge
 
 from ..state.tensor_views import bytes_of
 from .tree_sum import Node, parent, sibling

@@ -20,12 +20,13 @@ import threading
 from dataclasses import dataclass, replace
 from typing import Final
 
+from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.process import deaf_children
-from holdfast.ckpt.saver.choose import EVERY, KEEP, committed_steps
-from holdfast.ckpt.saver.page import PAGE_BYTES, SaverPage
-from holdfast.ckpt.sockets import readable
-from holdfast.proto import env, exits
+from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
+from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps
+from holdfast.proto import env
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 

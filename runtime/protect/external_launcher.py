@@ -36,10 +36,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 
+from holdfast.ckpt.ipc.daemon import deaf_children
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.client import SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT
-from holdfast.ckpt.process import deaf_children
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import ray
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 

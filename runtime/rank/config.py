@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.proto.recovery.ladder import Mode
+from holdfast.proto.recovery.fallback import Mode
 
 
 @dataclass(frozen=True, slots=True)

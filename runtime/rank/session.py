@@ -43,7 +43,7 @@ from holdfast.proto.messages import (
     WhereAre,
 )
 from holdfast.proto.recovery.durability import Durability
-from holdfast.proto.recovery.ladder import MODES, Mode
+from holdfast.proto.recovery.fallback import MODES, Mode
 
 from ..comm.endpoint import Endpoint
 from ..comm.group import Group

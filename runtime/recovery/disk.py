@@ -18,13 +18,13 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.saver.choose import committed_steps, folder_of
 from holdfast.ckpt.saver.compose import of_replica
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.ckpt.universal.latest import committed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
+from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase

@@ -19,7 +19,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.universal.hyper import Small, spelt
+from holdfast.ckpt.universal.hyperparameters import Small, spelt
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.ids import NO_STEP

@@ -18,7 +18,7 @@ import torch
 from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, HalfState
 from holdfast.ckpt.memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_sum, digest_from
 from holdfast.ckpt.memory.memfd import MappedHalf
-from holdfast.ckpt.pages import populate
+from holdfast.ckpt.util.madvise import populate
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
 

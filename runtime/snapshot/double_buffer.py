@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.saver.page import SaverPage
+from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability, needed, reserved

@@ -17,8 +17,8 @@ from typing import Final
 from holdfast.ckpt.memory.client import SmpClient
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectedPage, ProtectorClient, Rebuilt
-from holdfast.ckpt.parity.deliver import Delivery, Image, ParityWork
-from holdfast.ckpt.parity.record import SealRecord
+from holdfast.ckpt.parity.replica_delivery import Delivery, Image, ParityWork
+from holdfast.ckpt.parity.seal_record import SealRecord
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldParity

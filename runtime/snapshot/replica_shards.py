@@ -4,7 +4,7 @@
                                  each owner copies its own; TensorImage reads any of them from this rank's replica
 
 All replicas compute the same shares, and so the same layouts: bytes of an image that its owner has sealed are here
-already, and parity of them needs no network (ckpt/parity/deliver.py). What differs between replicas (random
+already, and parity of them needs no network (ckpt/parity/replica_delivery.py). What differs between replicas (random
 number generators, data position) lies behind the image. Copies nothing but what is asked for. Invariant: an image
 read here is that of the owner's snapshot, gaps included, as long as both hold the same state.
 """

@@ -39,7 +39,7 @@ from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import PARITY_SLOT
-from holdfast.ckpt.parity.deliver import ParityWork
+from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase

@@ -3,7 +3,7 @@
     chain     every microbatch visits the layers in order; interleaved if asked for
     swapped   every other one visits the ends in reverse (pipeline/swap.py); validation is a chain of the same split
     one rank  with `swap` and `stages`: the swapped order of that many stages in one process, to compare with
-    stages    what a coordinator made of it for the ranks that are left (proto/elastic.py)
+    stages    what a coordinator made of it for the ranks that are left (proto/elastic_planner.py)
 
 Stages are swapped if the script says so (`swap`), or to recover by --recovery neighbours+, then with shadows. Which
 layers are blocks must be known before ranks talk, for all layers and not only the hosted ones: a function that makes a
@@ -23,7 +23,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import AT_FIRST, Partition, Plan, longest_run, staged_plan
 from holdfast.proto.planner import choose_grid, grid_plan, share
-from holdfast.proto.recovery.ladder import Mode
+from holdfast.proto.recovery.fallback import Mode
 
 from ..layers.state import LayerSpec, build_unit, kind_of
 from ..pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan

@@ -11,7 +11,7 @@ import pytest
 from hosts import Hosts, Process, wait_for
 from training import DEADLINE_S, SCRIPT
 
-from holdfast.ckpt.saver.choose import committed_steps
+from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.summary import summarize
 

@@ -28,8 +28,8 @@ from holdfast.proto.faults import parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Fetched, Form, Join, Participant, Restored, Source
-from holdfast.proto.recovery.decide import Impossible, Resume
-from holdfast.proto.recovery.ladder import Mode, decide, stages
+from holdfast.proto.recovery.fallback import Mode, decide, stages
+from holdfast.proto.recovery.resume_step import Impossible, Resume
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.rank.heartbeat import Lease
 from holdfast.runtime.trainer.config import TrainerConfig

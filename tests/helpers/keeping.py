@@ -12,9 +12,9 @@ from crew import FakeSession
 from protected import JOB, TOKEN
 
 from holdfast.ckpt.memory.client import SmpClient
-from holdfast.ckpt.saver.choose import name_of
 from holdfast.ckpt.saver.compose import compose
-from holdfast.ckpt.saver.copy import free, take
+from holdfast.ckpt.saver.snapshot_copy import free, take
+from holdfast.ckpt.saver.step_selection import name_of
 from holdfast.ckpt.universal.write.save import save_universal
 from holdfast.proto.messages import Fetched, Form, Participant, Source
 from holdfast.runtime.device.backend import CpuDevice

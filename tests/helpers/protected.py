@@ -24,13 +24,13 @@ from typing import Any
 
 import warm
 
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
 from holdfast.ckpt.memory.client import MappedHalf, SmpClient
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
 from holdfast.ckpt.parity.client import ProtectedPage, ProtectorClient
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.ckpt.sockets import readable
 from holdfast.proto.errors import PeerLost
 
 DEADLINE_S = 120.0

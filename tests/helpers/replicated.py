@@ -18,9 +18,9 @@ from protected import Cluster, content, entries_of
 
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
 from holdfast.ckpt.parity.client import ProtectorClient
-from holdfast.ckpt.parity.deliver import Delivery, ParityWork
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
+from holdfast.ckpt.parity.replica_delivery import Delivery, ParityWork
 from holdfast.proto.errors import SnapshotError
 
 

@@ -13,7 +13,7 @@ from host_losses import SCRIPT, compare, is_protected
 from hosts import wait_for
 from jobs import Ended
 
-from holdfast.ckpt.saver.choose import committed_steps
+from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.tools.verify import verify
 
 RECIPES: Final = Path(__file__).resolve().parents[2] / "examples" / "clusters"

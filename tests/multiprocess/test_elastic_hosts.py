@@ -21,7 +21,7 @@ from host_losses import SCRIPT, come_back, compare, count, is_protected, leader,
 from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
 from test_protect import SCRIPTS, different, left_in, run  # noqa: E402
 
-from holdfast.ckpt.saver.choose import committed_steps  # noqa: E402
+from holdfast.ckpt.saver.step_selection import committed_steps  # noqa: E402
 from holdfast.launcher.observe.records import open_run  # noqa: E402
 
 STEPS, DEADLINE_S, GRACE_S = 120, 180.0, 40.0

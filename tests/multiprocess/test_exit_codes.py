@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.ckpt.saver.choose import committed_steps
+from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile
 from holdfast.launcher.chaos.schedule import events_in
 

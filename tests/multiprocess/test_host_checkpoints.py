@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.saver.choose import committed_steps
-from holdfast.ckpt.universal.latest import leftovers
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.universal.retention import leftovers
 from holdfast.ckpt.universal.tools.verify import verify
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher.agent.rendezvous.bootstrap import is_ours
 from holdfast.launcher.cli import run
 from holdfast.launcher.processes import read_stat

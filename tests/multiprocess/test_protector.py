@@ -22,10 +22,10 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.ckpt.ipc.rpc import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
-from holdfast.ckpt.rpc import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))

@@ -24,11 +24,11 @@ from typing import Any
 
 import pytest
 
+from holdfast.ckpt.ipc.rpc import Channel
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes
 from holdfast.ckpt.memory.client import LIMITS, HalfInfo, MappedHalf, SmpClient
 from holdfast.ckpt.memory.memfd import create
-from holdfast.ckpt.rpc import Channel
-from holdfast.ckpt.sockets import readable
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 DEADLINE_S = 120.0

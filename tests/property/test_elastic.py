@@ -8,7 +8,7 @@ from itertools import combinations, pairwise, product
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.proto.elastic import WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.elastic_planner import WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.plan import Stage, staged_plan, stages_of
 from holdfast.proto.planner import grid_plan, share
 

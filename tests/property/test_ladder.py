@@ -6,9 +6,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from holdfast.proto.messages import Join
-from holdfast.proto.recovery.decide import Impossible, Resume, decide_resume
-from holdfast.proto.recovery.ladder import INEXACT, MODES, decide, layout_of
+from holdfast.proto.recovery.fallback import INEXACT, MODES, decide, layout_of
 from holdfast.proto.recovery.neighbours import Average, Copy, plan_rebuild
+from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 
 
 @st.composite

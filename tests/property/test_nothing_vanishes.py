@@ -27,7 +27,7 @@ from holdfast.ckpt.cli import main
 from holdfast.ckpt.cli.source import open_path
 from holdfast.ckpt.dtypes import FROM_TORCH, TORCH_NAMES
 from holdfast.ckpt.tensors import load
-from holdfast.ckpt.universal.account import keeps_of, left_out, widened
+from holdfast.ckpt.universal.accounting import keeps_of, left_out, widened
 from holdfast.ckpt.universal.errors import MappingError
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader

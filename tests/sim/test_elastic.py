@@ -28,7 +28,7 @@ from holdfast.launcher.coordinator.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage
-from holdfast.proto.recovery.decide import Resume
+from holdfast.proto.recovery.resume_step import Resume
 
 PHASES = ("fence", "join", "form", "follow", "restore", "rebuild", "encode", "adopt", "retire", "takeover", "commit")
 SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher.agent.rendezvous.bootstrap import is_ours, own_address
 from holdfast.proto.address import join, split
 from holdfast.proto.errors import ConfigError

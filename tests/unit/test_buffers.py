@@ -26,7 +26,7 @@ from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import SmpClient
 from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
 from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest_from, digest_while
-from holdfast.ckpt.parity.record import measure
+from holdfast.ckpt.parity.seal_record import measure
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Form, Participant, Source

@@ -23,9 +23,9 @@ import pytest
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.cli.app import VERBS
 from holdfast.ckpt.cli.console import bar, human, table
-from holdfast.ckpt.universal.latest import write_latest
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
+from holdfast.ckpt.universal.retention import write_latest
 from holdfast.ckpt.universal.write.writer import Details, Writer
 
 _spec = importlib.util.spec_from_file_location("model_helpers", Path(__file__).parents[1] / "helpers" / "models.py")

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher import scheduler_env as scheduler
 from holdfast.launcher.agent.host import HostServices
 from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
@@ -29,7 +29,7 @@ from holdfast.launcher.coordinator.hosts import HostBook
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import JobOptions
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, TryAgain
 

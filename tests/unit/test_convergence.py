@@ -21,8 +21,8 @@ from convergence.trace import RATES, Failure, Trace, draw, scripted_faults  # no
 from crew import Crew  # noqa: E402
 
 from holdfast.proto.faults import parse_faults  # noqa: E402
-from holdfast.proto.recovery.decide import Resume  # noqa: E402
-from holdfast.proto.recovery.ladder import Mode  # noqa: E402
+from holdfast.proto.recovery.fallback import Mode  # noqa: E402
+from holdfast.proto.recovery.resume_step import Resume  # noqa: E402
 from holdfast.runtime import Trainer  # noqa: E402
 
 # ---- traces ------------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils import signal_handling
 
-from holdfast.ckpt.sockets import readable
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Word
 from holdfast.runtime import Trainer

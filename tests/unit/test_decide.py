@@ -6,7 +6,7 @@ import itertools
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
-from holdfast.proto.recovery.decide import Impossible, Resume, decide_resume
+from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 
 
 def report(rank: int, live: int, held: dict[int, set[int]] | None = None, peers: tuple[int, ...] | None = None) -> Join:

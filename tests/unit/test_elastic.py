@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.launcher.cli import main
-from holdfast.proto.elastic import Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.plan import Stage, staged_plan, stages_of
 from holdfast.proto.planner import grid_plan
 from holdfast.runtime.pipeline.schedule import make_schedule

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.manager import watch_ranks
-from holdfast.ckpt.process import deaf_children
-from holdfast.ckpt.sockets import readable
 from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
 from holdfast.launcher.agent.services.daemons import Protection
 from holdfast.launcher.agent.services.process import LocalJob

@@ -15,7 +15,7 @@ from holdfast.launcher.options import Recovering
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Announce, Fetched, Form, Hello, Join, RankExited, Restored, Source
-from holdfast.proto.recovery.decide import Resume
+from holdfast.proto.recovery.resume_step import Resume
 
 STAGES = {0: 0, 1: 1, 2: 2}
 EXACT = {0: 0, 1: 0, 2: 0}

@@ -28,7 +28,7 @@ from holdfast.ckpt.formats.dcp.paths import state_of
 from holdfast.ckpt.formats.dcp.read import StoredChunk
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import IncompleteError, UnsafeError
-from holdfast.ckpt.universal.hyper import Small, restored, spelt
+from holdfast.ckpt.universal.hyperparameters import Small, restored, spelt
 from holdfast.ckpt.universal.mapping import Mapped, load_layout
 from holdfast.ckpt.universal.model import Checkpoint, Span
 from holdfast.ckpt.universal.read import Reader

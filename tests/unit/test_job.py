@@ -24,7 +24,7 @@ from holdfast.proto.messages import (
     StopJob,
     Term,
 )
-from holdfast.proto.recovery.decide import Impossible
+from holdfast.proto.recovery.resume_step import Impossible
 
 S = 1_000_000_000
 LEASE_NS = 6 * S

@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from holdfast.proto.messages import Join, Source
-from holdfast.proto.recovery.decide import Impossible, Resume, decide_resume
-from holdfast.proto.recovery.ladder import MODES, decide, stages
+from holdfast.proto.recovery.fallback import MODES, decide, stages
+from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 
 KINDS = ("embedding", "block", "block", "block", "block", "head")
 EVEN = {0: (0, 1), 1: (2,), 2: (3,), 3: (4, 5)}

@@ -317,7 +317,7 @@ def sleeps(module: Module) -> list[str]:
 
 
 def selects(module: Module) -> list[str]:
-    """select() refuses descriptors above 1023: holdfast.ckpt.sockets.readable does not."""
+    """select() refuses descriptors above 1023: holdfast.ckpt.ipc.sockets.readable does not."""
     called = [node for node in nodes_of(module.tree) if isinstance(node, ast.Call)]
     return [module.at(node, "select.select") for node in called if ast.unparse(node.func) == "select.select"]
 

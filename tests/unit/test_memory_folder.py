@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from holdfast.ckpt.rpc import Key, connect
+from holdfast.ckpt.ipc.rpc import Key, connect
 from holdfast.launcher.agent import host as site
 from holdfast.launcher.agent.memory_dir import folder as memory_folder
 from holdfast.launcher.agent.memory_dir.folder import SETTLED_S, MemoryFolder

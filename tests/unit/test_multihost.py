@@ -17,17 +17,17 @@ import pytest
 
 from holdfast.ckpt.memory.table import ArenaEntry
 from holdfast.ckpt.saver.attempt import Attempt, attempt_name, begun
-from holdfast.ckpt.saver.choose import committed_steps, common, holders
-from holdfast.ckpt.saver.describe import RemoteBytes
 from holdfast.ckpt.saver.multihost import MultiHostSaver
-from holdfast.ckpt.saver.page import SaverPage
 from holdfast.ckpt.saver.parts import assign, merge, renamed, written_as
 from holdfast.ckpt.saver.service import Options
+from holdfast.ckpt.saver.share_description import RemoteBytes
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.step_selection import committed_steps, common, holders
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import IncompleteError
-from holdfast.ckpt.universal.latest import remove_hidden
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
+from holdfast.ckpt.universal.retention import remove_hidden
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.save import Part, save_universal
 

@@ -21,7 +21,7 @@ from crew import Crew, FakeSession, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 from protected import JOB, TOKEN, Host  # noqa: E402
 
-from holdfast.ckpt.parity.deliver import Delivery, ParityRow, ParityWork  # noqa: E402
+from holdfast.ckpt.parity.replica_delivery import Delivery, ParityRow, ParityWork  # noqa: E402
 from holdfast.proto.errors import SnapshotError  # noqa: E402
 from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.lease import Word  # noqa: E402

@@ -17,7 +17,7 @@ sys.path[:0] = [str(HELPERS), str(HELPERS / "scripts")]
 from crew import Crew, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs, Plain, Stepped  # noqa: E402
 
-from holdfast.proto.recovery.decide import Impossible, Resume  # noqa: E402
+from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
 
 MICROBATCHES = 4
 

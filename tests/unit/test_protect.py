@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 import xxhash
 
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Key, Server
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HeaderWord, arena_bytes
 from holdfast.ckpt.memory.client import HalfInfo
 from holdfast.ckpt.memory.digest import digest_of
-from holdfast.ckpt.parity.changes import ChangeCounter
+from holdfast.ckpt.parity.change_signal import ChangeCounter
 from holdfast.ckpt.parity.client import NO_DUTY, ProtectedPage
 from holdfast.ckpt.parity.encode import Duty, _Pusher
 from holdfast.ckpt.parity.options import BLOCK_BYTES, ProtectorOptions
-from holdfast.ckpt.parity.page import ProtectedPageWriter
 from holdfast.ckpt.parity.peers import Peers, parse_inventory
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
-from holdfast.ckpt.parity.reader import Sources
 from holdfast.ckpt.parity.rebuild import RebuildCounters, RebuildTurns, SlotRebuild, least_needed
-from holdfast.ckpt.parity.record import (
+from holdfast.ckpt.parity.seal_record import (
     BlockDigests,
     SealRecord,
     blocks_of,
@@ -32,9 +32,9 @@ from holdfast.ckpt.parity.record import (
     image_end_of,
     measure,
 )
+from holdfast.ckpt.parity.shared_page import ProtectedPageWriter
 from holdfast.ckpt.parity.store import WholeParity, choose_half
-from holdfast.ckpt.rpc import WIDE, Call, Key, Server
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.parity.stripe_reader import Sources
 from holdfast.proto.errors import ProtocolViolation, SnapshotError, SnapshotIncomplete
 
 JOB = "job"

@@ -7,7 +7,7 @@ import socket
 import threading
 from types import SimpleNamespace
 
-from holdfast.ckpt import rpc
+from holdfast.ckpt.ipc import rpc
 from holdfast.ckpt.parity.encode import Encoder
 from holdfast.ckpt.parity.options import ProtectorOptions
 from holdfast.launcher.agent.services.daemons import Protection

@@ -18,8 +18,8 @@ sys.path[:0] = [str(HELPERS), str(HELPERS / "scripts")]
 from crew import Crew, assert_equal  # noqa: E402
 from lossy import DIM, WORDS, Block, Pairs, Plain, Stepped, cuts  # noqa: E402
 
-from holdfast.proto.recovery.decide import Impossible, Resume  # noqa: E402
-from holdfast.proto.recovery.ladder import Mode  # noqa: E402
+from holdfast.proto.recovery.fallback import Mode  # noqa: E402
+from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
 
 
 def arguments(split: list[int], *, edges: bool = False, plain: bool = False, replicas: int = 1) -> dict[str, Any]:

@@ -11,12 +11,12 @@ import torch
 from holdfast.ckpt.memory.arena import Half, HeaderWord, arena_bytes
 from holdfast.ckpt.memory.metadata import unmarked
 from holdfast.ckpt.memory.table import HEADER_BYTES
-from holdfast.ckpt.parity.deliver import ParityWork
 from holdfast.ckpt.parity.peers import Sealed
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
-from holdfast.ckpt.parity.record import SealRecord, cut, image_end_of, measure
+from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.ckpt.parity.replicas import differences, work_of
+from holdfast.ckpt.parity.seal_record import SealRecord, cut, image_end_of, measure
 from holdfast.launcher.coordinator.actions import Record as EventRecord
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.errors import ProtocolViolation

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.rpc import WIDE, Call, Channel, Client, Doorman, FrameLimits, Key, Server, connect
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, Doorman, FrameLimits, Key, Server, connect
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation, SnapshotCorrupt
 
 SMALL = FrameLimits(1000, 100)

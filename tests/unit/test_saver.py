@@ -18,12 +18,12 @@ import numpy as np
 import pytest
 
 from holdfast.ckpt.memory.client import HalfInfo
-from holdfast.ckpt.saver.choose import committed_steps, name_of, next_due, pick, pick_last
 from holdfast.ckpt.saver.compose import compose
-from holdfast.ckpt.saver.copy import take
-from holdfast.ckpt.saver.describe import Description, describe
-from holdfast.ckpt.saver.page import SaverPage
 from holdfast.ckpt.saver.service import Options, Saver, metric_of
+from holdfast.ckpt.saver.share_description import Description, describe
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.snapshot_copy import take
+from holdfast.ckpt.saver.step_selection import committed_steps, name_of, next_due, pick, pick_last
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader

@@ -15,11 +15,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from test_multihost import await_, check, keep, runs, team  # noqa: F401
 from test_saver import Run, Shelf, fill, page, shelf  # noqa: F401
 
-from holdfast.ckpt.saver.choose import committed_steps
-from holdfast.ckpt.saver.page import SaverPage
-from holdfast.ckpt.saver.room import plan_early_prune
+from holdfast.ckpt.saver.disk_space import plan_early_prune
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.disk import Disk
-from holdfast.ckpt.universal.latest import Candidate, plan_prune, read_latest
+from holdfast.ckpt.universal.retention import Candidate, plan_prune, read_latest
 
 
 class Quota(Disk):
@@ -68,7 +68,7 @@ def test_room_is_made_before_the_write_if_free_space_shows_the_need(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("holdfast.ckpt.saver.room.free_bytes", lambda path: free)
+    monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda path: free)
     disk = Quota(tmp_path / "runs", 2)
     run = Run(shelf, page, disk.folder, disk, keep=2)
     train(run, shelf, range(10, 40, 10))

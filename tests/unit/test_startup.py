@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from holdfast.ckpt.sockets import has_ended, listen
+from holdfast.ckpt.ipc.sockets import has_ended, listen
 from holdfast.launcher.agent.control.liveness_port import LivenessPort
 from holdfast.launcher.agent.control.protocol import AgentProtocol, HangUp
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
+from holdfast.ckpt.ipc.rpc import WIDE, Key, Server
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, HeaderWord, arena_bytes
-from holdfast.ckpt.parity.changes import ChangeCounter
-from holdfast.ckpt.parity.local import Local, LocalHalf
+from holdfast.ckpt.parity.change_signal import ChangeCounter
+from holdfast.ckpt.parity.local_snapshots import Local, LocalHalf
 from holdfast.ckpt.parity.options import BLOCK_BYTES, ProtectorOptions
+from holdfast.ckpt.parity.peer_requests import PeerService
 from holdfast.ckpt.parity.peers import Peers
-from holdfast.ckpt.parity.reader import Sources, StripeReader, StripeShard
-from holdfast.ckpt.parity.record import BlockDigests, SealRecord, blocks_of, measure
-from holdfast.ckpt.parity.serve import PeerService
-from holdfast.ckpt.rpc import WIDE, Key, Server
+from holdfast.ckpt.parity.seal_record import BlockDigests, SealRecord, blocks_of, measure
+from holdfast.ckpt.parity.stripe_reader import Sources, StripeReader, StripeShard
 from holdfast.proto.errors import SnapshotIncomplete
 
 JOB, KEY = "job", Key("job", "token")

@@ -23,9 +23,9 @@ from holdfast.ckpt.formats.torch_files.read import read_region
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import CorruptError, IncompleteError, UsageError
 from holdfast.ckpt.universal.geometry import share
-from holdfast.ckpt.universal.latest import write_latest
 from holdfast.ckpt.universal.model import ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
+from holdfast.ckpt.universal.retention import write_latest
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
 
 

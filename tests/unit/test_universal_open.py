@@ -17,19 +17,12 @@ from holdfast.ckpt.universal.chunks import digest
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, IncompleteError, UsageError
 from holdfast.ckpt.universal.geometry import validate
 from holdfast.ckpt.universal.jsonio import canonical, parse, parse_canonical
-from holdfast.ckpt.universal.latest import (
-    Candidate,
-    leftovers,
-    plan_prune,
-    prune,
-    read_latest,
-    write_latest,
-)
 from holdfast.ckpt.universal.manifest import commit_bytes
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, Slab, Span, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
-from holdfast.ckpt.universal.stheader import build_header, parse_header, read_header
+from holdfast.ckpt.universal.retention import Candidate, leftovers, plan_prune, prune, read_latest, write_latest
+from holdfast.ckpt.universal.safetensors_header import build_header, parse_header, read_header
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.writer import WriteOptions
 

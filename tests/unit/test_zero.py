@@ -25,7 +25,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.planner import grid_plan
-from holdfast.proto.recovery.decide import Resume, decide_resume
+from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.layers.state import ModelState, build_unit
 from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
 from holdfast.runtime.parallel.zero1_ranges import GRAIN, cut_unit, grain_of

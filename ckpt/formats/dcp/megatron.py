@@ -19,8 +19,8 @@ from typing import Any, Final
 from ...universal.disk import explained
 from ...universal.errors import IncompleteError
 from ...universal.geometry import boxes_of_flat, row_major
-from ...universal.latest import ITERATION, read_pointer
 from ...universal.model import Box
+from ...universal.retention import ITERATION, read_pointer
 from ..torch_files.read import number, read_torch
 from .paths import Meaning, client, state_of, unique
 

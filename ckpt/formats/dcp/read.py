@@ -25,7 +25,7 @@ from typing import Any, Final
 from ...dtypes import ITEM_BYTES
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
-from ...universal.hyper import Small, numbers
+from ...universal.hyperparameters import Small, numbers
 from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
 from ..building import CLIENT, Builder, small_in
 from ..pickles.inert import Instance

@@ -20,8 +20,8 @@ from typing import Final
 
 from ...universal.disk import explained
 from ...universal.errors import IncompleteError, UsageError
-from ...universal.latest import read_pointer
 from ...universal.model import safe_path
+from ...universal.retention import read_pointer
 
 MODEL: Final = r"mp_rank_(\d+)_model_states\.pt"
 MODEL3: Final = r"(?:bf16_|fp16_)?zero_pp_rank_(\d+)_mp_rank_(\d+)_model_states\.pt"

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.account import UNREAD, some
+from ...universal.accounting import UNREAD, some
 from ...universal.errors import CorruptError, MappingError
 from ...universal.model import Checkpoint, Kept
 from ..building import Builder

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.convert import FLOATS, float_dtype
 from ...universal.disk import Disk
+from ...universal.dtype_conversion import FLOATS, float_dtype
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, safe_path
 from ...universal.read import Reader

@@ -19,7 +19,7 @@ from typing import Any, Final
 import xxhash
 
 from ...dtypes import ITEM_BYTES
-from ...universal.convert import convert
+from ...universal.dtype_conversion import convert
 from ...universal.errors import CorruptError
 from ...universal.files import Files
 from ...universal.model import Kept

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from ...universal.account import CONFIGS, is_private
+from ...universal.accounting import CONFIGS, is_private
 from ...universal.errors import UsageError
 from ...universal.model import Region, TensorState
 from ...universal.read import Reader

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from holdfast.proto.inputs.causes import cause_of
 
-from ...universal.account import FRAMEWORK, UNREAD, some
+from ...universal.accounting import FRAMEWORK, UNREAD, some
 from ...universal.disk import explained
 from ...universal.errors import CheckpointError, IncompleteError, UnsafeError
 from ...universal.file_kinds import kinds_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.account import FRAMEWORK, framework_of, optimizer_keys, topics_of
+from ...universal.accounting import FRAMEWORK, framework_of, optimizer_keys, topics_of
 from ...universal.disk import Disk
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Kept

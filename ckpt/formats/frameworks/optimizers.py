@@ -16,9 +16,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.account import FRAMEWORK, framework_parts, is_unnamed
+from ...universal.accounting import FRAMEWORK, framework_parts, is_unnamed
 from ...universal.errors import MappingError, UsageError
-from ...universal.hyper import spelt
+from ...universal.hyperparameters import spelt
 from ...universal.model import Checkpoint, Kept, ParamGroup
 from ...universal.read import Reader
 from ..building import Builder, small_of

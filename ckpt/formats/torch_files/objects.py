@@ -14,7 +14,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
 
-from ...universal.account import is_data_object, topics_of
+from ...universal.accounting import is_data_object, topics_of
 from ...universal.model import TensorState
 from ...universal.read import Reader
 from ..building import TOPICS

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from ...universal.disk import Disk
 from ...universal.errors import MappingError, UsageError
-from ...universal.hyper import restored
+from ...universal.hyperparameters import restored
 from ...universal.model import Checkpoint, Kept, ParamGroup, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder

@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
-from ..account import is_private, is_unnamed
+from ..accounting import is_private, is_unnamed
 from ..errors import MappingError
 from ..geometry import boxes_of_flat, is_flat, volume
 from ..model import Checkpoint, ParamGroup, Region, TensorState

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..account import is_unnamed
+from ..accounting import is_unnamed
 from ..errors import MappingError
 from ..model import Checkpoint
 from .expression import evaluate

@@ -22,7 +22,7 @@ from typing import Any, Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
-from ..convert import convert
+from ..dtype_conversion import convert
 from ..errors import LossyError, MappingError
 from ..files import BLOCK_BYTES
 from ..geometry import boxes_of_flat, copies, flat_tiles, region_tiles, row_major

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from ..convert import FLOATS, NUMPY, lossless
+from ..dtype_conversion import FLOATS, NUMPY, lossless
 from ..errors import MappingError
 from .expression import evaluate
 from .nodes import Cast, Concat, Factor, Merge, Node, Pad, Same, Scale, Shape, Slice, Transpose, Unpadded

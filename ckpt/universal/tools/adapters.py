@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from ..account import CONFIGS
+from ..accounting import CONFIGS
 from ..errors import MappingError
 from ..model import Checkpoint
 

@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...threads import threads
+from ...util.threads import threads
 from ..chunks import chunk_bytes_for, digest
 from ..disk import explained, local_path, refuse_existing
 from ..errors import CorruptError
@@ -56,7 +56,7 @@ def adopt(
     for file, reason in damaged_files(checkpoint).items():
         raise CorruptError(f"a damaged file cannot be adopted: {reason}", file=file, next="restore or remove it")
     if checkpoint.copies:  # which a manifest does not list
-        from ..copies import agree
+        from ..duplicate_check import agree
         from ..read import Reader
 
         with Reader(checkpoint) as reader:

@@ -22,8 +22,8 @@ from typing import Any, Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
-from ..account import is_private
-from ..convert import FLOATS, NUMPY, convert
+from ..accounting import is_private
+from ..dtype_conversion import FLOATS, NUMPY, convert
 from ..model import Checkpoint, TensorState
 from ..read import Reader
 from ..view import blocks, is_optimizer

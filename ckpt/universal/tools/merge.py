@@ -26,8 +26,8 @@ import numpy as np
 import xxhash
 
 from ...dtypes import ITEM_BYTES
-from ..account import is_private
-from ..convert import FLOATS, NUMPY, common, convert
+from ..accounting import is_private
+from ..dtype_conversion import FLOATS, NUMPY, common, convert
 from ..errors import IncompleteError, LossyError, MappingError, UsageError
 from ..geometry import is_flat
 from ..model import Checkpoint, Region, TensorState

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any, Final
 
-from ..account import CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
+from ..accounting import CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
 from ..errors import MappingError
 from ..file_kinds import ALL_KINDS, kinds_of
 from ..inventory import without

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
-from ..account import keeps_of, kept, left_out, strange, widened
-from ..convert import FLOATS, lossless
+from ..accounting import keeps_of, kept, left_out, strange, widened
 from ..disk import free_bytes, refuse_existing
+from ..dtype_conversion import FLOATS, lossless
 from ..errors import LossyError, StorageError, UsageError
 from ..files import BLOCK_BYTES
 from ..model import Checkpoint, TensorState

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, Final
 
-from ..account import tensors_in
+from ..accounting import tensors_in
 from ..file_kinds import kinds_of
 from ..inventory import without
 from ..model import Checkpoint, TensorState

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from ...threads import threads
-from ..copies import differing
+from ...util.threads import threads
 from ..disk import local_path
+from ..duplicate_check import differing
 from ..errors import CheckpointError, CorruptError
 from ..files import Files, probe
 from ..geometry import validate
@@ -30,7 +30,7 @@ from ..manifest import COMMIT, MANIFEST
 from ..model import Checkpoint, FileFacts, Slab, TensorState
 from ..open import check_file, load
 from ..read import Reader
-from ..stheader import read_header
+from ..safetensors_header import read_header
 from ..write.journal import FILE_NAME as JOURNAL
 from .damage import damaged_files
 from .scan import Progress, counting, gaps, rest_digest, scan

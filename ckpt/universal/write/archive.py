@@ -22,7 +22,7 @@ from ..disk import Disk
 from ..errors import CorruptError
 from ..layout import PlannedFile
 from ..model import Slab, Span
-from ..stheader import build_header, parse_header
+from ..safetensors_header import build_header, parse_header
 from .journal import Packed
 
 SUFFIX = ".new"

@@ -26,10 +26,10 @@ from ..disk import Disk, explained, local_path, refuse_existing
 from ..errors import UsageError
 from ..geometry import validate
 from ..jsonio import canonical
-from ..latest import remove_hidden
 from ..layout import FileLayout, weight_index
 from ..manifest import COMMIT, MANIFEST, TOPIC, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Kept, ParamGroup, Region, Span, TensorState, safe_path
+from ..retention import remove_hidden
 from .journal import FILE_NAME as JOURNAL
 from .staging import StagedFiles, WriteOptions
 

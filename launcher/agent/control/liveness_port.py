@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import Final, Literal
 
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto.address import split
 
 from ..event_loop import Loop

@@ -30,8 +30,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
-from holdfast.ckpt.collecting import uncollected
-from holdfast.ckpt.sockets import readable
+from holdfast.ckpt.ipc.sockets import readable
+from holdfast.ckpt.util.gc_pause import uncollected
 
 from .import_env import apply
 from .run_script import HEADER, Assignment, become, run_to_exit

@@ -24,7 +24,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from holdfast.ckpt.process import deaf_children
+from holdfast.ckpt.ipc.daemon import deaf_children
 
 from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from ..event_loop import Loop

@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
-from holdfast.ckpt.rpc import WIDE, Call, Channel, Key, Server, connect
-from holdfast.ckpt.sockets import listen
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Key, Server, connect
+from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, JobFailed, PeerLost, ProtocolViolation, SnapshotIncomplete
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from holdfast.ckpt.sockets import user_of
+from holdfast.ckpt.ipc.sockets import user_of
 
 from ..event_loop import Loop
 

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from holdfast.proto import exits
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.channel import VIA
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed, TryAgain
 from holdfast.proto.faults import FaultKind

@@ -23,7 +23,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.sockets import readable
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import RankExited

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any, Final
 
-from holdfast.ckpt.sockets import readable
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto import env
 from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError

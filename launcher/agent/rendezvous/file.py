@@ -26,7 +26,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.ckpt.sockets import listen, readable
+from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.address import join, split
 from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 

@@ -18,10 +18,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.saver.choose import EVERY, KEEP, committed_steps
+from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.ckpt.universal.latest import committed
 from holdfast.ckpt.universal.open import open_checkpoint
+from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.inputs.limits import DURATION_S

@@ -23,8 +23,8 @@ from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
-from holdfast.ckpt.saver.choose import committed_steps, folder_of
-from holdfast.ckpt.saver.page import SaverPage
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldBefore

@@ -7,7 +7,7 @@
 
 It leads a session of its own and is deaf to the signals that stop a job. Schedulers send these to every process,
 whatever its session; only the agent hears them, and ends the others in order, when it has no work for them any more.
-Not here: which processes there are (services.py); how they begin (ckpt/process.py).
+Not here: which processes there are (services.py); how they begin (ckpt/ipc/daemon.py).
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
 
-from holdfast.ckpt.process import deaf_children
-from holdfast.ckpt.sockets import readable
-from holdfast.proto import env, exits
+from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.sockets import readable
+from holdfast.proto import env
+from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 
 from ...processes import has_descriptors, tell

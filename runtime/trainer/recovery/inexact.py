@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from holdfast.proto.recovery.ladder import Mode
+from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 

@@ -25,7 +25,7 @@ import torch
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form, Restored
 from holdfast.proto.recovery.durability import Holdings
-from holdfast.proto.recovery.ladder import INEXACT, announce, stage_numbers
+from holdfast.proto.recovery.fallback import INEXACT, announce, stage_numbers
 from holdfast.proto.recovery.neighbours import Average, Copy, Recipe, UnitLayout, describe, plan_rebuild
 
 from ...comm.group import Group

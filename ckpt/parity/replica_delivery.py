@@ -23,7 +23,7 @@ from holdfast.proto.errors import ProtocolViolation, SnapshotError
 
 from .client import ProtectorClient
 from .options import BLOCK_BYTES
-from .record import blocks_of, digest_of_block
+from .seal_record import blocks_of, digest_of_block
 
 
 class Image(Protocol):

@@ -22,11 +22,11 @@ from typing import Final
 
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotIncomplete
 
-from ..rpc import WIDE
-from .local import Local, LocalHalf
+from ..ipc.rpc import WIDE
+from .local_snapshots import Local, LocalHalf
 from .options import BLOCK_BYTES, ProtectorOptions
 from .peers import LOST, Peers
-from .record import BlockDigests, blocks_of, digest_of_block
+from .seal_record import BlockDigests, blocks_of, digest_of_block
 
 log = logging.getLogger("holdfast.protect")
 

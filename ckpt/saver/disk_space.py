@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.proto.errors import HoldfastError
 
 from ..universal.disk import free_bytes
-from ..universal.latest import Candidate, plan_prune
+from ..universal.retention import Candidate, plan_prune
 
 HEADROOM: Final = 1.1
 """The next checkpoint may be this much larger than the newest, with the folders and small files that it needs."""

@@ -20,16 +20,16 @@ from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
+from ..ipc.rpc import WIDE
 from ..memory.arena import HALVES, RESTORABLE, SPARES, Half, HalfState, HeaderWord
 from ..memory.client import HalfInfo, SmpClient
 from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
-from ..rpc import WIDE
-from .changes import ChangeCounter
+from .change_signal import ChangeCounter
 from .client import PARITY_SLOT
 from .peers import Inventory
 from .placement.redundancy import Placement
-from .record import SealRecord, cut, image_end_of, measure
+from .seal_record import SealRecord, cut, image_end_of, measure
 
 log = logging.getLogger("holdfast.protect")
 _BUFFERS: Final = len(HALVES) + len(SPARES)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from ..memory.table import ArenaEntry
 from ..universal.chunks import Buffer
-from .copy import Taken
+from .snapshot_copy import Taken
 
 STEP_BYTES_MAX: Final = 8
 SETTING_BYTES_MAX: Final = 4096

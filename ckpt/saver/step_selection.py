@@ -16,7 +16,7 @@ from typing import Final
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import HalfInfo
-from ..universal.latest import committed
+from ..universal.retention import committed
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 EVERY: Final = 1000

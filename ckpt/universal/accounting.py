@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from .convert import common
+from .dtype_conversion import common
 from .errors import MappingError
 from .file_kinds import ALL_KINDS, NO_LOSS, FileKind, kinds_of
 from .model import Checkpoint, Role, TensorState

@@ -28,7 +28,8 @@ from typing import Final, Literal
 from ..ids import NO_STEP
 from ..messages import Join, Source
 from ..plan import NO_STATE
-from .decide import (
+from .neighbours import UnitLayout, plan_rebuild
+from .resume_step import (
     Impossible,
     Reachable,
     Resume,
@@ -37,7 +38,6 @@ from .decide import (
     held_everywhere,
     ranks_without_source,
 )
-from .neighbours import UnitLayout, plan_rebuild
 
 Mode = Literal["exact", "neighbours", "neighbours+", "stale", "auto"]
 MODES: Final[tuple[Mode, ...]] = ("exact", "neighbours", "neighbours+", "stale", "auto")

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
-from ..rpc import WIDE, Call, Operations
-from .changes import ChangeCounter
-from .local import Local, LocalHalf
+from ..ipc.rpc import WIDE, Call, Operations
+from .change_signal import ChangeCounter
+from .local_snapshots import Local, LocalHalf
 from .peers import Sealed
-from .record import digest_of_block
+from .seal_record import digest_of_block
 from .store import ParityStore
 
 PEERS: Final = ("peer",)

@@ -1,0 +1,1 @@
+"""Communication between the processes of a job: RPC, sockets, and the life cycle of a daemon."""

@@ -1,0 +1,1 @@
+"""Small utilities for garbage collection, memory advice and thread pools."""
