@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, Final
 
-_REMOVED: Final = "deprecated.removed"
+_REMOVED: Final = "ckpt.deprecated.removed"
 
 
 def _moved(module: str, *names: str) -> dict[str, str]:
@@ -19,40 +19,41 @@ def _moved(module: str, *names: str) -> dict[str, str]:
 
 
 ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
-    "memory.arena": {"State": "memory.arena.HalfState"},
-    "memory.erasure": {
-        **_moved("parity.erasure", "BLOCK_BYTES", "Code", "decode", "encode", "engine"),
-        "Engine": "parity.erasure.ErasureEngine",
+    "ckpt.memory.arena": {"State": "ckpt.memory.arena.HalfState"},
+    "ckpt.memory.erasure": {
+        **_moved("ckpt.parity.erasure", "BLOCK_BYTES", "Code", "decode", "encode", "engine"),
+        "Engine": "ckpt.parity.erasure.ErasureEngine",
     },
-    "memory.placement": {
-        **_moved("parity.placement.redundancy", "NONE", "SHARDS_MAX", "Chunk", "HostInfo", "Placement"),
-        **_moved("parity.placement.redundancy", "Redundancy", "SlotInfo", "Stripe"),
-        **_moved("parity.placement.place", "decodable", "place", "survivable"),
+    "ckpt.memory.placement": {
+        **_moved("ckpt.parity.placement.redundancy", "NONE", "SHARDS_MAX", "Chunk", "HostInfo", "Placement"),
+        **_moved("ckpt.parity.placement.redundancy", "Redundancy", "SlotInfo", "Stripe"),
+        **_moved("ckpt.parity.placement.place", "decodable", "place", "survivable"),
         **_moved(_REMOVED, "lost_slots", "tolerance"),
     },
-    "memory.protect.client": {
-        **_moved("parity.client", "NO_DUTY", "PARITY_SLOT", "ProtectorClient", "Rebuilt"),
+    "ckpt.memory.protect.client": {
+        **_moved("ckpt.parity.client", "NO_DUTY", "PARITY_SLOT", "ProtectorClient", "Rebuilt"),
         **_moved(_REMOVED, "CONTROL_BYTES_MAX"),
-        "Page": "parity.client.ProtectedPage",
+        "Page": "ckpt.parity.client.ProtectedPage",
     },
-    "universal.mapping": {"Layout": "universal.mapping.MappingFile"},
-    "universal.write": {
-        **_moved("universal.write.writer", "Details", "WriteOptions", "Writer"),
+    "ckpt.universal.mapping": {"Layout": "ckpt.universal.mapping.MappingFile"},
+    "ckpt.universal.write": {
+        **_moved("ckpt.universal.write.writer", "Details", "WriteOptions", "Writer"),
         **_moved(_REMOVED, "StatePlan"),
     },
+    "runtime.script.batches": _moved("runtime.protect.data.loader", "END", "Batches"),
 }
-"""Old module -> old name -> where the object is now. All paths are relative to `holdfast.ckpt`."""
+"""Old module -> old name -> where the object is now. All paths are relative to `holdfast`."""
 
 
 def install_aliases(namespace: dict[str, Any]) -> None:
     """Make the module with these globals export its deprecated names, also to `import *`."""
     module = namespace["__name__"]
-    aliases = ALIASES[module.removeprefix("holdfast.ckpt.")]
+    aliases = ALIASES[module.removeprefix("holdfast.")]
 
     def resolve(name: str) -> Any:
         if name not in aliases:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        home, _, current = f"holdfast.ckpt.{aliases[name]}".rpartition(".")
+        home, _, current = f"holdfast.{aliases[name]}".rpartition(".")
         advice = "it still works, and has no successor" if home.endswith(_REMOVED) else f"use {home}.{current}"
         warnings.warn(f"{module}.{name} is deprecated; {advice}", DeprecationWarning, stacklevel=2)
         return getattr(importlib.import_module(home), current)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:holdfast.*is deprecated:Deprecat
 
 @pytest.mark.parametrize("module", ALIASES)
 def test_each_alias_warns_at_the_line_that_uses_it_and_comes_with_a_star_import(module):
-    old = importlib.import_module(f"holdfast.ckpt.{module}")
+    old = importlib.import_module(f"holdfast.{module}")
     everything = {}
     exec(f"from {old.__name__} import *", everything)
     for name in ALIASES[module]:

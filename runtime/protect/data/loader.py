@@ -25,8 +25,6 @@ from .legacy_position import Reseeded, is_legacy
 from .map_style import END, Indexed, TaskReader
 from .rng_log import Generators
 
-__all__ = ["END", "Batches"]
-
 
 class BatchSource(Protocol):
     """Reads one kind of loader, an epoch at a time."""

@@ -1,0 +1,1 @@
+"""Deprecated: the implementation of `protect()` is in `holdfast.runtime.protect`."""
