@@ -15,7 +15,8 @@ TORCH ?= torch==2.13.0
 ARGS ?=
 
 BIN := $(VENV)/bin
-PACKAGES := proto ckpt runtime launcher
+SOURCE := proto ckpt runtime launcher examples
+PACKAGES := $(SOURCE) benchmarks
 METADATA := setup.py pyproject.toml README.md LICENSE
 # Folders are prerequisites too, so that a deleted module leads to a new wheel; `proto/.`, because `proto` is a word.
 SOURCES = $(shell find $(addsuffix /.,$(PACKAGES)) -name __pycache__ -prune -o -print) $(METADATA)
@@ -52,10 +53,10 @@ demo-neighbours: venv  ## killed stages rebuilt from their neighbours, no snapsh
 # file share their unbroken runs. The files with jobs first, so that none of them is left over for the end.
 test: venv  ## what a change can break, in minutes
 	$(BIN)/pytest -q -n 4 --dist loadfile --no-loadscope-reorder --durations 10 \
-		tests/compatibility tests/multiprocess tests/sim tests/unit tests/property $(ARGS)
+		tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests $(ARGS)
 
 # The sources as they are come before what is installed: nothing is built after an edit.
-try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/test_keep.py -k half'
+try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/runtime/snapshot/test_double_buffer.py -k half'
 	@test -e $(VENV)/.installed || $(MAKE) venv
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/pytest -q $(ARGS)
 
@@ -79,16 +80,16 @@ LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/pytho
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
-LONG_kills = $(call WITHIN,5,30) $(BIN)/python benchmarks/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
-LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python benchmarks/checkpoint_faults.py \
+LONG_kills = $(call WITHIN,5,30) $(BIN)/python tests/long/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
+LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python tests/long/checkpoint_faults.py \
 	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
-LONG_resumes = $(call WITHIN,4,20) $(BIN)/python benchmarks/resume_matrix.py \
+LONG_resumes = $(call WITHIN,4,20) $(BIN)/python tests/long/resume_matrix.py \
 	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
-LONG_hosts = $(call WITHIN,6,120) $(BIN)/python benchmarks/host_losses.py $(call SIZED,--codes 2+2 --sample 4)
+LONG_hosts = $(call WITHIN,6,120) $(BIN)/python tests/long/host_losses.py $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
-LONG_soak = $(call WITHIN,8,60) $(BIN)/python benchmarks/soak.py $(call SIZED,--minutes 1 --layouts 2x2)
-LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
-LONG_patience = $(call WITHIN,6,40) $(BIN)/python benchmarks/patience.py --minutes $(call SIZED,0.5,20)
+LONG_soak = $(call WITHIN,8,60) $(BIN)/python tests/long/soak.py $(call SIZED,--minutes 1 --layouts 2x2)
+LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/recovery/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
+LONG_patience = $(call WITHIN,6,40) $(BIN)/python tests/long/patience.py --minutes $(call SIZED,0.5,20)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
 	-k 'not (test_smoke or other_world or other_ranks or master_copy or tied_models or its_universal or holds_deepspeeds)'
 LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
@@ -153,7 +154,7 @@ format: venv  ## lint fixes and formatting, in place
 
 # By path: asked for by name, mypy would take our wheel in $(VENV) and name its files in errors.
 types: venv links  ## mypy, strict: packages and examples
-	MYPYPATH=examples $(BIN)/mypy $(addprefix build/links/holdfast/,$(PACKAGES)) $(wildcard examples/*.py)
+	$(BIN)/mypy $(addprefix build/links/holdfast/,$(SOURCE))
 
 proto: venv links  ## generate proto/gen from proto/*.proto
 	$(call PROTOC,build/links)
@@ -180,7 +181,7 @@ gpu: venv  ## all that needs a GPU, in under ten minutes; results in benchmarks/
 
 clean:  ## remove what these words made, but for the virtual environment and your runs
 	rm -rf build dist demo-out loss.svg .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find $(PACKAGES) examples tests benchmarks -name __pycache__ -type d -prune -exec rm -rf {} +
+	find $(PACKAGES) tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/.torch:
 	@test -n "$(PYTHON)" || { echo "holdfast needs Python 3.11 or newer on the PATH, or: make PYTHON=/path/to/python3.11" >&2; exit 2; }

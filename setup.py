@@ -2,7 +2,7 @@
 
 from setuptools import find_packages, setup
 
-ROOTS = ("proto", "ckpt", "runtime", "launcher")
+ROOTS = ("proto", "ckpt", "runtime", "launcher", "examples", "benchmarks")
 PUBLIC = "runtime/public"  # what `import holdfast` gives
 FOLDERS = [*ROOTS, *(f"{root}.{sub}" for root in ROOTS for sub in find_packages(root, exclude=["public"]))]
 

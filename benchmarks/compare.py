@@ -24,16 +24,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE))
+from holdfast.benchmarks.checkpoint import __main__ as checkpoints
+from holdfast.benchmarks.checkpoint import fixtures
+from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
+from holdfast.benchmarks.harness.report import Report, between_markers, machine, markdown, reason, seconds, spread
+from holdfast.benchmarks.recovery import protect
+from holdfast.benchmarks.recovery import rank_failure as recovery
+from holdfast.benchmarks.throughput import real_size
 
-import checkpoints
-import protect
-import real_size
-import recovery
-from checkpoint_peers import fixtures
-from environments import CACHE, INSTALLS, draw, environment, packages_of
-from table import Report, between_markers, machine, markdown, reason, seconds, spread
+HERE = Path(__file__).resolve().parent
+
 
 MARKER = "bench compare"
 OURS = "Holdfast"

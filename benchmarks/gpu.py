@@ -25,7 +25,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[1]
 FEATURES = "tests/multiprocess/test_features.py"
 TESTS = (
-    "tests/unit/test_device.py",
+    "tests/unit/runtime/device/test_backend.py",
     f"{FEATURES}::test_tuples_buffers_dropout_streams_and_user_state_survive_kills_in_every_stage",
     f"{FEATURES}::test_epochs_augmentation_counted_losses_clipping_and_validation_are_the_same_over_replicas",
 )

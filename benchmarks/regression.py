@@ -18,10 +18,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(ROOT / "benchmarks"))
+from holdfast.benchmarks.harness.report import Report, add_markdown, markdown, shown, spread
 
-from table import Report, add_markdown, markdown, shown, spread
+ROOT = Path(__file__).resolve().parents[1]
+
 
 WHERE = "import json, holdfast.runtime as it; print(json.dumps(dict(file=it.__file__)))"
 ONE_KILL = """
@@ -48,13 +48,13 @@ def recovery(tree: Path, number: int) -> dict[str, float]:
 
 def overhead(tree: Path, number: int) -> dict[str, float]:
     """A ratio within one job, and the time itself."""
-    found = run(tree, "benchmarks/overhead.py", "--preset", "demo", "--steps", "64")
+    found = run(tree, "benchmarks/throughput/snapshot_overhead.py", "--preset", "demo", "--steps", "64")
     return {"step with snapshots / without": found["ratio"]["median"], "step with them, ms": found["with_snapshots_ms"]}
 
 
 def engine(tree: Path, number: int) -> dict[str, float]:
     """Against the hand-written pipeline in the same processes."""
-    found = run(tree, "benchmarks/engine.py", "--preset", "demo", "--steps", "8")
+    found = run(tree, "benchmarks/throughput/engine.py", "--preset", "demo", "--steps", "8")
     return {f"engine / hand-written 1F1B, {clock}": found[clock]["ratio"] for clock in ("wall", "cpu")}
 
 

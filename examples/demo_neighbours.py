@@ -21,10 +21,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from curve import Line, svg
-from demo import HERE, HOLDFAST
+from holdfast.examples.curve import Line, svg
+from holdfast.examples.demo import HERE, HOLDFAST
 
 RANKS = 4
 

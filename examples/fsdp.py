@@ -9,7 +9,6 @@ What is in here else is what any such script has: a model, an optimizer, a loade
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 import torch
@@ -19,11 +18,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 import holdfast
-
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from model import PRESETS, build_layers, loss
-from text import TextDataset, load_tokens
+from holdfast.examples.model import PRESETS, build_layers, loss
+from holdfast.examples.text import TextDataset, load_tokens
 
 
 def main() -> None:

@@ -25,12 +25,8 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 
-# Under PYTHONSAFEPATH (the Makefile sets it, and a checkout needs it) a script's own folder is not searched.
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from model import PRESETS, DecoderConfig, build_layers, count_parameters, loss
-from text import TextDataset, load_tokens
-
+from holdfast.examples.model import PRESETS, DecoderConfig, build_layers, count_parameters, loss
+from holdfast.examples.text import TextDataset, load_tokens
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import StepResult, Trainer
 

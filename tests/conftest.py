@@ -11,13 +11,14 @@ time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones
 import gc
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before anything imports torch
 os.environ.setdefault("HOLDFAST_REPORT", "0")  # 5 MB for each of hundreds of jobs
+# Scripts that the tests start import `support` too.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
 
 import pytest
 from hypothesis import settings
@@ -68,9 +69,8 @@ def small_heap() -> None:
 
 @pytest.fixture
 def host() -> Iterator[Any]:
-    """A snapshot manager, as a process of its own (helpers/protected.py)."""
-    sys.path.insert(0, str(Path(__file__).parent / "helpers"))
-    from protected import Host
+    """A snapshot manager, as a process of its own (support/protected.py)."""
+    from support.protected import Host
 
     started = Host(0)
     try:

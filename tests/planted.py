@@ -35,58 +35,58 @@ PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher")
 # "blind": chosen by somebody who had not seen the tests. Those find holes; the others keep them closed.
 BUGS: Final = """
 detection: who waits for a slow peer is taken for hung
-    launcher/agent/ranks/failure_detector.py ─▶ unit/test_detector.py
+    launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/ranks/test_failure_detector.py
     silence_ns = sample.silence_ns ─▶ silence_ns = sample.idle_ns
 resume decision: half of a replicated snapshot counts as all of it
-    proto/recovery/resume_step.py ─▶ unit/test_decide.py
+    proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
     runtime/parallel/grad_buckets.py ─▶ property/test_dyadic.py
     self.include([gradient is not None for gradient in gradients]) ─▶ pass
 exchange of replicas: the last node alone says which gradients there are
-    runtime/parallel/grad_exchange.py ─▶ unit/test_exchange.py
+    runtime/parallel/grad_exchange.py ─▶ unit/runtime/parallel/test_grad_exchange.py
     total.include(other.present) ─▶ total.present = other.present
 devices: gradients of a GPU are summed in host memory
-    runtime/parallel/grad_buckets.py ─▶ unit/test_device.py
+    runtime/parallel/grad_buckets.py ─▶ unit/runtime/device/test_backend.py
     like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
 ties: two places have one gradient in one memory, which is then scaled twice
-    runtime/pipeline/tied_gradients.py ─▶ unit/test_owners_models.py
+    runtime/pipeline/tied_gradients.py ─▶ unit/runtime/trainer/test_user_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total
 undo: what a user's object hands out is not copied, and goes on changing
-    runtime/trainer/rollback.py ─▶ unit/test_state.py
+    runtime/trainer/rollback.py ─▶ unit/runtime/layers/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
 fanout: a rank is not told who takes state from it
-    launcher/coordinator/fanout.py ─▶ unit/test_fanout.py
+    launcher/coordinator/fanout.py ─▶ unit/launcher/coordinator/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
 barrier: what rounding leaves out of a sum is lost
-    runtime/parallel/step_barrier.py ─▶ unit/test_barrier.py
+    runtime/parallel/step_barrier.py ─▶ unit/runtime/parallel/test_step_barrier.py
     left.append(-found[-1]) ─▶ left.append(0.0)
 fence: a generation that ended while it was formed is begun
-    runtime/rank/protocol.py ─▶ unit/test_rank_protocol.py
+    runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
     if self.target > generation: ─▶ if self.target > generation and self._form is None:
 halves: the step with parity is overwritten
-    proto/recovery/durability.py ─▶ unit/test_keep.py
+    proto/recovery/durability.py ─▶ unit/runtime/snapshot/test_double_buffer.py
     found = {protected} if protected != NO_STEP else {sealed} ─▶ found = {sealed}
 parity: where all other data are zeros, a factor is forgotten
-    ckpt/parity/erasure/matrix.py ─▶ unit/test_erasure.py property/test_erasure_oracle.py
+    ckpt/parity/erasure/matrix.py ─▶ unit/ckpt/parity/test_erasure.py property/test_erasure_oracle.py
     elif len(needed) == 1 and needed[0][1] == 1: ─▶ elif len(needed) == 1:
 placement: lost parity does not count as lost
     ckpt/parity/placement/place.py ─▶ property/test_placement.py
     stripe.data] + list(stripe.parity)) ─▶ stripe.data])
 rebuild: the newer of two whole snapshots is overwritten
-    ckpt/parity/rebuild.py ─▶ unit/test_protect.py
+    ckpt/parity/rebuild.py ─▶ unit/ckpt/parity/test_store.py
     return min(halves, key= ─▶ return max(halves, key=
 quorum: both halves of a job that is cut in two go on
     launcher/coordinator/hosts.py ─▶ property/test_quorum.py
     return not counted or min(counted) in heard_ranks ─▶ return True
 quorum: members act before all agents that live know of them
-    launcher/coordinator/quorum.py ─▶ unit/test_quorum.py
+    launcher/coordinator/quorum.py ─▶ unit/launcher/coordinator/test_quorum.py
     return not self.missing(live) and all( ─▶ return all(
 election: a coordinator begins before those who ask for it have promised to follow nobody older
     launcher/coordinator/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
     [one for one in asking if one.promised == self.term] ─▶ asking
 takeover: of each coordinator only the first word is learnt
-    launcher/agent/control/protocol.py ─▶ unit/test_agent_protocol.py
+    launcher/agent/control/protocol.py ─▶ unit/launcher/agent/control/test_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
 rank: a coordinator that is new does not hear of the join that the last one heard
     runtime/rank/protocol.py ─▶ sim/test_hosts.py
@@ -98,22 +98,22 @@ coordinator: a rank that comes from an old generation is taken for a member of t
     launcher/coordinator/membership.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
      or generation != self.generation: ─▶ :
 saver: a step that one rank holds is taken for whole
-    ckpt/saver/step_selection.py ─▶ unit/test_saver.py
+    ckpt/saver/step_selection.py ─▶ unit/ckpt/saver/test_service.py
     set.intersection( ─▶ set.union(
 digests: the last tensor of each file is not verified
-    ckpt/universal/tools/verify.py ─▶ unit/test_universal_verify.py
+    ckpt/universal/tools/verify.py ─▶ unit/ckpt/universal/test_verify.py
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
 ZeRO-1: parameters are cut elsewhere than their gradients
-    runtime/parallel/zero1.py ─▶ unit/test_zero.py
+    runtime/parallel/zero1.py ─▶ unit/runtime/parallel/test_zero1.py
     , len(holders), first=unit) ─▶ , len(holders))
 DeepSpeed reader: partitions are aligned to the ranks, not to twice as many
-    ckpt/formats/deepspeed/zero.py ─▶ unit/test_formats_partitions.py
+    ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)
 DCP reader: a chunk that was saved transposed is read in row-major order
-    ckpt/formats/dcp/read.py ─▶ unit/test_formats_dcp.py unit/test_formats_convert.py
+    ckpt/formats/dcp/read.py ─▶ unit/ckpt/formats/test_dcp.py unit/ckpt/formats/test_convert.py
     if self.block is None and strides == row_major(self.sizes): ─▶ if self.block is None:
 torch.save reader: a view begins at bytes of the storage's type, not of its own
-    ckpt/formats/torch_files/read.py ─▶ unit/test_formats_torchzip.py
+    ckpt/formats/torch_files/read.py ─▶ unit/ckpt/formats/test_torch_zip.py
     storage.offset + start * item, dtype ─▶ storage.offset + start * ITEM_BYTES[storage.dtype], dtype
 account of losses: steps of parameters without a group vanish in silence
     ckpt/universal/accounting.py ─▶ property/test_nothing_vanishes.py
@@ -122,25 +122,25 @@ groups for DeepSpeed: parameters of 64 bits are rounded to 32 beside others
     ckpt/universal/dtype_conversion.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
 data order: every epoch has the order of the first
-    runtime/data/sampler.py ─▶ unit/test_data.py
+    runtime/data/sampler.py ─▶ unit/runtime/data/test_source.py
     if epoch != self._epoch: ─▶ if self._epoch < 0:
 end of programs: after an exception exit handlers are not run
-    launcher/agent/forkserver/run_script.py ─▶ unit/test_program.py
+    launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
     code = _finish(loaded) or code ─▶ code = code or _finish(loaded)
 stopping: ranks are ended although some still copy their last step
-    launcher/agent/ranks/failure_detector.py ─▶ unit/test_ending.py
+    launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/test_shutdown.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
 transport: a message of an older generation is taken
-    runtime/comm/endpoint.py ─▶ unit/test_transport.py
+    runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
     mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
 migration: the update does not wait for moments that are on their way
-    runtime/trainer/worker.py ─▶ unit/test_partition.py
+    runtime/trainer/worker.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     self._migration.finish() ─▶ pass
 migration: what comes from another rank is not compared with its digest
-    runtime/trainer/recovery/migration.py ─▶ unit/test_partition.py
+    runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     if not digest.equal(_joined(digests)): ─▶ if not digest.numel():
 migration: a layer that is made without its weights draws other tables
-    runtime/layers/skip_init.py ─▶ unit/test_unfilled.py
+    runtime/layers/skip_init.py ─▶ unit/runtime/layers/test_skip_init.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: moments come back with other strides than their parameters
     runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
@@ -155,82 +155,82 @@ growth: a host that comes late to a rendezvous file does not join the running jo
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
 growth: a new rank of a script draws the numbers of the rank whose state it takes
-    runtime/protect/state.py ─▶ unit/test_script_state.py
+    runtime/protect/state.py ─▶ unit/runtime/protect/test_state.py
     if origin["replica"] != self._rank: ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
     if not self._saved and trained > max(step, 0): ─▶ if False:
 full disk: room is made only for a checkpoint beyond those that are kept
-    ckpt/saver/disk_space.py ─▶ unit/test_saver_room.py
+    ckpt/saver/disk_space.py ─▶ unit/ckpt/saver/test_disk_space.py
     keep_last=keep_last - 1 ─▶ keep_last=keep_last
 blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
-    launcher/agent/ranks/watcher.py ─▶ unit/test_watcher.py
+    launcher/agent/ranks/watcher.py ─▶ unit/launcher/agent/ranks/test_watcher.py
     marks.stopped_at_ns = -1 ─▶ pass
 blind, resume decision: what one host reports of a slot replaces what parity and other hosts have of it
-    proto/recovery/resume_step.py ─▶ unit/test_decide.py
+    proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
 blind, fence: a Join that is not answered yet is not said again to a new coordinator
-    runtime/rank/protocol.py ─▶ unit/test_rank_protocol.py
+    runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
     ckpt/parity/survey.py ─▶ multiprocess/test_protector.py
     self.placement.k + index, host ─▶ len(stripe.data) + index, host
 blind, quorum: hosts that were merely given up count as proven dead and drop out of the vote
-    launcher/coordinator/hosts.py ─▶ unit/test_job.py
+    launcher/coordinator/hosts.py ─▶ unit/launcher/coordinator/test_job.py
     self.all.items() if host.proven}) ─▶ self.all.items() if host.proven or host.lost})
 blind, checkpoint retention: checkpoints of steps without a validation are rated by their training loss
-    ckpt/saver/service.py ─▶ unit/test_saver.py
+    ckpt/saver/service.py ─▶ unit/ckpt/saver/test_service.py
     if not composed.validates: ─▶ if not composed.validation_due:
 blind, checkpoint saver: --resume of an older checkpoint is let into a folder that holds newer ones
-    launcher/agent/services/checkpoint_options.py ─▶ unit/test_saving.py
+    launcher/agent/services/checkpoint_options.py ─▶ unit/launcher/agent/services/test_checkpoint_options.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
 blind, ZeRO-1: the optimizer is tried at the warm-up's rate of 0, so one that looks at whole tensors is accepted
-    runtime/parallel/zero1_check.py ─▶ unit/test_zero.py
+    runtime/parallel/zero1_check.py ─▶ unit/runtime/parallel/test_zero1.py
     settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
 blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
-    ckpt/formats/deepspeed/zero.py ─▶ unit/test_formats_partitions.py
+    ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)
 blind, Megatron reader: the step that the optimizer keeps as common_step is not found
-    ckpt/formats/dcp/megatron.py ─▶ unit/test_formats_dcp.py
+    ckpt/formats/dcp/megatron.py ─▶ unit/ckpt/formats/test_dcp.py
     for key in ("step", "common_step") ─▶ for key in ("step",)
 blind, DCP reader: a chunk's own strides are ignored
-    ckpt/formats/dcp/read.py ─▶ unit/test_formats_dcp.py
+    ckpt/formats/dcp/read.py ─▶ unit/ckpt/formats/test_dcp.py
     tensor.offset, tensor.strides) ─▶ tensor.offset, row_major(tensor.shape))
 blind, Hugging Face reader: the index no longer says which tensors must be there, nor which file's copy counts
-    ckpt/formats/safetensors.py ─▶ unit/test_sources_as_they_come.py
+    ckpt/formats/safetensors.py ─▶ unit/ckpt/formats/test_irregular_sources.py
     for entry in header.entries} | places ─▶ for entry in header.entries}
 data loader: batches go to other workers after a resume in mid-epoch
-    runtime/protect/data/map_style.py ─▶ unit/test_original_data.py
+    runtime/protect/data/map_style.py ─▶ unit/runtime/protect/data/test_original_order.py
     self._to_send.pop(n % workers, {}) ─▶ self._to_send.pop((n - first) % workers, {})
 blind, RNG: numpy's cached second Gaussian is dropped on restore
-    runtime/device/rng.py ─▶ unit/test_rng.py
+    runtime/device/rng.py ─▶ unit/runtime/device/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
 blind, gradients: once the optimizer has stepped, gradients that wait for the next update are no longer kept
-    runtime/protect/module_flags.py ─▶ unit/test_script_state.py
+    runtime/protect/module_flags.py ─▶ unit/runtime/protect/test_state.py
     self._used.clear() ─▶ pass
 blind, grad scaler: the count of finite steps is not restored
-    runtime/trainer/loss_scaler.py ─▶ unit/test_state.py
+    runtime/trainer/loss_scaler.py ─▶ unit/runtime/layers/test_state.py
     float(state["scale"]), int(state["finite_steps"]) ─▶ float(state["scale"]), self.finite_steps
 blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
-    runtime/recovery/remap.py ─▶ unit/test_hold.py
+    runtime/recovery/remap.py ─▶ unit/runtime/snapshot/test_checkpoint_hold.py
     inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
 blind, moving layers: a rank that takes a layer over always gets the first replica's buffers
-    runtime/trainer/recovery/migration.py ─▶ unit/test_partition.py
+    runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     among[new.index(rank) % len(among)] ─▶ among[0]
 blind, TCP transport: connections keep the 30 s timeout of their handshake
-    runtime/comm/endpoint.py ─▶ unit/test_transport.py
+    runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
     sock.settimeout(None)  # whatever default the script has set ─▶ pass
 blind, in-memory snapshots: buffers are copied behind the next step without being cloned first
-    runtime/snapshot/writer.py ─▶ unit/test_owner.py
+    runtime/snapshot/writer.py ─▶ unit/runtime/state/test_owner.py
     self._captured(clone=True) ─▶ self._captured()
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
-    launcher/agent/forkserver/run_script.py ─▶ unit/test_program.py
+    launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
     (env.JOB, "RANK") ─▶ (env.JOB, "LOCAL_RANK")
 blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
     launcher/cli/run.py ─▶ multiprocess/test_ends.py
     not (run.host or run.memory or arguments.run_path) ─▶ not (run.memory or arguments.run_path)
 blind, CheckFree: adjacent lost stages are both made the same average, whatever their depth
-    proto/recovery/neighbours.py ─▶ unit/test_neighbours.py
+    proto/recovery/neighbours.py ─▶ unit/proto/recovery/test_neighbours.py
     if beside and len(before) == len(mine) == len(after): ─▶ if len(before) == len(mine) == len(after):
 """  # noqa: E501
 

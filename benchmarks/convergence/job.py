@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 import torch
 
-from convergence.settings import SPLIT, STAGES, Settings, trainer_arguments
+from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, Settings, trainer_arguments
 from holdfast.runtime import Trainer
 
 

@@ -11,18 +11,16 @@ depends on the Python version: its SHA-256 goes with every result.
 from __future__ import annotations
 
 import hashlib
-import sys
 import sysconfig
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
-
 import torch
-from model import DecoderConfig, build_layers, loss
-from text import load_tokens
+
+from holdfast.examples.model import DecoderConfig, build_layers, loss
+from holdfast.examples.text import load_tokens
 
 STAGES: Final = 6
 UNITS: Final = STAGES + 2

@@ -6,7 +6,7 @@
       └── between two steps: lose(stages) does what the method says
 
 It simulates no time and no messages. Not here: who fails when (trace.py), what a method is (methods.py).
-Invariants: without failures it is a one-process Trainer, bit for bit (tests/unit/test_convergence.py); with the
+Invariants: without failures it is a one-process Trainer, bit for bit (benchmarks/tests/test_convergence.py); with the
 recipes of `holdfast run --recovery` and its trace it is the six-rank job, loss by loss (real.py compares).
 """
 

@@ -2,7 +2,7 @@
 
 populate   map the pages of an arena now: its memory is there, but a first store to each page would still trap
 enlarge    give fresh memory in huge pages: 2 MiB at a trap instead of 4 KiB, where the system allows it to those
-           who ask. A load into new memory takes a third less time (measured, benchmarks/checkpoints.py)
+           who ask. A load into new memory takes a third less time (measured, benchmarks/checkpoint/__main__.py)
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ Ranks that share microbatches, directly or through others, are ordered together;
 * "gpipe": the same without limits, and no backward at a rank before its last forward. Backwards run in
   ascending, not in reverse order of microbatches: neighbours meet early in the gradient tree.
 
-It runs nothing, moves nothing and measures nothing. Invariants (tests/helpers/schedules.py proves them of one):
+It runs nothing, moves nothing and measures nothing. Invariants (tests/support/schedules.py proves them of one):
 
 * all lists agree with one common order of all actions, so blocking receives cannot deadlock;
 * messages from one rank to another are consumed in the order in which they are sent, for every plan: a

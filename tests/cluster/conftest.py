@@ -2,7 +2,6 @@
 test-cluster."""
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
 collect_ignore_glob = [] if os.environ.get("HOLDFAST_CLUSTER") else ["test_*.py"]
 
@@ -18,23 +16,23 @@ collect_ignore_glob = [] if os.environ.get("HOLDFAST_CLUSTER") else ["test_*.py"
 @pytest.fixture(scope="session")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The same training as one process that nothing happens to."""
-    from jobs import reference
-    from training import SCRIPT, STEPS
+    from support.jobs import reference
+    from support.training import SCRIPT, STEPS
 
     return reference(tmp_path_factory.mktemp("unbroken"), SCRIPT, "--steps", str(STEPS))
 
 
 @pytest.fixture
 def training(tmp_path: Path, unbroken: Any) -> Any:
-    from training import Training
+    from support.training import Training
 
     return Training(tmp_path, unbroken)
 
 
 @pytest.fixture
 def slurm(tmp_path: Path) -> Iterator[Any]:
-    from hosts import Hosts
-    from slurm import NODES, Slurm
+    from support.hosts import Hosts
+    from support.slurm import NODES, Slurm
 
     with Hosts(NODES + 1, names="all", folder=tmp_path / "hosts") as hosts:
         yield Slurm(hosts, tmp_path)

@@ -8,12 +8,13 @@ import time
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, Process, wait_for
-from training import DEADLINE_S, SCRIPT
 
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.summary import summarize
+
+from support.hosts import Hosts, Process, wait_for
+from support.training import DEADLINE_S, SCRIPT
 
 
 @pytest.mark.slow("three hosts start")

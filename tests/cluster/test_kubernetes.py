@@ -17,10 +17,11 @@ import kubernetes_validate
 import psutil
 import pytest
 import yaml
-from hosts import Hosts
 from kubeflow_trainer_api import models
 from prometheus_client.parser import text_string_to_metric_families
-from training import DEADLINE_S, RECIPES, Training
+
+from support.hosts import Hosts
+from support.training import DEADLINE_S, RECIPES, Training
 
 (JOBSET,) = yaml.safe_load_all((RECIPES / "jobset.yaml").read_text())
 RUNTIME, TRAINJOB = yaml.safe_load_all((RECIPES / "trainjob.yaml").read_text())

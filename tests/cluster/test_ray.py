@@ -13,9 +13,10 @@ from typing import Any
 import psutil
 import pytest
 from ray.cluster_utils import Cluster
-from training import DEADLINE_S, RECIPES, Training
 
 import holdfast.ray
+
+from support.training import DEADLINE_S, RECIPES, Training
 
 MEMORY = {"object_store_memory": 80 << 20}
 

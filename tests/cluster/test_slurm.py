@@ -11,8 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from slurm import Slurm
-from training import RECIPES, SCRIPT, Training
+
+from support.slurm import Slurm
+from support.training import RECIPES, SCRIPT, Training
 
 ARRAY, ALLOCATION = RECIPES / "array.sbatch", RECIPES / "allocation.sbatch"
 STOPS = int(os.environ.get("HOLDFAST_LONG", "2"))

@@ -7,7 +7,6 @@ Only the host name and absolute paths in the event records were replaced. Never 
 import csv
 import json
 import subprocess
-import sys
 import uuid
 from pathlib import Path
 
@@ -15,8 +14,7 @@ import pytest
 
 from holdfast.ckpt.tensors import load
 
-sys.path.insert(0, str(Path(__file__).parent))
-from surface import COMMAND, call, clean_environment
+from compatibility.surface import COMMAND, call, clean_environment
 
 STORED = Path(__file__).parent / "stored"
 each_release = pytest.mark.parametrize("release", [STORED / "b113258", STORED / "39506fa"], ids=lambda path: path.name)

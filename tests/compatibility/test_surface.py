@@ -2,13 +2,10 @@
 
 import argparse
 import json
-import sys
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-import surface
+from compatibility import surface
 
 
 @pytest.mark.slow("imports transformers and Lightning, and runs three jobs")

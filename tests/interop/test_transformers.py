@@ -13,9 +13,7 @@ from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-from jobs import execute, job
+from support.jobs import execute, job
 
 SCRIPT = Path(__file__).parent / "fixtures" / "transformers_run.py"
 DEADLINE_S = 400.0

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import sys
 import warnings
-from pathlib import Path
 
 import pytest
 import torch
@@ -13,10 +11,8 @@ from torch.utils.data import default_collate
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-import zoo
-from staging import plain, split, staged
+from support import zoo
+from support.staging import plain, split, staged
 
 SIZES = {
     32: """hidden_size d_model n_embd embed_dim emb_dim embedding_size word_embed_proj_dim attention_hidden_size

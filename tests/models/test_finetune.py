@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,9 +10,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests" / "helpers"))
 
-import jobs  # noqa: E402
+from support import jobs  # noqa: E402
 
 PLAIN, OURS = (ROOT / "examples" / name for name in ("finetune_plain.py", "finetune.py"))
 ARGUMENTS = (str(ROOT / "LICENSE"), "--steps", "8", "--context", "32")

@@ -1,6 +1,6 @@
 """What a user gets wrong is one line with what is wrong, and exit code 2, within seconds: no traceback, no retry.
 
-Mistakes in a script are in helpers/scripts/bad.py, by name. Most are shown in this process, where the trainer
+Mistakes in a script are in support/scripts/bad.py, by name. Most are shown in this process, where the trainer
 raises ConfigError itself; those that a real job could tell differently (several ranks, an error in the middle of
 a step, other ranks waiting) are shown as jobs.
 """
@@ -18,13 +18,12 @@ from types import ModuleType
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests" / "helpers"))
-
-import jobs  # noqa: E402
 
 from holdfast.proto.errors import ConfigError  # noqa: E402
 
-BAD = ROOT / "tests" / "helpers" / "scripts" / "bad.py"
+from support import jobs  # noqa: E402
+
+BAD = ROOT / "tests" / "support" / "scripts" / "bad.py"
 PRETRAIN = ROOT / "examples" / "pretrain.py"
 SECONDS_MAX = 30.0
 

@@ -7,18 +7,14 @@ manager and of the protector. The other readers: ranks (test_survival.py), the s
 from __future__ import annotations
 
 import itertools
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from protected import Cluster, Host, cluster, image_bytes, wait_for
+from support.protected import Cluster, Host, cluster, image_bytes, wait_for
 
 SIZES = {0: 700_001, 1: 1_300_007, 2: 200_003, 3: 1_048_576}
 STEPS = itertools.count(1)

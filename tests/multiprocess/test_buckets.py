@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,10 +15,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 from holdfast.runtime.protect.ddp_buckets import fix_buckets
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
-
-from ranks import Rank, run_ranks
+from holdfast.runtime.testing.ranks import Rank, run_ranks
 
 WIDTH, LAYERS, RANKS, STEPS = 32, 6, 3, 4
 LAYER_BYTES = 4 * (WIDTH + 1) * WIDTH

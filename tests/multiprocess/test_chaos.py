@@ -1,4 +1,4 @@
-"""`holdfast chaos` on a real job. Faults of whole hosts are in benchmarks/soak.py, which `make test-long` runs."""
+"""`holdfast chaos` on a real job. Faults of whole hosts are in tests/long/soak.py, which `make test-long` runs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-import jobs  # noqa: E402
+from support import jobs  # noqa: E402
 
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 

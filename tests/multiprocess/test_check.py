@@ -15,14 +15,13 @@ import psutil
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = ROOT / "tests" / "helpers" / "scripts"
-sys.path[:0] = [str(SCRIPTS.parent), str(SCRIPTS)]
-
-import warm  # noqa: E402
-from forgetful import LOST  # noqa: E402
-from protected import wait_for  # noqa: E402
+SCRIPTS = ROOT / "tests" / "support" / "scripts"
 
 from holdfast.launcher import cli  # noqa: E402
+
+from support import warm  # noqa: E402
+from support.protected import wait_for  # noqa: E402
+from support.scripts.forgetful import LOST  # noqa: E402
 
 FORGETFUL, EXAMPLES = str(SCRIPTS / "forgetful.py"), ROOT / "examples"
 SHORT = ("--steps", "10", "--kills", "2")

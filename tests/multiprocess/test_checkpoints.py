@@ -18,11 +18,10 @@ from typing import Any
 import pytest
 import torch
 
-SCRIPTS = Path(__file__).resolve().parents[1] / "helpers" / "scripts"
-sys.path.insert(0, str(SCRIPTS.parent))
+SCRIPTS = Path(__file__).resolve().parents[1] / "support" / "scripts"
 
-import warm  # noqa: E402
-from jobs import Ended, job, reference  # noqa: E402
+from support import warm  # noqa: E402
+from support.jobs import Ended, job, reference  # noqa: E402
 
 SAVEJOB, FEATURES = SCRIPTS / "savejob.py", SCRIPTS / "features.py"
 DEADLINE_S = 240.0

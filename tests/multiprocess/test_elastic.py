@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,13 +12,12 @@ import pytest
 import torch
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tests" / "helpers")]
 
-import jobs  # noqa: E402
-from hosts import Hosts, start_job, wait_for  # noqa: E402
+from support import jobs  # noqa: E402
+from support.hosts import Hosts, start_job, wait_for  # noqa: E402
 
-FEATURES = ROOT / "tests" / "helpers" / "scripts" / "features.py"
-ELASTIC = ROOT / "tests" / "helpers" / "scripts" / "elastic.py"
+FEATURES = ROOT / "tests" / "support" / "scripts" / "features.py"
+ELASTIC = ROOT / "tests" / "support" / "scripts" / "elastic.py"
 LONG = int(os.environ.get("HOLDFAST_LONG", "0"))
 
 

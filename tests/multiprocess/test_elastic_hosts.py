@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,15 +13,14 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers"), str(Path(__file__).resolve().parent)]
-
-import jobs  # noqa: E402
-from host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of  # noqa: E402
-from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from test_protect import SCRIPTS, different, left_in, run  # noqa: E402
 
 from holdfast.ckpt.saver.step_selection import committed_steps  # noqa: E402
 from holdfast.launcher.observe.records import open_run  # noqa: E402
+
+from long.host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of  # noqa: E402
+from multiprocess.test_protect import SCRIPTS, different, left_in, run  # noqa: E402
+from support import jobs  # noqa: E402
+from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
 
 STEPS, DEADLINE_S, GRACE_S = 120, 180.0, 40.0
 OPTIONS = (

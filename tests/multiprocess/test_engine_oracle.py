@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-import warm  # noqa: E402
-from ranks import Rank, run_ranks  # noqa: E402
+from holdfast.runtime.testing.ranks import Rank, run_ranks  # noqa: E402
+
+from support import warm  # noqa: E402
 
 HERE = str(Path(__file__).resolve())
 DIM, CONTEXT, MICROBATCH = 16, 8, 2

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 import time
 from collections import Counter
@@ -20,14 +19,17 @@ from typing import Any
 import pytest
 import torch
 
+from holdfast.runtime.testing.ranks import Rank, run_ranks
+
+from support import (
+    jobs,
+    warm,
+)
+
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tests" / "helpers"), str(ROOT / "benchmarks")]
 
-import jobs  # noqa: E402
-import warm  # noqa: E402
-from ranks import Rank, run_ranks  # noqa: E402
 
-FEATURES = ROOT / "tests" / "helpers" / "scripts" / "features.py"
+FEATURES = ROOT / "tests" / "support" / "scripts" / "features.py"
 PRETRAIN = ROOT / "examples" / "pretrain.py"
 
 

@@ -1,7 +1,7 @@
 """A script under `holdfast run` sees what it sees under torchrun, although its process was forked with torch loaded.
 
 `observe.py` writes down all that it can observe; whatever is equal on both sides is held by its mere presence there.
-How programs end is compared in tests/unit/test_program.py.
+How programs end is compared in tests/unit/launcher/agent/forkserver/test_run_script.py.
 """
 
 from __future__ import annotations
@@ -16,10 +16,9 @@ from typing import Any
 
 import pytest
 
-SCRIPTS = Path(__file__).parents[1] / "helpers" / "scripts"
-sys.path.insert(0, str(SCRIPTS.parent))
+SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
 
-import jobs  # noqa: E402
+from support import jobs  # noqa: E402
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli", "run"]

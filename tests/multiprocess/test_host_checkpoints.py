@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -16,12 +15,11 @@ from holdfast.ckpt.universal.retention import leftovers
 from holdfast.ckpt.universal.tools.verify import verify
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-from host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from jobs import job as on_one_host  # noqa: E402
-from jobs import reference  # noqa: E402
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
+from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.jobs import job as on_one_host  # noqa: E402
+from support.jobs import reference  # noqa: E402
 
 START_S, END_S = 240.0, 240.0
 STEPS = 30

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +10,10 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-from host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from jobs import reference  # noqa: E402
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
+from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.jobs import reference  # noqa: E402
 
 START_S, END_S = 240.0, 240.0
 STEPS = 30

@@ -19,15 +19,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests" / "helpers"))
-
-import hosts as harness  # noqa: E402
-import jobs  # noqa: E402
-from hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
 
 from holdfast.launcher.chaos import namespaces  # noqa: E402
 
-HOSTJOB = ROOT / "tests" / "helpers" / "scripts" / "hostjob.py"
+from support import hosts as harness  # noqa: E402
+from support import jobs  # noqa: E402
+from support.hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
+
+HOSTJOB = ROOT / "tests" / "support" / "scripts" / "hostjob.py"
 PORT = 4711  # of a host's own: nobody else is there to take it
 WITHIN_S = 10.0
 
@@ -364,8 +363,8 @@ def test_nothing_is_left_after_the_end_nor_after_an_exception() -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_a_run_that_is_ended_by_a_signal_leaves_nothing_to_the_next(number: signal.Signals, tmp_path: Path) -> None:
     code = (
-        f"import sys, threading; sys.path.insert(0, {str(ROOT / 'tests' / 'helpers')!r})\n"
-        "from hosts import Hosts\n"
+        "import threading\n"
+        "from support.hosts import Hosts\n"
         "with Hosts(2) as hosts:\n"
         "    hosts[1].shape(delay_ms=1)\n"
         "    print(hosts.name, hosts[0].popen(['sleep', '1000']).pid, flush=True)\n"

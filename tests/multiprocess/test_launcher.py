@@ -1,4 +1,4 @@
-"""`holdfast run` from outside: real processes, real signals; ranks that only talk to the agent (helpers/scripts)."""
+"""`holdfast run` from outside: real processes, real signals; ranks that only talk to the agent (support/scripts)."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ from holdfast.launcher.cli import run
 from holdfast.launcher.processes import read_stat
 from holdfast.proto.channel import VIA
 
-HELPERS = Path(__file__).parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).parents[1] / "support"
 
-import warm  # noqa: E402
+from support import warm  # noqa: E402
 
 SCRIPTS = HELPERS / "scripts"
 MANAGED = str(SCRIPTS / "managed.py")

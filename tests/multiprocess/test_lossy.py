@@ -4,19 +4,17 @@ what the rung should have done, and everything that is not exact is said to be s
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path[:0] = [str(HELPERS.parents[1] / "benchmarks"), str(HELPERS)]
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-from host_losses import is_protected, steps_of  # noqa: E402
-from hosts import Hosts, start_job, wait_for  # noqa: E402
-from jobs import Ended, job, reference  # noqa: E402
+from long.host_losses import is_protected, steps_of  # noqa: E402
+from support.hosts import Hosts, start_job, wait_for  # noqa: E402
+from support.jobs import Ended, job, reference  # noqa: E402
 
 SCRIPT = HELPERS / "scripts" / "lossy.py"
 

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 import torch
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+from holdfast.ckpt import tensors
 
-import jobs  # noqa: E402
-import zoo  # noqa: E402
+from support import (
+    jobs,
+    zoo,
+)
 
-from holdfast.ckpt import tensors  # noqa: E402
+HELPERS = Path(__file__).resolve().parents[1] / "support"
+
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
 PRELOAD = ("--preload", "peft,transformers.models.llama.modeling_llama")

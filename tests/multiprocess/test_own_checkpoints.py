@@ -13,11 +13,10 @@ from typing import Any
 import pytest
 import torch
 
-HELPERS = Path(__file__).parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).parents[1] / "support"
 
-import warm  # noqa: E402
-from hosts import Hosts, start_job, wait_for  # noqa: E402
+from support import warm  # noqa: E402
+from support.hosts import Hosts, start_job, wait_for  # noqa: E402
 
 STEPS, HURT_AT, DEADLINE_S = 8, 5, 240.0
 

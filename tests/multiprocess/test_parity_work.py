@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-import protected
-from protected import Cluster, cluster, wait_for
-
 from holdfast.ckpt.memory.arena import SPARES
+
+from support import protected
+from support.protected import Cluster, cluster, wait_for
 
 MIB = 1 << 20
 

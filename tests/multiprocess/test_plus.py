@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import torch
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-from jobs import job, reference  # noqa: E402
+from support.jobs import job, reference  # noqa: E402
 
 SCRIPT = HELPERS / "scripts" / "lossy.py"
 STAGES = 6

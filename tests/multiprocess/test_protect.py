@@ -17,12 +17,12 @@ import pytest
 import torch
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-import warm  # noqa: E402
-from recovery import lines  # noqa: E402
+from holdfast.benchmarks.recovery.rank_failure import lines  # noqa: E402
 
-SCRIPTS = ROOT / "tests" / "helpers" / "scripts"
+from support import warm  # noqa: E402
+
+SCRIPTS = ROOT / "tests" / "support" / "scripts"
 STEPS, RANKS, DEADLINE_S = 60, 3, 240.0
 POINTS = ("snapshot", "loading", "forward", "backward", "optimizer", "applied", "evaluation", "commit", "user")
 KINDS = ("kill", "stop", "raise", "oom")

@@ -14,14 +14,11 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-import jobs
-from test_protect import SCRIPTS, different, left_in
-
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
 from holdfast.launcher.chaos.schedule import KINDS
+
+from multiprocess.test_protect import SCRIPTS, different, left_in
+from support import jobs
 
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 HOSTS = 3

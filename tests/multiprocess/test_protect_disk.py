@@ -10,17 +10,11 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import psutil
-from test_protect import DEADLINE_S, SCRIPTS, Ended, different, run, unbroken  # noqa: F401
-
-sys.path.insert(0, str(SCRIPTS.parent))
-
-import jobs
-import warm
+from multiprocess.test_protect import DEADLINE_S, SCRIPTS, Ended, different, run, unbroken  # noqa: F401
+from support import jobs, warm
 
 TIMES = int(os.environ.get("HOLDFAST_LONG", "1"))
 RANKS = 3

@@ -18,13 +18,9 @@ import psutil
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-import jobs
-import warm
-from hosts import wait_for
-from test_protect import LONG, SCRIPTS, different, seeded
+from multiprocess.test_protect import LONG, SCRIPTS, different, seeded
+from support import jobs, warm
+from support.hosts import wait_for
 
 STEPS, RANKS, DEADLINE_S = 66, 2, 300.0
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS)]

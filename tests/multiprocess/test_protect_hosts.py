@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,11 +11,10 @@ import pytest
 from holdfast.launcher.observe.records import open_run
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers"), str(Path(__file__).resolve().parent)]
 
-from host_losses import count, is_protected, options_of  # noqa: E402
-from hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from test_protect import SCRIPTS, STEPS, Ended, different, left_in, run  # noqa: E402
+from long.host_losses import count, is_protected, options_of  # noqa: E402
+from multiprocess.test_protect import SCRIPTS, STEPS, Ended, different, left_in, run  # noqa: E402
+from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
 
 RANKS, DEADLINE_S = 3, 240.0
 

@@ -8,14 +8,13 @@ from pathlib import Path
 
 import pytest
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
-
-import jobs  # noqa: E402
-from hosts import wait_for  # noqa: E402
-from loopback import LoopbackJob  # noqa: E402
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 from holdfast.launcher.coordinator_client import ControlClient  # noqa: E402
+
+from support import jobs  # noqa: E402
+from support.hosts import wait_for  # noqa: E402
+from support.loopback import LoopbackJob  # noqa: E402
 
 DEADLINE_S = 120.0
 TOKEN = "test-token"

@@ -13,12 +13,10 @@ import random
 import signal
 import socket
 import struct
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -28,10 +26,8 @@ from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from placements import lost_slots
-from protected import DEADLINE_S, JOB, TOKEN, Cluster, Host, cluster, wait_for
+from support.placements import lost_slots
+from support.protected import DEADLINE_S, JOB, TOKEN, Cluster, Host, cluster, wait_for
 
 CODES = [(1, 1), (2, 1), (3, 1), (4, 2), (6, 2)]
 

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-from protected import cluster
-
 from holdfast.proto.errors import SnapshotError
+
+from support.protected import cluster
 
 MIB = 1 << 20
 

@@ -6,11 +6,9 @@ Protectors and managers are processes; this one plays the ranks. Bytes between p
 from __future__ import annotations
 
 import itertools
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,10 +17,8 @@ from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from protected import DEADLINE_S, Cluster, Host, wait_for
-from replicated import Replica, Replicated
+from support.protected import DEADLINE_S, Cluster, Host, wait_for
+from support.replicated import Replica, Replicated
 
 KIB = 1024
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,13 +11,12 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
-
-from host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from hosts import Host, HostJob, Hosts, start_job, wait_for  # noqa: E402
-from jobs import reference  # noqa: E402
 
 from holdfast.proto import env  # noqa: E402
+
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
+from support.hosts import Host, HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.jobs import reference  # noqa: E402
 
 START_S, END_S = 240.0, 240.0
 STEPS = 24

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import torch
@@ -11,11 +10,10 @@ import torch
 from holdfast.launcher.observe.records import open_run
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tests" / "helpers")]
 
-import jobs  # noqa: E402
+from support import jobs  # noqa: E402
 
-TWICE = ROOT / "tests" / "helpers" / "scripts" / "twice.py"
+TWICE = ROOT / "tests" / "support" / "scripts" / "twice.py"
 
 
 def test_kills_between_two_trainers_and_in_the_second_leave_the_bits_of_one_process(tmp_path: Path) -> None:

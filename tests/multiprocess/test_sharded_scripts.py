@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-import warm  # noqa: E402
-from keeping import save  # noqa: E402
-from protected import Host  # noqa: E402
-from ranks import run_ranks  # noqa: E402
+from holdfast.runtime.testing.ranks import run_ranks  # noqa: E402
 
-SCRIPT = ROOT / "tests" / "helpers" / "scripts" / "sharded.py"
+from support import warm  # noqa: E402
+from support.keeping import save  # noqa: E402
+from support.protected import Host  # noqa: E402
+
+SCRIPT = ROOT / "tests" / "support" / "scripts" / "sharded.py"
 
 
 ALL = [[0, 1, 2, 3]] * 4

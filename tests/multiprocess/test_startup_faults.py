@@ -10,7 +10,6 @@ import os
 import random
 import signal
 import socket
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,11 +20,10 @@ import pytest
 from holdfast.launcher.agent.rendezvous import store_deadlines as store
 from holdfast.proto.errors import TryAgain
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-from hosts import wait_for  # noqa: E402
-from loopback import LoopbackJob  # noqa: E402
+from support.hosts import wait_for  # noqa: E402
+from support.loopback import LoopbackJob  # noqa: E402
 
 DEADLINE_S = 150.0
 GATE = (HELPERS / "scripts" / "startup_gate.py").read_text()

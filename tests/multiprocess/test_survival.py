@@ -15,15 +15,14 @@ import psutil
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "benchmarks"), str(ROOT / "tests" / "helpers")]
 
-import warm  # noqa: E402
-from campaign import LAYOUTS, SCRIPT, Run, plan_faults, run_job, verify  # noqa: E402
-from jobs import put_together  # noqa: E402
-from recovery import lines  # noqa: E402
-
+from holdfast.benchmarks.recovery.rank_failure import lines  # noqa: E402
 from holdfast.ckpt.memory.client import SmpClient  # noqa: E402
 from holdfast.launcher import job_registry as registry  # noqa: E402
+
+from long.campaign import LAYOUTS, SCRIPT, Run, plan_faults, run_job, verify  # noqa: E402
+from support import warm  # noqa: E402
+from support.jobs import put_together  # noqa: E402
 
 DEADLINE_S = 240.0
 

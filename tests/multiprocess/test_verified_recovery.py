@@ -9,10 +9,9 @@ import pytest
 
 from holdfast.launcher.cli import main
 
-HELPERS = Path(__file__).resolve().parents[1] / "helpers"
-sys.path.insert(0, str(HELPERS))
+HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-import warm  # noqa: E402
+from support import warm  # noqa: E402
 
 KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
 

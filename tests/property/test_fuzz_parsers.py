@@ -32,9 +32,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto.errors import ConfigError
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-import models
+from support import models
 
 SECONDS = 4.0
 MEMORY_BYTES = 64 << 20

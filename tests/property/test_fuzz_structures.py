@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import random
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -27,9 +26,8 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.read import Reader
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests" / "helpers"))
 
-from tensor_parallel import saved  # noqa: E402
+from support.tensor_parallel import saved  # noqa: E402
 
 ODD: list[Any] = [
     None,

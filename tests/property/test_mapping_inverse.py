@@ -5,7 +5,6 @@ A view is read in random regions, too: what is asked for in pieces is what is as
 
 from __future__ import annotations
 
-import importlib.util
 import itertools
 import tempfile
 from pathlib import Path
@@ -19,11 +18,7 @@ from hypothesis import strategies as st
 from holdfast.ckpt.universal.mapping import Mapped, parse_layout
 from holdfast.ckpt.universal.read import Reader
 
-_spec = importlib.util.spec_from_file_location("model_helpers", Path(__file__).parents[1] / "helpers" / "models.py")
-assert _spec is not None
-assert _spec.loader is not None
-models = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(models)
+from support import models
 
 COMMON = settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 STATES = ("weight", "fp32", "exp_avg")

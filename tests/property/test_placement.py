@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import itertools
 import math
-import sys
 from collections import Counter
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 from hypothesis import assume, given, settings
@@ -17,9 +15,7 @@ from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo, Stripe
 from holdfast.proto.errors import ConfigError
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "helpers"))
-
-from placements import lost_slots, tolerance
+from support.placements import lost_slots, tolerance
 
 ALIGN = 4096
 CODES = [Redundancy(*pair) for pair in [(1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (4, 2), (6, 2), (3, 3)]]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pathlib
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import accumulate, pairwise
@@ -19,9 +17,7 @@ from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
 from holdfast.runtime.pipeline.swapped_plan import swap_costs, swapped_plan
 from holdfast.runtime.pipeline.swapped_schedule import Stop, weave
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "helpers"))
-
-from schedules import check, consumer, receives, send_order, sends
+from support.schedules import check, consumer, receives, send_order, sends
 
 thorough = settings(derandomize=True, deadline=None, max_examples=120)
 

@@ -1,6 +1,6 @@
 """Jobs that go on with fewer ranks, and grow back, under simulated failures at any moment of the change.
 
-The world and its rules are in helpers/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
+The world and its rules are in support/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
 """
 
 from __future__ import annotations
@@ -8,20 +8,12 @@ from __future__ import annotations
 import json
 import os
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from simhosts.network import MS, S
-from simhosts.play import simulate, when
-from simhosts.scenario import Fault, Scenario
 
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.repartition import Division, Partitioner
@@ -29,6 +21,10 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
+
+from support.simhosts.network import MS, S
+from support.simhosts.play import simulate, when
+from support.simhosts.scenario import Fault, Scenario
 
 PHASES = ("fence", "join", "form", "follow", "restore", "rebuild", "encode", "adopt", "retire", "takeover", "commit")
 SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))

@@ -1,29 +1,18 @@
 """Several hosts under simulated failures: they die, lose power, are cut off; leaders are lost at any moment.
 
-The world and its rules are in helpers/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
+The world and its rules are in support/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
 """
 
 from __future__ import annotations
 
 import os
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from simhosts import machine as machine_module
-from simhosts import process as process_module
-from simhosts.network import MS, S
-from simhosts.play import simulate, when
-from simhosts.scenario import Fault, Scenario
-from simhosts.world import World
 
 from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator import job as job_module
@@ -32,6 +21,13 @@ from holdfast.launcher.coordinator.hosts import HostBook, has_quorum
 from holdfast.launcher.coordinator.quorum import JointQuorum, configurations
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability, newest_common
+
+from support.simhosts import machine as machine_module
+from support.simhosts import process as process_module
+from support.simhosts.network import MS, S
+from support.simhosts.play import simulate, when
+from support.simhosts.scenario import Fault, Scenario
+from support.simhosts.world import World
 
 PHASES = ("fence", "join", "form", "restore", "rebuild", "encode", "adopt", "takeover", "commit", "goodbye", "last")
 CODES = {

@@ -7,21 +7,17 @@ from __future__ import annotations
 
 import os
 import random
-import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "helpers"))
-
-from simhosts import world as world_module
-from simhosts.network import MS, S
-from simhosts.play import simulate
-from simhosts.scenario import Fault, Scenario
-
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.job import Job
+
+from support.simhosts import world as world_module
+from support.simhosts.network import MS, S
+from support.simhosts.play import simulate
+from support.simhosts.scenario import Fault, Scenario
 
 KINDS = ("kill", "kill", "power", "power", "cut", "coordinator", "frozen coordinator", "rank")
 SEEDS = (

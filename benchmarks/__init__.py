@@ -1,0 +1,1 @@
+"""Benchmarks. Each runs Holdfast and its baseline in turns, and reports ratios."""

@@ -1,0 +1,1 @@
+"""Training scripts for the systems that Holdfast is compared with."""

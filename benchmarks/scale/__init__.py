@@ -1,0 +1,1 @@
+"""Benchmarks of large jobs, on emulated ranks and devices."""

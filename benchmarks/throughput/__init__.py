@@ -1,0 +1,1 @@
+"""Benchmarks of step time and protection overhead without failures."""

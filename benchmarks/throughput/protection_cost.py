@@ -1,0 +1,228 @@
+"""What snapshots, parity and a restore cost at a given size of state, relative to the bare operations.
+
+    python benchmarks/throughput/protection_cost.py [--gigabytes 1.5] [--scale 0.3 3] [--cases ...] [--markdown FILE]
+
+Each case runs protection_cost_job.py under `holdfast run`, with all hosts on this machine.
+
+* Added processor time: of all processes of the job over two steps, one of them snapshotted, minus the updates
+  themselves and minus what the idle job uses. The first two snapshots, which map the buffers, are left out.
+* Bare: one copy into shared memory and one digest of the state. With parity also one encoding and one transfer over
+  loopback TCP. It is measured before and after each job.
+* Restore: the slowest rank's wall time to load its state after a kill. Bare is a copy into new tensors and a digest.
+* Memory: the proportional set size of all processes of the job after the warm-up, including its shared memory.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import mmap
+import os
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+import xxhash
+
+from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
+from holdfast.ckpt.parity import erasure
+from holdfast.ckpt.parity.options import BLOCK_BYTES
+
+JOB = Path(__file__).resolve().with_name("protection_cost_job.py")
+WIDTH = 2048
+TENSOR_BYTES = 4 * WIDTH * WIDTH
+WARM_STEPS = 6
+DEADLINE_S = 600
+
+
+@dataclass(frozen=True)
+class Case:
+    """A layout. Ranks are DDP replicas, or each has its own part of the state, as with FSDP or a pipeline."""
+
+    hosts: int
+    ranks: int
+    replicated: bool
+    frozen_part: float = 0.0
+    kill: bool = False
+
+
+CASES = {
+    "one-host": Case(1, 2, replicated=True, kill=True),
+    "parity-replicas": Case(3, 3, replicated=True),
+    "parity-shards": Case(3, 3, replicated=False),
+    "frozen": Case(1, 2, replicated=True, frozen_part=0.9),
+    "parity-frozen": Case(3, 3, replicated=False, frozen_part=0.9),
+}
+
+
+def cpu_of(work: Callable[[], object]) -> float:
+    began = time.process_time()
+    work()
+    return time.process_time() - began
+
+
+def send(views: list[memoryview]) -> None:
+    """Over loopback TCP, to a thread that receives one block at a time."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
+        receiver, block = server.accept()[0], bytearray(BLOCK_BYTES)
+
+        def drain() -> None:
+            with receiver:
+                while receiver.recv_into(block, BLOCK_BYTES, socket.MSG_WAITALL):
+                    pass
+
+        thread = threading.Thread(target=drain)
+        thread.start()
+        for view in views:
+            sender.sendall(view)
+        sender.shutdown(socket.SHUT_WR)
+        thread.join()
+
+
+def bare(tensors: int, case: Case) -> dict[str, float]:
+    """Seconds of each bare operation on that many tensors."""
+    sources = [torch.ones(TENSOR_BYTES // 4) for _ in range(tensors)]
+    shared = memoryview(mmap.mmap(-1, tensors * TENSOR_BYTES))
+    views = [shared[index * TENSOR_BYTES :][:TENSOR_BYTES] for index in range(tensors)]
+    targets = [torch.frombuffer(view, dtype=torch.float32).zero_() for view in views]
+    found = {"copy": cpu_of(lambda: torch._foreach_copy_(targets, sources))}
+    found["digest"] = cpu_of(lambda: xxhash.xxh3_128_digest(shared))
+    if case.hosts > 1:
+        code, row = erasure.Code(1, 1), memoryview(bytearray(BLOCK_BYTES))  # three hosts mirror each other
+        erasure.engine()
+        blocks = [shared[start : start + BLOCK_BYTES] for start in range(0, shared.nbytes, BLOCK_BYTES)]
+        found["encode"] = cpu_of(lambda: [erasure.encode(code, [block], [row]) for block in blocks])
+        found["send"] = cpu_of(lambda: send(views))
+    if case.kill:
+        began = time.perf_counter()
+        copies = [torch.empty_like(target).copy_(target) for target in targets]
+        xxhash.xxh3_128_digest(shared)
+        found["restore"] = time.perf_counter() - began
+        del copies
+    return found
+
+
+def memory_bytes() -> int:
+    total = 0
+    for process in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.Error):
+            total += process.memory_full_info().pss
+    return total
+
+
+def run_job(case: Case, settings: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
+    """The job's log, and its memory in the step before the measured ones."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+    several = ["--nnodes", str(case.hosts), "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-id", "cost"]
+    command = [
+        str(Path(sys.executable).with_name("holdfast")),
+        "run",
+        *(several if case.hosts > 1 else ["--standalone"]),
+    ]
+    command += [
+        "--nproc-per-node",
+        str(case.ranks // case.hosts),
+        str(JOB),
+    ]
+    with tempfile.TemporaryDirectory() as folder, Path(folder, "out").open("w") as out:
+        log = Path(folder, "log")
+        log.touch()
+        command.append(json.dumps({**settings, "log": str(log), "driver": os.getpid()}))
+        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+        agents = [
+            subprocess.Popen(command, cwd=folder, env=environment, stdout=out, stderr=out) for _ in range(case.hosts)
+        ]
+        memory, deadline = 0, time.monotonic() + DEADLINE_S
+        try:
+            while any(agent.poll() is None for agent in agents) and time.monotonic() < deadline:
+                time.sleep(0.1)
+                if not memory and log.read_text().count("\n") >= WARM_STEPS * case.ranks:
+                    memory = memory_bytes()
+        finally:
+            for agent in agents:
+                agent.terminate()
+        if any([agent.wait() for agent in agents]):
+            raise SystemExit(f"the job failed:\n{Path(folder, 'out').read_text()[-3000:]}")
+        return [json.loads(line) for line in log.read_text().splitlines()], memory
+
+
+def step_costs(rows: list[dict[str, Any]]) -> list[float]:
+    """Processor time of the job in each step after the warm-up, without the updates. The first has a snapshot."""
+    totals: dict[int, float] = {}
+    for row in rows:
+        if "step" in row:
+            totals[row["step"]] = totals.get(row["step"], 0.0) + sum(row["cpu_s"].values()) - row["own_s"]
+    steps = sorted(totals)[WARM_STEPS - 1 :]
+    return [totals[step + 1] - totals[step] for step in steps[:-1]]
+
+
+def measure(name: str, gigabytes: float, snapshots: int) -> dict[str, Any]:
+    case = CASES[name]
+    parts = 1 if case.replicated else case.ranks
+    each = gigabytes * 1e9 / TENSOR_BYTES / parts
+    layers, frozen = max(1, round(each * (1 - case.frozen_part) / 3)), round(each * case.frozen_part)
+    tensors = (3 * layers + frozen) * parts
+    settings = {"width": WIDTH, "layers": layers, "frozen": frozen, "replicated": case.replicated, "kill": case.kill}
+    settings |= {"steps": WARM_STEPS + 2 * snapshots, "sleep_s": 0.1 + gigabytes * (0.6 if case.hosts > 1 else 0.2)}
+    before = bare(tensors, case)
+    rows, memory = run_job(case, settings)
+    after = bare(tensors, case)
+    base = {key: (before[key] + after[key]) / 2 for key in before}
+    costs = step_costs(rows)[: 2 * snapshots]
+    idle_s = min(costs[1::2])
+    added = [on + off - 2 * idle_s for on, off in zip(costs[::2], costs[1::2], strict=True)]
+    bare_s = sum(seconds for key, seconds in base.items() if key != "restore")
+    safe = {row["safe_step"] for row in rows if row["rank"] == 0 and "step" in row}
+    line = {
+        "case": name,
+        "state_gb": round(tensors * TENSOR_BYTES / 1e9, 2),
+        "added_cpu_s": spread(added),
+        "bare_s": {key: round(seconds, 3) for key, seconds in base.items()},
+        "added_ratio": round(statistics.median(added) / bare_s, 2),
+        "idle_cpu_s": round(idle_s, 3),
+        "protected_steps": len(safe - {-1}),
+        "memory_gb": round(memory / 1e9, 2),
+    }
+    if case.kill:
+        restore_s = max(row["restore_s"] for row in rows if "restore_s" in row)
+        line |= {"restore_s": round(restore_s, 3), "restore_ratio": round(restore_s / base["restore"], 2)}
+    return line
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--gigabytes", type=float, default=1.5, help="size of the state")
+    parser.add_argument("--scale", type=float, nargs="*", default=[0.3, 3.0], help="further sizes for one host")
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--snapshots", type=int, default=4, help="measured snapshots in each job")
+    add_markdown(parser)
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the job is ended too
+    report, rows = Report(arguments.markdown, "Cost of snapshots, parity and restore"), []
+    runs = [(name, arguments.gigabytes) for name in arguments.cases] + [("one-host", size) for size in arguments.scale]
+    for name, gigabytes in runs:
+        report.line(line := measure(name, gigabytes, arguments.snapshots))
+        cost = [shown(line["added_cpu_s"]), line["added_ratio"]]
+        restore = [line.get("restore_s", ""), line.get("restore_ratio", "")]
+        rows.append([name, line["state_gb"], *cost, *restore, line["memory_gb"]])
+    columns = ["case", "state, GB", "added processor time, s", "of bare", "restore, s", "of bare", "memory, GB"]
+    report.table(columns, rows)
+    report.close()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,341 @@
+"""Step time and peak memory at real size: 1.5 GB of synthetic state, and a pretrained model of 135 M parameters.
+
+    holdfast bench real_size                             all contests; writes benchmarks/results/ and README.md
+    holdfast bench real_size --only growth               writes holdfast-runs/ and leaves README.md as it is
+    holdfast bench real_size --only growth --publish     updates the rows of that contest in today's results
+
+Each job has two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns
+(lockstep.py), so a slow phase of the machine hits all of them. The full size needs about 20 GB of memory. A side that
+fails, or whose losses differ from the baseline's, has the reason in its row, and the exit code is 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.harness.report import Report, between_markers, machine, markdown, reason, seconds, spread
+
+HERE = Path(__file__).resolve().parent
+
+
+MARKER = "bench real_size"
+RANKS = 2
+LAYER_GB = 12 * (2048 + 1) * 2048 / 1e9
+"""Weights and both AdamW moments of one synthetic layer."""
+WARM_UP_STEPS = 2
+LOSS_TOLERANCE = 1e-4
+"""Relative. The systems add gradients in different orders."""
+COLUMNS = ["", "system", "step, s", "/ baseline", "peak memory, GB", "/ baseline"]
+GROWTH_COLUMNS = ["", "state, GB", "step, s", "recovery, s", "peak memory, GB", "growth / growth of the state"]
+Results = dict[str, Any]
+"""Name of a side -> its figures, or the reason why there are none."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The sizes of a run."""
+
+    rounds: int = 3
+    layers: int = 30
+    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+@dataclass(frozen=True)
+class Side:
+    """A system of real_size_rank.py with its options."""
+
+    name: str
+    system: str
+    options: tuple[object, ...] = ()
+    protected: bool = False
+    """Whether it saves every step. That work overlaps the next step, so the first step of a turn is not timed."""
+
+    def start(self, workload: Sequence[object]) -> Job:
+        launcher = ["torch.distributed.run"]
+        if self.system in ("trainer", "protect"):
+            launcher = ["holdfast.launcher.cli", "run", "--snapshots", "on" if self.protected else "off"]
+        script = [HERE / "real_size_rank.py", self.system, *workload, *self.options]
+        words = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node", RANKS, *script]
+        return Job([str(word) for word in words], RANKS)
+
+    def turn(self, job: Job) -> float:
+        """The seconds of one step."""
+        return job.advance(2 if self.protected else 1)[-1]
+
+
+DDP = Side("torchrun + DDP", "ddp")
+TRAINER = Side("`Trainer`, snapshots off", "trainer")
+
+
+def warm_up(job: Job) -> None:
+    job.advance(WARM_UP_STEPS - 1)
+    job.reset_peak()
+    job.advance(1)
+
+
+def against(baseline: Side, groups: Sequence[Sequence[Side]], workload: Sequence[object], turns: int) -> Results:
+    """Each group of sides takes turns with the baseline. A group is what fits into memory beside it."""
+    found: Results = {}
+    times: list[float] = []
+    with contextlib.closing(baseline.start(workload)) as reference:
+        for group in groups:
+            try:
+                found |= _measure(baseline, reference, group, workload, turns, times)
+            except RuntimeError as error:
+                found |= dict.fromkeys((side.name for side in group), reason(error))
+        if not times:
+            return found
+        peak_gb = round(reference.peak_bytes() / 1e9, 2)
+        return {baseline.name: {"step_s": spread(times), "peak_gb": peak_gb, "losses": reference.losses()[:4]}, **found}
+
+
+def _measure(
+    baseline: Side,
+    reference: Job,
+    group: Sequence[Side],
+    workload: Sequence[object],
+    turns: int,
+    all_times: list[float],
+) -> Results:
+    """The figures of one group. Appends the baseline's step times to `all_times`."""
+    with contextlib.ExitStack() as stack:
+        jobs = {side: stack.enter_context(contextlib.closing(side.start(workload))) for side in group}
+        everyone = {baseline: reference, **jobs}
+        for job in everyone.values():
+            if not job.step:
+                warm_up(job)
+        times: dict[Side, list[float]] = {side: [] for side in everyone}
+        for turn in range(turns):
+            for side in list(everyone)[:: -1 if turn % 2 else 1]:
+                times[side].append(side.turn(everyone[side]))
+                print(f"  turn {turn + 1} of {turns}, {side.name}: {times[side][-1]:.2f} s", file=sys.stderr)
+        all_times += times[baseline]
+        return {
+            side.name: {
+                "step_s": spread(times[side]),
+                "step_ratio": spread([a / b for a, b in zip(times[side], times[baseline], strict=True)]),
+                "peak_gb": round(job.peak_bytes() / 1e9, 2),
+                "losses": job.losses()[:4],
+            }
+            for side, job in jobs.items()
+        }
+
+
+def with_equal_losses(found: Results) -> Results:
+    """Reject each side that does not train the same model as the baseline, which is the first."""
+    measured = {name: one["losses"] for name, one in found.items() if not isinstance(one, str)}
+    expected = next(iter(measured.values()), [])
+    return found | {
+        name: f"rejected: its losses are {losses}, the baseline's {expected}"
+        for name, losses in measured.items()
+        if not all(math.isclose(a, b, rel_tol=LOSS_TOLERANCE) for a, b in zip(losses, expected, strict=False))
+    }
+
+
+def replicas_2(settings: Settings) -> Results:
+    """{state_gb} GB of state, 2 replicas, 2 microbatches
+
+    {layers} x Linear(2048, 2048) with fused AdamW and microbatches of one row. DDP has gradient_as_bucket_view=True.
+    Goals: a step of at most 1.0 and peak memory of at most 1.15 of DDP's.
+    """
+    return against(DDP, [[TRAINER]], ["--layers", settings.layers], 3 * settings.rounds)
+
+
+def replicas_32(settings: Settings) -> Results:
+    """{state_gb} GB of state, 2 replicas, 32 microbatches
+
+    The same model. DDP accumulates under no_sync(). Goals: a step of at most 1.0 of DDP's, and with accumulate=16 peak
+    memory of at most 1.15 of DDP's.
+    """
+    grouped = Side(f"{TRAINER.name}, `accumulate=16`", "trainer", ("--accumulate", 16))
+    return against(DDP, [[TRAINER, grouped]], ["--layers", settings.layers, "--microbatches", 32], settings.rounds)
+
+
+def model_pipeline(settings: Settings) -> Results:
+    """{model}, 2 stages
+
+    float32, fused AdamW, 1F1B over 4 microbatches of 64 tokens, and the same split on both sides. Both sum the gradient
+    of the tied embedding, and their losses must agree. Goal: a step of at most 1.0 of the baseline's.
+    """
+    workload = ["--model", settings.model, "--microbatches", 4, "--tokens", 64, "--stages", 2]
+    baseline = Side("torch.distributed.pipelining", "pipelining")
+    return with_equal_losses(against(baseline, [[TRAINER]], workload, 2 * settings.rounds))
+
+
+def model_replicas(settings: Settings) -> Results:
+    """{model}, 2 replicas
+
+    float32, fused AdamW, one sequence of 64 tokens a rank; the losses must agree. The last three sides save every step:
+    Holdfast to shared memory, which counts as its memory, and dcp.async_save to the temporary folder, whose page cache
+    does not. Only the checkpoint on disk survives the loss of the host.
+    """
+    groups = [
+        [TRAINER, Side("FSDP2", "fsdp2")],
+        [Side("`Trainer`, snapshot every step", "trainer", protected=True)],
+        [Side("`protect()` + DDP, snapshot every step", "protect", protected=True)],
+        [Side("DDP + `dcp.async_save` every step", "async_dcp", protected=True)],
+    ]
+    return with_equal_losses(against(DDP, groups, ["--model", settings.model, "--tokens", 64], settings.rounds))
+
+
+def growth(settings: Settings) -> Results:
+    """Growth with the size of the state
+
+    The synthetic model with a snapshot every step, one job at a time. Recovery is the time from SIGKILL of one rank to
+    the end of the next step, measured once. The last column divides the growth of step, recovery and memory since the
+    previous size by the growth of the state. Goal: at most 1.0.
+    """
+    sides = [
+        Side("`Trainer`, 2 stages", "trainer", ("--stages", 2), protected=True),
+        Side("`protect()` + DDP, `build()`", "protect", protected=True),
+    ]
+    found: Results = {side.name: [] for side in sides}
+    for layers in (max(2, settings.layers // 5), settings.layers, 2 * settings.layers):
+        for side in [side for side in sides if not isinstance(found[side.name], str)]:
+            try:
+                found[side.name].append(_one_size(side, layers, settings.rounds))
+                print(f"  {side.name}: {found[side.name][-1]}", file=sys.stderr)
+            except RuntimeError as error:
+                found[side.name] = reason(error)
+    return found
+
+
+def _one_size(side: Side, layers: int, steps: int) -> dict[str, Any]:
+    with contextlib.closing(side.start(["--layers", layers])) as job:
+        warm_up(job)
+        times = job.advance(1 + steps)[1:]
+        figures = {"state_gb": round(layers * LAYER_GB, 2), "step_s": spread(times)}
+        return {**figures, "peak_gb": round(job.peak_bytes() / 1e9, 2), "recovery_s": round(job.recover(), 3)}
+
+
+CONTESTS = {one.__name__: one for one in (replicas_2, replicas_32, model_pipeline, model_replicas, growth)}
+"""The first line of a contest's docstring is its title, and the rest describes its settings."""
+
+
+def rows(title: str, found: Results) -> list[list[str]]:
+    """One for each side, the baseline first."""
+    table, baseline = [], next(iter(found.values()))
+    for at, (name, one) in enumerate(found.items()):
+        if isinstance(one, str):
+            cells = [one, "", "", ""]
+        elif one is baseline:
+            cells = [seconds(one["step_s"]), "", f"{one['peak_gb']:.1f}", ""]
+        else:
+            memory = [f"{one['peak_gb']:.1f}", f"{one['peak_gb'] / baseline['peak_gb']:.2f}"]
+            cells = [seconds(one["step_s"]), seconds(one["step_ratio"]), *memory]
+        table.append(["" if at else title, name, *cells])
+    return table
+
+
+def growth_rows(found: Results) -> list[list[str]]:
+    """One for each side and size."""
+    table = []
+    for name, sizes in found.items():
+        if isinstance(sizes, str):
+            table.append([name, sizes, "", "", "", ""])
+            continue
+        costs = [(one["step_s"]["median"], one["recovery_s"], one["peak_gb"]) for one in sizes]
+        for at, (one, (step_s, recovery_s, peak_gb)) in enumerate(zip(sizes, costs, strict=True)):
+            grown = one["state_gb"] / sizes[at - 1]["state_gb"]
+            ratios = [f"{now / before / grown:.2f}" for now, before in zip(costs[at], costs[at - 1], strict=True)]
+            figures = [f"{one['state_gb']:.1f}", f"{step_s:.2f}", f"{recovery_s:.2f}", f"{peak_gb:.1f}"]
+            table.append(["" if at else name, *figures, ", ".join(ratios) if at else ""])
+    return table
+
+
+def tables(lines: Sequence[dict[str, Any]]) -> list[tuple[list[str], list[list[str]]]]:
+    """Columns and rows for the newest line of each contest."""
+    newest = {line["contest"]: line for line in lines}
+    paired = [newest[name] for name in CONTESTS if name in newest and name != "growth"]
+    compared = [row for line in paired for row in rows(line["title"], line["sides"])]
+    grown = growth_rows(newest["growth"]["sides"]) if "growth" in newest else []
+    return [(columns, body) for columns, body in ((COLUMNS, compared), (GROWTH_COLUMNS, grown)) if body]
+
+
+def update_readme(results: Path) -> None:
+    """Put the newest figures of each contest in that file between README's markers."""
+    lines = [json.loads(line) for line in results.read_text().splitlines() if line.startswith('{"benchmark"')]
+    link = f"[Settings](benchmarks/results/{results.name})"
+    where = f"Median (least-most); {machine()}; {time.strftime('%Y-%m-%d')}.\n{link}."
+    text = "\n\n".join([*(markdown(*table) for table in tables(lines)), where])
+    readme = HERE.parent / "README.md"
+    try:
+        readme.write_text(between_markers(readme.read_text(), MARKER, f"\n{text}\n"))
+    except ValueError:
+        print(f"README.md has no markers <!-- {MARKER} --> and <!-- /{MARKER} -->: not updated", file=sys.stderr)
+
+
+def run(names: Sequence[str], settings: Settings, *, publish: bool) -> int:
+    """Measure these contests and append them to today's file of results. Returns the exit code."""
+    folder = HERE / "results" if publish else Path("holdfast-runs")
+    folder.mkdir(exist_ok=True)
+    path = folder / f"real_size_{os.cpu_count()}vcpu_{time.strftime('%Y-%m-%d')}.md"
+    report, lines = Report(path, "Holdfast at real size"), []
+    notes = [
+        "Median (least-most). Step ratios compare the steps of the same turn. Memory is the peak PSS of all "
+        "processes of a job, shared memory included, from its second step on."
+    ]
+    sizes = {"state_gb": f"{settings.layers * LAYER_GB:.1f}", "layers": settings.layers}
+    for number, name in enumerate(names, 1):
+        text = CONTESTS[name].__doc__.format(**sizes, model=Path(settings.model).name)
+        title, _, description = text.partition("\n\n")
+        notes.append(f"**{title}.** {' '.join(description.split())}")
+        print(f"\n[{number} of {len(names)}] {title}\n{description.rstrip()}", file=sys.stderr)
+        began = time.monotonic()
+        sides = CONTESTS[name](settings)
+        took_s = round(time.monotonic() - began)
+        lines.append({"benchmark": "real_size", "contest": name, "title": title, "took_s": took_s, "sides": sides})
+        report.line(lines[-1])
+    *others, last = tables(lines)
+    for table in others:
+        report.table(*table)
+    report.table(*last, "\n\n".join(notes))
+    report.close()
+    print(
+        "",
+        *(markdown(*table) for table in (*others, last)),
+        f"written: {os.path.relpath(path)}",
+        sep="\n\n",
+        file=sys.stderr,
+    )
+    if publish:
+        update_readme(path)
+    return int(any(isinstance(one, str) for line in lines for one in line["sides"].values()))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
+    parser.add_argument("--publish", action="store_true", help="write benchmarks/results/ and README.md in any case")
+    parser.add_argument(
+        "--rounds", type=int, choices=range(1, 100), default=Settings.rounds, metavar="N", help="default %(default)s"
+    )
+    parser.add_argument(
+        "--layers",
+        type=int,
+        choices=range(3, 1000),
+        default=Settings.layers,
+        metavar="N",
+        help="of the synthetic model, 50 MB of state each; default %(default)s",
+    )
+    parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
+    arguments = parser.parse_args()
+    model = str(Path(arguments.model).resolve()) if Path(arguments.model).is_dir() else arguments.model
+    settings = Settings(arguments.rounds, arguments.layers, model)
+    complete = not arguments.only and settings == Settings(settings.rounds)
+    return run(arguments.only or list(CONTESTS), settings, publish=complete or arguments.publish)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Example training scripts, and the model and data that they share."""

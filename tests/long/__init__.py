@@ -1,0 +1,1 @@
+"""Long fault campaigns, run by `make test-long`."""

@@ -1,0 +1,70 @@
+"""A state owner that is kept as in a job, and gets its state back, without an agent.
+
+Keeper(owner, rank, world_size, smp).keep() ──▶ snapshot manager ──▶ save(smp, folder): a universal checkpoint
+Keeper(another, ...).from_memory(step)  ◀──┘                              └──▶ .from_disk(step, folder)
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.saver.compose import compose
+from holdfast.ckpt.saver.snapshot_copy import free, take
+from holdfast.ckpt.saver.step_selection import name_of
+from holdfast.ckpt.universal.write.save import save_universal
+from holdfast.proto.messages import Fetched, Form, Participant, Source
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.rank.config import Identity
+from holdfast.runtime.recovery.disk import Checkpoints
+from holdfast.runtime.recovery.memory import Memory
+from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.state.owner import StateOwner
+
+from support.crew import FakeSession
+from support.protected import JOB, TOKEN
+
+
+class Keeper:
+    """Of one rank."""
+
+    def __init__(self, owner: StateOwner, rank: int, world_size: int, smp: str, folder: Path | str = "") -> None:
+        identity = Identity(
+            rank, rank, world_size, 0, JOB, TOKEN, "", smp, "", "", snapshots=True, checkpoints=str(folder)
+        )
+        self.owner = owner
+        self.session = FakeSession(identity)
+        self.snapshots = Snapshots(owner, self.session, CpuDevice(), every=1, exact=True)  # type: ignore[arg-type]
+        self.snapshots.reserve()
+
+    def keep(self) -> None:
+        """The owner's state is in memory."""
+        self.snapshots.begin(self.owner.step, must=True)
+        self.snapshots.fence()
+        assert self.owner.step in self.snapshots.steps(), "the copy failed: the log says why"
+
+    def _formed(self, step: int, source: Source) -> Form:
+        identity = self.session.identity
+        return Form(2, tuple(Participant(rank, 1, 0, source) for rank in range(identity.world_size)), step)
+
+    def from_memory(self, step: int) -> list[Fetched]:
+        """Restore what is in memory, whoever kept it."""
+        memory = Memory(self.owner, self.snapshots, self.session)  # type: ignore[arg-type]
+        return memory.restore(self._formed(step, Source("snapshot")))
+
+    def from_disk(self, step: int) -> list[Fetched]:
+        """Restore the checkpoint in the folder, whoever wrote it."""
+        checkpoints = Checkpoints(self.owner, self.session)  # type: ignore[arg-type]
+        return checkpoints.restore(self._formed(step, Source("disk")))
+
+
+def save(smp: str, step: int, world_size: int, folder: Path) -> Path:
+    """What the saver does once all ranks hold `step`."""
+    with SmpClient(smp, job=JOB, token=TOKEN, role="rank", timeout_s=60) as client:
+        taken = take(client, step, client.list(), range(world_size))
+    composed = compose(taken, job=JOB, time_s=0.0)
+    try:
+        return save_universal(folder / name_of(step), composed.parts, composed.details).root
+    finally:
+        composed.parts.clear()
+        free(taken)

@@ -1,0 +1,337 @@
+"""What must never happen, checked at every event; and whether an end that is none had to be.
+
+* a Form's sources exist: live, whole on that host, or at least k shards of every stripe;
+* a step is never applied by two memberships that both go on; a generation has one Form that anybody acts on;
+* those who form are a majority of the newest membership that was formed, but for the truly dead;
+* the job stops only if the state is really gone, and hangs only if no majority is left.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from holdfast.ckpt.parity.placement.place import survivable
+from holdfast.launcher.coordinator.hosts import has_quorum
+from holdfast.launcher.coordinator.protocol import AgentCaller
+from holdfast.launcher.coordinator.quorum import Election, Try, may_elect
+from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Fence, Form, JobDone
+from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.recovery.durability import PATIENCE, Durability
+
+from .process import UNTIL
+
+if TYPE_CHECKING:
+    from .layers import Layers
+    from .machine import Machine, Parity
+    from .process import Process
+    from .scenario import Scenario
+    from .services import Agent, Coordinator, Job
+
+
+class Oracle:
+    """The part of the world that judges it."""
+
+    machines: list[Machine]
+    holders: dict[tuple[int, int], set[Machine]]
+    now_ns: int
+    size: int
+    layers: Layers
+    scenario: Scenario
+    fired: list[str]
+
+    def reach(self, a: Machine, b: Machine) -> bool:
+        raise NotImplementedError
+
+    def holds(self, slot: int, step: int, among: set[Machine], under: int | None = None) -> bool:
+        raise NotImplementedError
+
+    def machine_at(self, address: str) -> Machine:
+        raise NotImplementedError
+
+    def happens(self, what: str, machine: Machine) -> None:
+        raise NotImplementedError
+
+    def __init__(self) -> None:
+        self.forms: list[tuple[Form, Coordinator]] = []
+        self.orders: dict[int, int] = {}  # id of a form -> its place
+        self.acted: dict[int, Form] = {}  # generation -> the form that somebody committed in
+        self.newest_commit = self.newest_step = -1
+        self.every: dict[tuple[int, int], Process] = {}  # by rank and incarnation
+        self.voters: dict[int, Agent] = {}  # of the newest membership that did anything
+        self.sent: dict[int, Agent] = {}  # of the newest that was formed
+        self.left: set[int] = set()
+        self.applied: dict[tuple[int, int], Process] = {}
+        self.stopped: str | None = None  # why
+        self.takeovers = self.stepped_down = 0
+        self.done = self.unasked = False
+        self.log: list[str] = []
+        self.redone = 0  # steps that all members had committed, and did again
+        self.cut_off: dict[Coordinator, set[Machine]] = {}  # when it decided on its last Form
+        self.cut_ns = -2 * SILENT_NS  # when the newest cut began
+        self.decided_ns: dict[Coordinator, int] = {}
+        self.partitions: dict[int, Partition] = {0: AT_FIRST}
+        self.kept = Durability()  # as the newest barrier told it
+        self.keeping: dict[Machine, tuple[int, int]] = {}  # those whose ranks were told so: how often started, number
+
+    def ordered(self, coordinator: Coordinator, order: object) -> None:
+        """A coordinator gives an order to all whom it is for."""
+        match order:
+            case Fence():
+                self.happens("fence", coordinator.machine)
+            case Form():
+                self.formed(coordinator, order)
+                self.happens("form", coordinator.machine)
+            case ClusterState() | ClusterChange() if (
+                coordinator.job is not None and coordinator.job.quorum.proposed is not None
+            ):
+                self.happens("propose", coordinator.machine)
+            case JobDone():
+                # Whoever is lost for good after the last barrier need not come back: its state is kept.
+                there = {one.rank for one in self.forms[-1][0].members if self.member(one.rank, one.incarnation)}
+                there = there if self.scenario.min_ranks else {*range(self.size)}
+                assert there <= self.left, f"{self}: done, but only {self.left} left in good order"
+                assert len(self.left) >= self.scenario.min_ranks, f"{self}: done, by {self.left}"
+                self.done = True
+
+    def recorded(self, coordinator: Coordinator, event: dict[str, object]) -> None:
+        """A coordinator notes what it has done."""
+        self.log.append(json.dumps(event))
+        match event["event"]:
+            case "coordinator_took_over":
+                self.takeovers += 1
+                self.happens("takeover", coordinator.machine)
+            case "coordinator_stepped_down":
+                self.stepped_down += 1
+            case "formed":
+                self.decided_ns[coordinator] = self.now_ns
+                self.cut_off[coordinator] = {m for m in self.machines if not self.reach(m, coordinator.machine)}
+            case "stop":
+                self.stop(coordinator, event["exit_code"], str(event["reason"]))
+
+    def formed(self, coordinator: Coordinator, form: Form) -> None:
+        """A Form is sent: check that it can be."""
+        job = coordinator.job
+        assert job is not None
+        assert all(form.generation != other.generation or self.dead_letter(other) for other, _ in self.forms), (
+            f"{self}: generation {form.generation} formed twice"
+        )
+        self.forms.append((form, coordinator))
+        self.orders[id(form)] = len(self.forms) - 1
+        self.partitions |= {one.number: one for one in (form.kept, form.partition)}
+        self.layers.check(form, self.scenario.min_ranks)
+        self.check_kept(form, coordinator, job)
+        if form.resume_step < self.kept.sealed:  # more was lost than is provided for
+            self.kept = Durability(form.resume_step)
+        members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
+        self.check_side(form, coordinator, members)
+        reached = {p.live for p in members.values() if p is not None and p.live > 0}
+        if len(reached) == 1:  # else a fence split a barrier: real ranks then roll forward, simulated ones cannot
+            self.redone += max(0, min(reached) - form.resume_step)
+        self.sent = {one.rank: self.every[one.rank, one.incarnation].agent for one in form.members}
+        if all(
+            process is not None and self.reach(process.machine, coordinator.machine) for process in members.values()
+        ):
+            unnoticed = self.decided_ns[coordinator] - self.cut_ns <= SILENT_NS + BEAT_NS
+            self.check_sources(form, {rank: one for rank, one in members.items() if one is not None}, unnoticed)
+
+    def check_kept(self, form: Form, coordinator: Coordinator, job: Job) -> None:
+        """What a barrier told to be kept everywhere is there as long as no more is lost than is provided for."""
+        kept, lost, silent = self.kept, 0, 0
+        for machine, (boot, number) in self.keeping.items():
+            there = machine.agent is not None and self.reach(machine, coordinator.machine) and machine.boot == boot
+            there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease after that
+            lost += not there or machine.agent is None or machine.agent.protocol.me.index != number
+            silent += machine.agent is not None and not machine.agent.running  # nobody tells of its parity
+        placement = next((one for one in job._placements if one.number == kept.placement), None)
+        tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
+        # A late snapshot, and the job's last, take the half that has no parity yet (durability.needed).
+        late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
+        step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
+        assert form.resume_step >= step, f"{self}: step {step} is lost, of {kept}: {form}"
+
+    def dead_letter(self, form: Form) -> bool:
+        """Whether nobody ever acted on that Form."""
+        return all(process.form is not form for process in self.processes())
+
+    def processes(self) -> list[Process]:
+        return [p for m in self.machines if m.agent is not None for p in m.agent.running.values() if p.alive]
+
+    def member(self, rank: int, incarnation: int) -> Process | None:
+        return next((p for p in self.processes() if (p.rank, p.incarnation) == (rank, incarnation)), None)
+
+    def check_side(self, form: Form, coordinator: Coordinator, members: dict[int, Process | None]) -> None:
+        """Those who form are a majority of the newest generation that was formed, but for the truly dead."""
+        if not self.sent and coordinator.machine.number == 0:
+            return  # before that only the first coordinator may decide, whoever is left
+        before = self.sent or self.voters
+        numbers = {agent: number for number, agent in enumerate(dict.fromkeys(before.values()))}
+        voters = {rank: numbers[agent] for rank, agent in before.items()}
+        dead = {number for agent, number in numbers.items() if not agent.alive}
+        here = {p.agent for p in members.values() if p is not None}
+        here |= {caller.stream.parties[0] for caller in coordinator.protocol.agents.values()}
+        heard = {numbers[agent] for agent in here if agent in numbers}
+        assert has_quorum(voters, heard - dead, dead), f"{self}: a minority {heard} of {voters} formed {form}"
+
+    def check_sources(self, form: Form, members: dict[int, Process], unnoticed: bool) -> None:
+        """`unnoticed`: a cut is so new that nobody can know of it, and what lies beyond it counts."""
+        step = form.resume_step
+        for rank, source in form.sources.items():
+            process = members[rank]
+            if source.rung == "live":
+                ok = self.has(process, form)
+            elif source.rung == "snapshot":
+                ok = all(process.machine.has(slot, step, form.kept.number) for slot in process.keepers(form))
+            elif source.rung == "peer":
+                ok = source.peer in members and self.has(members[source.peer], form)
+            else:
+                there = [m for m in self.machines if m.agent is not None]
+                machines = {m for m in there if unnoticed or self.reach(m, process.machine)}
+                ok = all(self.reachable(slot, step, machines, form.kept.number) for slot in process.keepers(form))
+            # Whoever has left reports no more: that the last state is kept is the contract of leaving.
+            assert ok or form.fresh or (form.solo and step == UNTIL), (
+                f"{self}: rank {rank} cannot get step {step} from {source}"
+            )
+
+    def has(self, process: Process, form: Form) -> bool:
+        """Whether it will have the state that the generation goes on from in its memory, when it has gone over."""
+        stays = self.layers.stays(process.partition, form.partition, process.rank)
+        return process.live == form.resume_step and (stays or not process.live)
+
+    def reachable(self, slot: int, step: int, machines: set[Machine], under: int) -> bool:
+        """Whether the bytes exist there, as kept under that partition: whole, or k shards of each stripe, whatever
+        number a host has now."""
+        if self.holds(slot, step, machines, under):
+            return True
+        found = [kept for machine in machines for kept in machine.whole() if kept.step == step]
+        return any(self.decodes(slot, kept, found, machines) for kept in found if kept.under.get(slot) == under)
+
+    def decodes(self, slot: int, one: Parity, found: list[Parity], machines: set[Machine]) -> bool:
+        """Whether parity of the same snapshots as that `one` gives the slot back."""
+        same = [kept for kept in found if (kept.placement, kept.under) == (one.placement, one.under)]
+        chunks = {chunk for kept in same for chunk in kept.chunks}
+        stripes = [stripe for stripe in one.layout.stripes if any(chunk.slot == slot for chunk in stripe.data)]
+        return bool(stripes) and all(
+            sum(self.holds(chunk.slot, one.step, machines, one.under[chunk.slot]) for chunk in stripe.data)
+            + sum((stripe.number, index) in chunks for index in range(len(stripe.parity)))
+            >= len(stripe.data)
+            for stripe in stripes
+        )
+
+    def recoverable(self, machines: set[Machine], processes: list[Process]) -> int:
+        """Newest step that every rank could resume from with what is there; -1: none."""
+        return max(self.recoverable_under(partition, machines, processes) for partition in self.partitions.values())
+
+    def recoverable_under(self, partition: Partition, machines: set[Machine], processes: list[Process]) -> int:
+        """The same, from what was kept under one partition."""
+        layers = self.layers
+        # Where layers move, what only the memory of ranks has may not get to those who need it: that counts if no more
+        # than processes were lost.
+        lost = any(machine.boot for machine in self.machines) or any("cut" in one for one in self.fired)
+        counts = not (self.scenario.min_ranks and lost)
+        live = {(p.rank, p.live) for p in processes if counts and p.partition == partition}
+        steps = {step for _, step in self.holders} | {step for _, step in live}
+        for step in sorted(steps - {NO_STEP}, reverse=True):
+            if all(
+                any((peer, step) in live for peer in layers.peers(partition, rank))
+                or all(self.reachable(peer, step, machines, partition.number) for peer in layers.peers(partition, rank))
+                for rank in layers.ranks(partition)
+            ):
+                return step
+        return -1
+
+    def committed(self, process: Process, form: Form) -> None:
+        place = self.orders[id(form)]
+        assert place >= self.newest_commit, f"{self}: {form} goes on although {self.forms[self.newest_commit][0]} did"
+        assert self.acted.setdefault(form.generation, form) is form, f"{self}: two memberships are {form.generation}"
+        assert self.applied.setdefault((place, process.rank), process) is process, f"{self}: rank {process.rank} is two"
+        if place > self.newest_commit:
+            if self.newest_commit >= 0 and form.partition != self.forms[self.newest_commit][0].partition:
+                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite those that had parity
+            self.newest_commit = place
+            self.voters = {}
+            for one in form.members:
+                agent = self.voters[one.rank] = self.every[one.rank, one.incarnation].agent
+                agent.voted = one.host
+        if process.live == UNTIL:
+            self.happens("last", process.machine)
+        self.newest_step = process.live
+        if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
+            self.keep(process.kept)
+        self.happens("commit", process.machine)
+
+    def keep(self, kept: Durability) -> None:
+        self.kept = kept
+        self.keeping = {one.machine: (one.machine.boot, one.protocol.me.index) for one in self.sent.values()}
+
+    def goodbye(self, process: Process) -> None:
+        assert process.live == UNTIL, f"{self}: rank {process.rank} leaves at step {process.live}"
+        self.left.add(process.rank)
+
+    def stop(self, coordinator: Coordinator, exit_code: object, reason: str) -> None:
+        """The job gives up: it must have to."""
+        machines = {m for m in self.machines if m.agent is not None and self.reach(m, coordinator.machine)}
+        assert coordinator.job is not None
+        slots, known = coordinator.job.ranks, coordinator.job.book.live()
+        number = {m: m.agent.protocol.me.index for m in machines if m.agent is not None}
+        members = [
+            p
+            for p in self.processes()
+            if p.machine in machines
+            and (p.incarnation, number[p.machine]) == (slots[p.rank].incarnation, slots[p.rank].host)
+        ]
+        homes = {p.machine for p in members}
+        self.unasked = self.recoverable(machines, members) > self.recoverable(homes, members)
+        step = self.recoverable(homes, members)
+        there = {machine for machine in machines if number[machine] in known}
+        had_to = step < self.scenario.alike or (self.left and step != UNTIL) or self.too_few(there, reason)
+        assert exit_code == 2 or had_to, f"{self}: stopped although step {step} could be had: {reason}"
+        self.stopped = reason
+
+    def too_few(self, machines: set[Machine], reason: str) -> bool:
+        """Whether the job ends because no host has come for its ranks, and too few are left."""
+        if not self.scenario.min_ranks:
+            return "no host came" in reason
+        places = sum(m.agent.capacity - m.agent.broken - m.agent.drained for m in machines if m.agent is not None)
+        return places < self.scenario.min_ranks and ("no host came" in reason or "is gone" in reason)
+
+    def would_elect(self, machine: Machine) -> bool:
+        """Whether all agents that can reach that machine, together, would put its coordinator in charge."""
+        election = Election(machine.address)
+        asking = [
+            AgentCaller(m, 0, one.me, (), one.cluster, one.promised)
+            for m in self.machines
+            if m.agent is not None and self.reach(m, machine)
+            for one in [m.agent.protocol]
+        ]
+        ports = {h.index: h.liveness_port for caller in asking for h in caller.cluster.hosts}
+        election.dead = {index for index, liveness_port in ports.items() if self.refuses(machine, liveness_port)}
+        return not isinstance(election.next(asking), Try)
+
+    def refuses(self, machine: Machine, liveness_port: str) -> bool:
+        """Whether an agent's death is certain there."""
+        other = self.machine_at(liveness_port)
+        return self.reach(machine, other) and (other.agent is None or other.liveness_port != liveness_port)
+
+    def quorum_is_left(self) -> bool:
+        """Whether those of the newest membership who live, and can hear each other, could decide."""
+        if self.newest_commit < 0:
+            return False  # before the first generation only the first coordinator may decide
+        numbers = {agent: number for number, agent in enumerate(dict.fromkeys(self.voters.values()))}
+        voters = {rank: numbers[agent] for rank, agent in self.voters.items()}
+        for machine in self.machines:
+            if machine.agent is None or not machine.agent.protocol.cluster.members:
+                continue
+            if self.would_elect(machine):
+                return True
+            there = [m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.reach(m, machine)]
+            if newest(there).generation > self.forms[self.newest_commit][0].generation:
+                continue  # for all that they can know, ranks act on newer members than those
+            heard = {agent: n for agent, n in numbers.items() if agent.alive and self.reach(agent.machine, machine)}
+            here = {number for agent, number in heard.items() if agent.protocol.me.index == agent.voted}
+            dead = {n for agent, n in numbers.items() if not agent.alive and self.reach(agent.machine, machine)}
+            if may_elect(voters, here, set(heard.values()) - here, dead):
+                return True
+        return False

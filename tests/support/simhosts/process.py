@@ -1,0 +1,422 @@
+"""A process that trains: what it says is the runtime's RankProtocol; its steps and snapshots take time and memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from holdfast.ckpt.memory.arena import SPARES
+from holdfast.proto.errors import Fenced
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import (
+    Committed,
+    Fence,
+    Form,
+    Goodbye,
+    HeldBefore,
+    Hello,
+    Join,
+    Ready,
+    Restored,
+    Suspect,
+)
+from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.runtime.rank.protocol import RankProtocol
+from holdfast.runtime.snapshot.double_buffer import choose, choose_spare, former
+
+from .network import MS, Client, S
+
+if TYPE_CHECKING:
+    from .services import Agent
+
+UNTIL = 40
+
+
+class Process(Client):
+    """One incarnation of a rank."""
+
+    def __init__(self, agent: Agent, rank: int, incarnation: int) -> None:
+        super().__init__(agent.machine)
+        self.agent, self.rank, self.incarnation = agent, rank, incarnation
+        self.live = 0 if incarnation == 0 or self.world.scenario.alike else NO_STEP
+        self.address = agent.protocol.address
+        self.dial = 0
+        # The host's number in its environment is that of the agent's start.
+        self.protocol = RankProtocol(Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live))
+        self.joined = 0  # newest generation that it joined
+        self.form: Form | None = None  # that it is in
+        self.ready = not self.world.elastic  # it has come to where it trains
+        self.partitions: tuple[Partition, ...] = (AT_FIRST,)  # the last is its own
+        self.halves, self.under = [NO_STEP, NO_STEP], [0, 0]  # what it knows of its snapshots
+        self.former: int | None = None  # the one from which the job went over
+        self.broken = self.copying = self.leaving = False
+        self.kept = Durability()
+        self.first = True
+        self.began = 0  # first step of this generation
+        self.tries = self.pauses = 0
+        self.world.every[rank, incarnation] = self
+        self.greeted = False  # its agent
+        self.world.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
+
+    def hello(self) -> None:
+        """The script has come to its Trainer."""
+        if self.alive:
+            self.greeted, self.address = True, self.agent.protocol.address
+            self.agent.supervise()
+            self.world.soon(self.connect, 40.0)
+        if not self.ready:
+            self.world.soon(self.come, 400.0)
+
+    # ---- its stream
+
+    def moved(self, address: str) -> None:
+        """Its agent names the coordinator in charge."""
+        if self.alive and self.greeted and address != self.address:
+            self.address = address
+            self.hang_up()
+            self.connect()
+
+    def connect(self) -> None:
+        if not self.alive or self.pipe is not None:
+            return
+        coordinator = self.world.coordinator_at(self.address)
+        if not self.world.reach(self.machine, self.world.machine_at(self.address)):
+            self.connect_after(1 * S)
+        elif coordinator is None:
+            self.connect_after(250 * MS)
+        else:
+            self.open(coordinator, self.protocol.opened(self.unsent))
+
+    def connect_after(self, delay_ns: int) -> None:
+        self.dial += 1
+        dial = self.dial
+        self.world.after(delay_ns, lambda: self.connect() if self.dial == dial else None)
+
+    def disconnected(self) -> None:
+        self.connect_after(250 * MS)
+
+    def say(self, message: Any) -> None:
+        self.protocol.say(message)
+        self.send(message)
+
+    def on_order(self, order: Any) -> None:
+        before = self.protocol.current
+        match self.protocol.on_order(order):
+            case Fence():
+                self.world.soon(self.join, 5.0)
+        if self.protocol.current > before:
+            self.world.soon(lambda: self.enter(order))
+
+    # ---- into a generation
+
+    def come(self) -> None:
+        """The script is where it trains."""
+        self.ready = True
+        if self.protocol.target:
+            self.join()
+        elif self.alive:
+            self.say(Ready())
+
+    def join(self) -> None:
+        generation = self.protocol.target
+        if not self.alive or not self.ready or self.leaving or generation == self.joined:
+            return
+        self.form = None
+        if self.copying:
+            self.world.soon(self.join)
+            return
+        assert generation > self.joined, f"{self.world}: rank {self.rank} joins {generation} after {self.joined}"
+        self.joined = generation
+        self.world.happens("join", self.machine)
+        self.say(self.report(generation))
+
+    def report(self, generation: int) -> Join:
+        """What it tells when it joins (worker.py)."""
+        layers, partition, held = self.world.layers, self.partition, self.machine.held()
+        self.halves = list(self.machine.slots.get(self.rank, self.halves)[:2])
+        self.under = list(self.machine.under.get(self.rank, self.under)[:2])
+        under = max(held, default=0)
+        found = Join(
+            self.rank,
+            self.live,
+            layers.peers(partition, self.rank),
+            held.pop(under, {}),
+            generation=generation,
+            incarnation=self.incarnation,
+            until=UNTIL,
+            image_bytes=layers.image_bytes(partition, self.rank),
+            parity=self.machine.held_parity(),
+        )
+        if not self.world.elastic:
+            return found
+        return replace(
+            found,
+            partitions=self.partitions,
+            held_under=under,
+            before=tuple(HeldBefore(number, slots) for number, slots in sorted(held.items())),
+            stages=layers.home if self.rank == 0 else (),
+            costs=layers.costs(partition, self.rank),
+            replicates=not layers.zero,
+        )
+
+    @property
+    def partition(self) -> Partition:
+        return self.partitions[-1]
+
+    def follow(self, form: Form) -> None:
+        """Be a rank of its partition from now on (Worker.enter, Engine.follow)."""
+        before, self.partitions = self.partition, tuple(dict.fromkeys((form.kept, form.partition)))
+        if before != form.partition:
+            self.world.happens("follow", self.machine)
+        if before.number != form.partition.number and self.live:
+            self.live = self.live if self.world.layers.stays(before, form.partition, self.rank) else NO_STEP
+
+    def enter(self, form: Form) -> None:
+        """What waits for an answer is woken; a newer generation may have begun meanwhile."""
+        try:
+            entered = self.alive and self.protocol.formed(form.generation) is form
+        except Fenced:
+            return
+        if not entered:
+            return
+        self.form = form
+        self.broken, self.first, self.tries, self.pauses = False, True, 0, 0
+        if form.solo:
+            self.restore()
+        else:
+            self.world.soon(lambda: self.restore() if self.form is form else None, 10.0)
+
+    def in_group(self) -> bool:
+        protocol = self.protocol
+        return self.alive and self.form is not None and protocol.current == protocol.target and not self.broken
+
+    def fail(self, what: str) -> None:
+        """Communication broke, or what was decided on is not there: a newer generation decides anew."""
+        if self.in_group():
+            self.broken = True
+            self.say(Suspect(self.protocol.current, what))
+
+    def restore(self) -> None:
+        if not self.in_group() or self.form is None:
+            return
+        form = self.form
+        source = form.sources[self.rank]
+        self.follow(form)
+        self.world.happens("restore", self.machine)
+        if source.rung == "live":
+            assert self.live == form.resume_step, f"{self.world}: rank {self.rank} is at {self.live}, not {form}"
+            self.restored(form)
+        elif source.rung == "peer":
+            self.world.soon(lambda: self.from_peer(form, source.peer), 20.0)
+        elif source.rung == "snapshot":
+            self.world.soon(lambda: self.from_here(form), 10.0)
+        else:
+            self.world.soon(lambda: self.rebuild(form, list(self.keepers(form))), 30.0)
+
+    def keepers(self, form: Form) -> tuple[int, ...]:
+        return self.world.layers.keepers(form.kept, form.partition, self.rank)
+
+    def from_peer(self, form: Form, peer: int) -> None:
+        if not self.in_group() or self.form is not form:
+            return
+        other = self.world.in_form(form, peer)
+        there = other is not None and other.partition == form.partition and other.live == form.resume_step
+        if other is not None and there and self.world.reach(self.machine, other.machine):
+            assert self.rank in self.world.layers.peers(form.partition, peer), f"{self.world}: {peer} is no peer"
+            self.live = form.resume_step
+            self.restored(form)
+        else:  # it may not have heard of the generation yet
+            self.world.after(50 * MS, lambda: self.from_peer(form, peer))
+
+    def rebuild(self, form: Form, slots: list[int]) -> None:
+        if not self.in_group() or self.form is not form:
+            return
+        step, under = form.resume_step, form.kept.number
+        slots = [slot for slot in slots if not self.machine.has(slot, step, under)]
+        if not slots:
+            self.from_here(form)
+            return
+        slot = slots[0]
+        halves = self.machine.slots.get(slot, [NO_STEP, NO_STEP])
+        half = min((0, 1), key=lambda half: (halves[half], half))
+        if not self.machine.can_rebuild(slot, step, under):
+            self.fail(f"slot {slot} cannot be rebuilt")
+            return
+        self.machine.put(slot, half, NO_STEP)
+        self.world.happens("rebuild", self.machine)
+
+        def whole() -> None:
+            if self.alive and self.machine.can_rebuild(slot, step, under):
+                self.machine.put(slot, half, step, under)
+                if slot == self.rank:
+                    self.halves[half], self.under[half] = step, under
+                self.world.rebuilt += 1
+                self.world.copied(step)
+                self.rebuild(form, slots)
+            else:
+                self.fail(f"slot {slot} cannot be rebuilt")
+
+        self.world.soon(whole, 60.0)
+
+    def from_here(self, form: Form) -> None:
+        if not self.in_group() or self.form is not form:
+            return
+        if not all(self.machine.has(slot, form.resume_step, form.kept.number) for slot in self.keepers(form)):
+            self.fail("no whole snapshot")
+            return
+        self.live = form.resume_step
+        self.restored(form)
+
+    def restored(self, form: Form) -> None:
+        if form.solo:
+            self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
+            self.goodbye()
+            return
+        self.world.barrier(self, "gate", self.resumed)
+
+    def resumed(self, kept: Durability) -> None:
+        """The gate of a generation: all know what all keep; forget what is newer, keep this step if nobody does.
+
+        As Snapshots.resumed: what it went over from stays until all hold a step under the new partition.
+        """
+        assert self.form is not None
+        self.kept, before, now = kept, self.form.kept.number, self.partition.number
+        self.former = former(list(zip(self.halves, self.under, strict=True)), now, (self.live, before), kept.sealed)
+        self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
+        self.clear_spares(lambda step: step > self.live)
+        if before == now and self.live not in self.steps():
+            self.snapshot(kept, must=True)
+        self.say(Restored(self.form.generation, self.live, restored_ns=self.world.now_ns))
+        self.step()
+
+    # ---- steps
+
+    def steps(self) -> list[int]:
+        """What its halves hold under its partition."""
+        now = self.partition.number
+        return [step if under == now else NO_STEP for step, under in zip(self.halves, self.under, strict=True)]
+
+    def keeps(self) -> Holdings:
+        one, other = self.steps()
+        same = self.form is not None and self.kept.placement == self.form.placement
+        return Holdings(one, other, *self.machine.page(), protected=self.kept.protected if same else NO_STEP)
+
+    def step(self) -> None:
+        form = self.form
+        self.world.after(self.world.step_ns(), lambda: self.arrive(form))
+
+    def arrive(self, form: Form | None) -> None:
+        if not self.in_group() or self.form is not form:
+            return
+        if self.copying:
+            self.world.soon(lambda: self.arrive(form))
+        elif self.live < UNTIL:
+            self.world.barrier(self, f"step {self.live + 1}", self.commit)
+        else:
+            self.world.barrier(self, f"finish {self.tries} {self.pauses}", self.finish)
+
+    def commit(self, kept: Durability) -> None:
+        assert self.form is not None
+        self.live += 1
+        self.world.committed(self, self.form)
+        self.began = self.live if self.first else self.began
+        first = self.first or kept.protected_under() != self.kept.protected_under()
+        first = first or self.kept.sealed < self.began <= kept.sealed
+        if self.first or (self.rank == 0 and (first or self.live % 8 == 0)):
+            protected = kept.protected_under(), kept.protected
+            self.say(Committed(self.form.generation, self.live, 1.0, self.first, *protected, "", self.world.now_ns))
+        self.heard(kept)
+        self.first = False
+        self.snapshot(kept)
+        self.step()
+
+    def heard(self, kept: Durability) -> None:
+        """A barrier told what all hold."""
+        self.kept, self.former = kept, self.former if kept.sealed == NO_STEP else None
+
+    def snapshot(self, kept: Durability, *, must: bool = False) -> None:
+        half = choose(self.steps(), self.live, kept, must=must)
+        if half is None:
+            self.overflow(kept)
+            return
+        self.clear_spares(lambda step: step <= kept.sealed)
+        half = 1 - half if half == self.former else half
+        self.halves[half], self.under[half] = NO_STEP, self.partition.number
+        self.machine.put(self.rank, half, NO_STEP)
+        self.copying, step, under = True, self.live, self.partition.number
+        if kept.protected != NO_STEP:
+            self.machine.keep = kept.protected
+
+        def whole() -> None:
+            if self.alive:
+                self.machine.put(self.rank, half, step, under)
+                self.halves[half], self.copying = step, False
+                self.world.copied(step)
+
+        self.world.soon(whole, self.world.copy_ms)
+
+    def spares(self) -> dict[int, int]:
+        """The step in each spare that its machine has memory for: machines differ in that."""
+        held = self.machine.slots.get(self.rank)
+        count = min(len(SPARES), (self.world.seed + self.machine.number * (self.world.seed % 2)) // 2 % 4)
+        return {spare: held[spare] if held else NO_STEP for spare in SPARES[:count] if self.world.has_spare_buffers}
+
+    def clear_spares(self, stale: Callable[[int], bool]) -> None:
+        for spare, step in self.spares().items():
+            if step != NO_STEP and stale(step):
+                self.machine.put(self.rank, spare, NO_STEP)
+
+    def overflow(self, kept: Durability) -> None:
+        """Both halves are needed (Snapshots._start_spare)."""
+        spare, step, under = choose_spare(self.spares(), kept), self.live, self.partition.number
+        if spare is None:
+            self.world.skipped += 1
+            return
+        self.clear_spares(lambda held: held <= kept.sealed)
+        self.machine.put(self.rank, spare, NO_STEP)
+        self.copying = True
+        self.world.spared += 1
+
+        def whole() -> None:
+            if self.alive:
+                self.machine.put(self.rank, spare, step, under)
+                self.copying = False
+
+        self.world.soon(whole, self.world.copy_ms)
+
+    def finish(self, kept: Durability) -> None:
+        """Nobody leaves before the last state is kept everywhere, with parity."""
+        self.heard(kept)
+        if kept.sealed != UNTIL and self.tries < 3:
+            self.tries += 1
+            if UNTIL not in self.steps():
+                self.snapshot(kept, must=True)
+            self.arrive(self.form)
+        elif kept.placement and kept.protected < UNTIL and self.pauses < 60:
+            self.pauses += 1
+            form = self.form
+            self.world.after(50 * MS, lambda: self.arrive(form))
+        else:
+            self.goodbye()
+
+    def goodbye(self) -> None:
+        self.leaving = True
+        self.say(Goodbye(self.protocol.current, self.live))
+        self.world.goodbye(self)
+        self.world.happens("goodbye", self.machine)
+        self.world.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
+
+    # ---- its end
+
+    def end(self, *, finished: bool = False, power: bool = True) -> None:
+        """Its process is gone; with `power`, its kernel tells whoever it was connected to."""
+        if not self.alive:
+            return
+        self.alive = False
+        self.hang_up(power=power)
+        if self.form is not None and power and not finished:
+            self.world.reset_peers(self, self.form)
+        if finished:
+            self.agent.finished_rank(self)

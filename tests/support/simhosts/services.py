@@ -1,0 +1,318 @@
+"""A host's agent and coordinator: the launcher's own protocols, carried by the world's clock and network.
+
+Starting a process takes time, and the kernel tells of its end (supervisor.py); connecting takes time (session.py,
+coordinator/server.py). All else is AgentProtocol and CoordinatorProtocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from holdfast.launcher.agent.control.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
+from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
+from holdfast.launcher.coordinator.actions import Probe, Record
+from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
+from holdfast.launcher.messages import BEAT_NS, Host, Topology
+from holdfast.proto.messages import (
+    Adopt,
+    AgentFailed,
+    AgentWelcome,
+    Beat,
+    HeldBefore,
+    Learnt,
+    Leaving,
+    Promised,
+    RankExited,
+    RankStarted,
+    Retire,
+)
+
+from .network import MS, SERVER, Client, Pipe, S
+from .process import Process
+
+if TYPE_CHECKING:
+    from .machine import Machine
+
+LEASE_NS = 6 * S
+WAIT_NS = 30 * S
+FENCE_NS = 4_800 * MS
+CONNECT_NS = 400 * MS
+KNOCK_NS = 1 * S
+
+
+class Agent(Client):
+    """One host's agent, and the processes that it has started."""
+
+    def __init__(self, machine: Machine, index: int, leader: str, capacity: int, delay_ns: int = 0) -> None:
+        """`delay_ns`: until its services are up."""
+        super().__init__(machine)
+        me = Host(
+            index,
+            name=f"m{machine.number}",
+            liveness_port=machine.liveness_port,
+            coordinator=machine.address,
+            protector=machine.address,
+            capacity=capacity,
+            domain=f"d{machine.number}",
+        )
+        self.site = self.voted = index  # the latter: its number in the newest membership that did anything
+        self.protocol = AgentProtocol(me, self.world.size, self.world.chance.random)
+        self.protocol.address = leader
+        self.running: dict[int, Process] = {}
+        self.slots: dict[int, int] = {}  # rank -> incarnation
+        self.capacity, self.broken = capacity, 0  # places, and those whose device is gone
+        self.drained = 0  # places that are wanted elsewhere
+        self.early: list[Adopt] | None = None  # orders that wait until it supervises its ranks (Supervisor._obey)
+        self.attached = True
+        self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
+
+    def begin(self) -> None:
+        self.steps = self.protocol.walk(self.world.now_ns)
+        self.deadlines = StartupDeadlines(
+            self.world.now_ns, hosts=self.world.scenario.hosts, wait_ns=WAIT_NS, lease_ns=LEASE_NS
+        )
+        self.world.soon(self.go_on, 5.0)
+        self.world.after(self.world.chance.randrange(BEAT_NS), self.beat)
+        self.world.after(FENCE_NS, self.check_lease)
+
+    # ---- its stream
+
+    def go_on(self, there: bool | None = None) -> None:
+        """Take the next step to a coordinator; `there` answers the last one."""
+        if not self.alive:
+            return
+        match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
+            case Pause():
+                self.world.after(RETRY_NS, lambda: self.go_on(False))
+            case Knock(address) | Dial(address) as step:
+                machine, coordinator = self.world.machine_at(address), self.world.coordinator_at(address)
+                if not self.world.reach(self.machine, machine):
+                    self.world.after(CONNECT_NS, lambda: self.go_on(False))
+                elif isinstance(step, Dial) and coordinator is not None:
+                    self.open(coordinator, self.protocol.opened(self.world.now_ns, self.unsent))
+                else:
+                    there = coordinator is not None or (machine.agent is not None and machine.liveness_port == address)
+                    self.world.soon(lambda: self.go_on(there))
+
+    def disconnected(self) -> None:
+        self.world.soon(lambda: self.go_on(False))
+
+    def leave(self) -> None:
+        if self.pipe is not None:
+            self.hang_up()
+            self.disconnected()
+
+    def say(self, message: RankStarted | RankExited) -> None:
+        self.protocol.say(message)
+        self.send(message)
+
+    def beat(self) -> None:
+        if self.alive and self.world.scenario.hosts > 1:
+            if self.protocol.last_beat.managed:
+                self.supervise()
+            if reason := self.protocol.overdue(self.world.now_ns, self.deadlines):
+                self.give_up(reason)
+        if self.alive:
+            self.do(self.protocol.on_beat(self.world.now_ns))
+            self.world.after(BEAT_NS, self.beat)
+
+    def on_order(self, order: Any) -> None:
+        self.do(self.protocol.on_order(self.world.now_ns, order))
+        if self.protocol.leaving and self.protocol.notice() == "released":
+            self.world.released += 1
+            self.world.lose(self.machine, power=True)
+
+    def do(self, deeds: Iterable[Any]) -> None:
+        for deed in deeds:
+            match deed:
+                case Beat() | Promised() | Learnt() | Leaving():
+                    self.send(deed)
+                case HangUp():
+                    self.leave()
+                case Knock(address):
+                    reached = self.world.reach(self.machine, self.world.machine_at(address))
+                    if reached and self.world.coordinator_at(address) is not None:
+                        self.do(self.protocol.on_answered())
+                case Led(address):
+                    for process in self.running.values():
+                        self.world.soon(lambda p=process, a=address: p.moved(a))
+                case AgentWelcome():
+                    self.fence()
+                case Topology():
+                    self.machine.topology(deed)
+                case Retire(_, rank, incarnation) if self.slots.get(rank, incarnation + 1) <= incarnation:
+                    self.retire(rank)
+                case Adopt() if self.early is not None:
+                    self.early.append(deed)
+                case Adopt(_, rank, incarnation) if self.slots.get(rank, -1) < incarnation:
+                    self.slots[rank] = incarnation - 1
+                    self.world.happens("adopt", self.machine)
+                    self.world.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
+
+    # ---- its ranks
+
+    def attach(self, ranks: range) -> None:
+        """torch starts the ranks that this host begins with."""
+        self.attached = True
+        for rank in ranks if self.alive else ():
+            self.slots[rank] = -1
+            self.start(rank, 0)
+
+    def supervise(self) -> None:
+        """A rank has said hello, here or elsewhere."""
+        if self.early is not None and self.attached:
+            early, self.early = self.early, None
+            self.do(early)
+
+    def give_up(self, reason: str) -> None:
+        """It exits, with a reason."""
+        self.world.exits.append(reason)
+        self.world.lose(self.machine, power=True)
+
+    def start(self, rank: int, incarnation: int) -> None:
+        if not self.alive or self.slots.get(rank) != incarnation - 1:
+            return
+        self.slots[rank] = incarnation
+        self.running[rank] = process = Process(self, rank, incarnation)
+        self.say(RankStarted(rank, incarnation, 1, "fresh"))
+        if self.broken and len(self.running) > self.capacity - self.broken:
+            self.broken -= 1  # it has got that place, and finds out
+            self.world.soon(lambda: self.fails(process), 100.0)
+
+    def fails(self, process: Process) -> None:
+        """It has no device."""
+        process.end()
+        self.rank_died(process, gone=True)
+
+    def rank_died(self, process: Process, *, gone: bool = False) -> None:
+        """The kernel says so. `gone`: its device is, too."""
+        if not self.alive or self.running.get(process.rank) is not process:
+            return
+        if self.early is not None:
+            return self.give_up("a rank failed, as under torchrun")
+        self.say(RankExited(process.rank, process.incarnation, "killed", self.world.now_ns))
+        if gone:
+            self.broken += 1
+            self.retire(process.rank)
+            self.send(AgentFailed("its device is gone", rank=process.rank, held=self.held()))
+        else:
+            self.world.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+
+    def held(self) -> tuple[HeldBefore, ...]:
+        return tuple(HeldBefore(number, slots) for number, slots in self.machine.held().items())
+
+    def retire(self, rank: int) -> None:
+        """The job goes on without it."""
+        self.world.happens("retire", self.machine)
+        process = self.running.pop(rank, None)
+        del self.slots[rank]
+        if process is not None:
+            process.end()
+
+    def finished_rank(self, process: Process) -> None:
+        if self.alive and self.running.get(process.rank) is process:
+            self.say(RankExited(process.rank, process.incarnation, "exit 0", self.world.now_ns, finished=True))
+
+    def fence(self) -> None:
+        """This host was given up, or cannot know: its ranks end."""
+        if not self.attached:
+            return
+        for process in self.running.values():
+            process.end()
+        self.running, self.slots = {}, {}
+        self.protocol.fenced(self.held())
+        self.leave()
+
+    def check_lease(self) -> None:
+        if not self.alive:
+            return
+        silence_ns = self.protocol.silence_ns(self.world.now_ns)
+        if silence_ns > FENCE_NS and self.slots and self.early is None:
+            self.world.self_fenced += 1
+            self.fence()
+        self.world.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
+
+    def die(self, *, power: bool) -> None:
+        self.alive = False
+        for process in self.running.values():
+            process.end(power=power)
+        self.hang_up(power=power)
+
+
+class Coordinator:
+    """One host's coordinator."""
+
+    def __init__(self, machine: Machine, job: Job | None = None) -> None:
+        self.world, self.machine = machine.world, machine
+        self.alive = True
+        self.protocol = CoordinatorProtocol(self.world.size, job, self.world.options)
+        self.protocol.address = machine.address
+        self.pipes: dict[Pipe, None] = {}  # in order: a seed is to give the same history again
+        self.due_ns = inf
+
+    @property
+    def job(self) -> Job | None:
+        return self.protocol.job
+
+    def hear(self, pipe: Pipe, message: Any) -> None:
+        if self.alive:
+            self.pipes[pipe] = None
+            self.carry(self.protocol.on_message(self.world.now_ns, pipe, message))
+        else:
+            pipe.close(SERVER)  # its kernel resets what was on its way to it
+
+    def ended(self, pipe: Pipe) -> None:
+        if self.alive:
+            self.carry(self.protocol.on_end(self.world.now_ns, pipe))
+
+    def carry(self, outputs: Iterable[Output]) -> None:
+        for output in outputs:
+            match output:
+                case Send(order, pipes):
+                    self.world.ordered(self, order)
+                    for pipe in pipes:
+                        pipe.send(SERVER, order)
+                case End(pipe):
+                    pipe.close(SERVER)
+                case Probe(host, liveness_port):
+                    self.knock(host, liveness_port)
+                case Record(event):
+                    self.world.recorded(self, event)
+        due_ns = max(self.protocol.next_tick_ns(), self.world.now_ns + MS)
+        if due_ns < self.due_ns:
+            self.due_ns = due_ns
+            self.world.at(int(due_ns), lambda: self.tick(due_ns))
+
+    def tick(self, due_ns: float) -> None:
+        if due_ns == self.due_ns and self.alive:
+            self.due_ns = inf
+            self.world.ticks += 1
+            self.carry(self.protocol.on_tick(self.world.now_ns))
+
+    def knock(self, host: int, liveness_port: str) -> None:
+        refused = self.world.refuses(self.machine, liveness_port)
+
+        def answered() -> None:
+            if self.alive:
+                self.carry(self.protocol.on_probe(self.world.now_ns, host, refused=refused))
+
+        other = self.world.machine_at(liveness_port)
+        if self.world.reach(self.machine, other):
+            if self.job is not None and not refused and other.agent is not None:
+                other.agent.do(other.agent.protocol.on_probed(self.world.now_ns, self.machine.address))
+            self.world.soon(answered)
+        else:
+            self.world.after(KNOCK_NS, answered)
+
+    def drain(self, target: str, *, undo: bool) -> tuple[str, str]:
+        outputs, refused, told = self.protocol.on_drain(self.world.now_ns, target, undo=undo)
+        self.carry(outputs)
+        return refused, told
+
+    def die(self, *, power: bool) -> None:
+        self.alive = False
+        for pipe in self.pipes:
+            pipe.close(SERVER) if power else pipe.vanish(SERVER)

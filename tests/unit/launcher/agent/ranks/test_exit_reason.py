@@ -1,0 +1,115 @@
+"""What an operator reads of a rank that died: one traceback with the user's frames; a kill for lack of memory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from holdfast.launcher.agent.ranks.exit_reason import OomKills, Raised
+from holdfast.launcher.agent.ranks.failure_detector import Death, Refuse, Replace, decide_replacement
+from holdfast.runtime.rank.excepthook import told
+from holdfast.runtime.trainer.config import TrainerConfig
+
+
+def error_of(call: Any) -> Exception:
+    with pytest.raises(Exception) as caught:  # noqa: PT011 (any error will do)
+        call()
+    return caught.value
+
+
+def places(trace: str) -> list[str]:
+    return [line.split('"')[1].rpartition("/")[2] for line in trace.splitlines() if line.startswith("  File")]
+
+
+def test_of_an_error_in_a_layer_the_users_frames_and_the_innermost_are_shown() -> None:
+    class Layer(torch.nn.Module):
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            return torch.nn.functional.layer_norm(x, (3,))
+
+    message = told(error_of(lambda: torch.nn.Sequential(Layer())(torch.zeros(2, 4))))
+    assert set(places(message["trace"])[:-1]) == {"test_exit_reason.py"}
+    assert places(message["trace"])[-1] == "functional.py"
+    assert message["what"].startswith("RuntimeError: Given normalized_shape")
+    assert message["where"].startswith("RuntimeError at test_exit_reason.py:")
+
+
+def test_what_led_to_an_error_is_shown_with_it() -> None:
+    def fails() -> None:
+        try:
+            torch.zeros(2).view(3)
+        except RuntimeError as error:
+            raise KeyError("label") from error
+
+    trace = told(error_of(fails))["trace"]
+    assert trace.index("shape '[3]' is invalid") < trace.index("direct cause") < trace.index("KeyError: 'label'")
+
+
+def test_an_error_of_our_own_is_shown_whole() -> None:
+    message = told(error_of(lambda: TrainerConfig(layers=[], loss=None, optimizer=None, data=None, microbatch_size=0)))
+    assert "config.py" in places(message["trace"])
+
+
+def test_an_error_without_a_word_or_a_place_has_a_name() -> None:
+    assert told(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
+
+
+def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    raised = Raised()
+    message = {"what": "ValueError: no", "where": "ValueError at a.py:3", "trace": "Traceback of it\n"}
+    for rank in (2, 0, 2):
+        raised.heard(rank, message, "")
+    assert capsys.readouterr().err.splitlines() == [
+        "Traceback of it",
+        "[holdfast] rank 2: ValueError: no",
+        "[holdfast] rank 0: ValueError: no",
+    ]
+    assert (raised.take(2), raised.take(2), raised.take(1)) == ("ValueError at a.py:3", "", "")
+    log = tmp_path / "stderr.log"
+    log.write_text("before\n")
+    raised.heard(1, message, str(log))
+    assert log.read_text() == "before\nTraceback of it\n"
+    assert capsys.readouterr().err == "[holdfast] rank 1: ValueError: no\n"
+
+
+def test_an_error_that_comes_again_ends_the_job_unless_a_step_was_committed() -> None:
+    def died(step: int, where: str = "ValueError at a.py:3", injected: bool = False) -> Death:
+        return Death(step, "exit 1", injected, where)
+
+    assert decide_replacement(2, [died(7)], used=0, budget=10) == Replace()
+    assert decide_replacement(2, [died(7), died(7)], used=1, budget=10) == Refuse(
+        "rank 2 raised the same error again after step 7: ValueError at a.py:3"
+    )
+    assert decide_replacement(2, [died(7), died(8)], used=1, budget=10) == Replace()
+    assert decide_replacement(2, [died(7), died(7, "OSError at a.py:9")], used=1, budget=10) == Replace()
+    assert decide_replacement(2, [died(7, injected=True), died(7)], used=1, budget=10) == Replace()
+    assert decide_replacement(2, [died(7, ""), died(7, "")], used=1, budget=10) == Replace()
+
+
+@pytest.mark.parametrize(
+    ("group", "file", "before"),
+    [
+        ("0::/slurm/job_3\n", "sys/fs/cgroup/slurm/job_3/memory.events", "max 7\noom 1\n"),
+        ("0::/of/the/host\n", "sys/fs/cgroup/memory.events", "oom 1\n"),
+        ("4:cpu,memory:/job\n0::/\n", "sys/fs/cgroup/memory/job/memory.oom_control", "under_oom 0\n"),
+        ("", "proc/vmstat", "nr_free_pages 77\n"),
+    ],
+    ids=["cgroup v2", "container", "cgroup v1", "machine"],
+)
+def test_the_kernels_count_tells_a_kill_for_memory_from_any_other(
+    group: str, file: str, before: str, tmp_path: Path
+) -> None:
+    def count(kills: int) -> None:
+        for path, text in {"proc/self/cgroup": group, file: f"{before}oom_kill {kills}\noom_group_kill 9\n"}.items():
+            (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / path).write_text(text)
+
+    count(3)
+    kills = OomKills(tmp_path)
+    assert not kills.one_more()
+    count(5)
+    assert [kills.one_more() for _ in range(3)] == [True, True, False]

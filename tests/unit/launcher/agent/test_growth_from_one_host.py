@@ -1,0 +1,74 @@
+"""Which jobs on a single host take further hosts, and what a host does that comes to one."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from torch.distributed import TCPStore
+
+from holdfast.launcher.agent.host import Site
+from holdfast.launcher.agent.rendezvous.bootstrap import (
+    ALONE,
+    MANAGED,
+    MEETING,
+    Bootstrap,
+    announce,
+    is_awaited,
+    publish,
+    running,
+)
+from holdfast.launcher.cli.run import parse
+from holdfast.proto.errors import ConfigError
+
+from support.hosts import wait_for
+
+JOB = Bootstrap("job", "token", "10.0.0.1:7", "another host", world_size=1)
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.delenv("HOLDFAST_TOKEN", raising=False)
+    return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
+
+
+@pytest.mark.parametrize(
+    ("options", "several"),
+    [
+        ("--nnodes 1:4", True),
+        ("", False),
+        ("--nnodes 1", False),
+        ("--nnodes 1:1 --min-ranks 1", False),
+        ("--nnodes 1:4 --standalone", False),
+        ("--nnodes 1:4 --recovery stale", False),
+    ],
+)
+def test_a_single_host_listens_beyond_loopback_only_if_its_job_can_grow(options: str, several: bool) -> None:
+    _, run = parse([*options.split(), os.devnull])
+    site = Site(index=0, hosts=1, world_size=1, capacity=1, address="", python=True, max_hosts=run.options.max_hosts)
+    assert site.several is several
+
+
+@pytest.mark.parametrize(("answer", "found"), [(MEETING, None), (MANAGED, JOB)], ids=["restarts", "protects its state"])
+def test_a_host_that_comes_asks_for_a_restart_and_follows_what_the_job_does(
+    store: Any, answer: bytes, found: Bootstrap | None
+) -> None:
+    publish(store, JOB, ALONE)
+    assert not is_awaited(store)
+    with ThreadPoolExecutor() as pool:
+        coming = pool.submit(running, f"127.0.0.1:{store.port}")
+        try:
+            wait_for(lambda: is_awaited(store), 30.0)
+        finally:
+            announce(store, answer)
+        assert coming.result() == found
+
+
+def test_a_job_that_listens_on_loopback_of_another_host_is_refused_with_advice(store: Any) -> None:
+    publish(store, replace(JOB, coordinator="127.0.0.1:7"), MANAGED)
+    with pytest.raises(ConfigError, match="give --local-addr"):
+        running(f"127.0.0.1:{store.port}")

@@ -1,0 +1,182 @@
+"""How jobs end: when stopped ranks may go, who outlives an agent that was killed, what a signal does to a rank."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.sockets import readable
+from holdfast.ckpt.memory.manager import watch_ranks
+from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
+from holdfast.launcher.agent.services.daemons import Protection
+from holdfast.launcher.agent.services.process import LocalJob
+from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
+
+ROOT = Path(__file__).resolve().parents[4]
+
+
+def at(step: int, *, owes: bool = False, recovers: bool = False) -> Standing:
+    return Standing(step, owes, recovers)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "may_end"),
+    [
+        ([at(7), at(7)], True),
+        ([at(7), at(7, owes=True)], False),  # its copy of what the other one has reported is under way
+        ([at(7), at(6)], False),  # it is about to pass the barrier that the other one has passed
+        ([at(7), at(6, owes=True)], False),  # it is in the optimizer
+        ([at(7), at(6), at(-1, recovers=True)], True),  # nobody gets on before that one is back
+        ([at(7, owes=True), at(-1, recovers=True)], False),
+        ([at(7), LOST], True),
+        ([at(-1, recovers=True)] * 2, True),
+        ([], True),
+    ],
+)
+def test_stopped_ranks_may_end_once_nothing_is_lost_that_anybody_was_told(ranks: list[Standing], may_end: bool) -> None:
+    assert settled(ranks) is may_end
+
+
+def test_with_ranks_on_other_hosts_one_must_be_parked_for_those_may_still_finish_the_step() -> None:
+    assert not settled([at(7), at(7)], others=True)
+    assert settled([at(7), Standing(7, owes=False, recovers=False, parked=True)], others=True)
+    assert settled([at(7), LOST], others=True)
+    assert settled([], others=True)
+
+
+def test_a_rank_tells_by_its_lease_page_how_far_it_is() -> None:
+    page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
+    assert Standing.of(page) == at(-1, recovers=True), "it has just been started"
+    page.renew(1, Phase.FORWARD)
+    page.set(Word.STEP, 4 + 1)
+    page.set(Word.OWED, 1)
+    assert Standing.of(page) == at(4, owes=True)
+
+
+# ---- what is left of a killed agent --------------------------------------------------------------------------
+
+
+def start(command: str) -> subprocess.Popen[bytes]:
+    """A rank as torchrun starts it: any program, in a session of its own."""
+    started = subprocess.Popen(["sh", "-c", command], stdout=subprocess.PIPE, start_new_session=True)
+    assert started.stdout is not None
+    started.stdout.readline()
+    return started
+
+
+def test_what_a_killed_agent_leaves_is_ended_with_all_that_it_started() -> None:
+    ranks = [start("echo up; sleep 100"), start("sleep 100 & setsid -w sleep 100 & echo up; wait")]
+    stranger = start("echo up; sleep 100")
+    ended = start("echo up")
+    ended.wait(10)
+    reading, writing = os.pipe()
+    os.write(writing, b"".join(b"%d\n" % rank.pid for rank in (*ranks, ended)))
+    os.close(writing)
+    try:
+        with os.fdopen(reading, "rb") as pipe:
+            watch_ranks(pipe, "", b"")
+        assert [rank.wait(10) for rank in ranks] == [-signal.SIGKILL] * 2
+        assert stranger.poll() is None
+    finally:
+        stranger.kill()
+        stranger.wait()
+
+
+def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_ended_too() -> None:
+    """However slowly the kernel makes it that program."""
+    ended: dict[str, int] = {}
+    for announced in (b"", b"0\n", b"0\n1\n"):
+        reading, writing = os.pipe()
+        os.write(writing, announced)
+        if not (pid := os.fork()):
+            os.setsid()
+            os.closerange(3, 1000)
+            time.sleep(0.1)  # the agent is gone, and this one not yet what it is to be
+            os.execve("/bin/sleep", ["sleep", "1"], {"HOLDFAST_SMP": "job-of-this-test"})
+        os.close(writing)
+        with os.fdopen(reading, "rb") as pipe:
+            watch_ranks(pipe, "job-of-this-test", agent=Path("/proc/self/environ").read_bytes())
+        ended[announced] = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    assert ended == {b"": 0, b"0\n": -signal.SIGKILL, b"0\n1\n": 0}, "what its ranks start to outlive them may"
+
+
+def test_the_protector_of_a_trainer_that_is_over_makes_room_for_the_next_ones(tmp_path: Path) -> None:
+    protector = Protection(LocalJob("j", "t", tmp_path), "p", smp="s", bind="", on_refused=lambda why: None)
+    protector.command = ("sh", "-c", "exec sleep 100")
+    protector.child.start()
+    try:
+        pidfd = os.pidfd_open(protector.child.pid)
+        protector.follow(2)
+        assert readable(pidfd, 5)
+        os.close(pidfd)
+    finally:
+        protector.close()
+
+
+# ---- signals -------------------------------------------------------------------------------------------------
+
+
+def test_helpers_never_hear_of_the_signals_that_stop_a_job() -> None:
+    with deaf_children():
+        helper = subprocess.Popen(["sleep", "100"], start_new_session=True)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
+        os.killpg(helper.pid, number)
+    with pytest.raises(subprocess.TimeoutExpired):
+        helper.wait(0.1)
+    os.killpg(helper.pid, signal.SIGKILL)
+    assert helper.wait(10) == -signal.SIGKILL
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == set(), "we hear them"
+
+
+RANK = """
+import importlib.util, mmap, os, signal, sys
+spec = importlib.util.spec_from_file_location("stopping", sys.argv[1])
+stopping = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(stopping)
+from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
+stopping.ALONE_S = 0.05
+page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
+one = stopping.Stopping(page)
+if sys.argv[2] == "own":
+    signal.signal(signal.SIGTERM, lambda number, frame: os._exit(7))
+page.set(Word.HOLD, int(sys.argv[2] == "held"))
+one.outlive(["SIGTERM"])
+if sys.argv[2] == "fork" and os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]) + 100)
+print(one.own_end(), os.getpid(), flush=True)
+while True:
+    signal.pause()
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"),
+    [
+        ("alone", -signal.SIGTERM),  # nobody else was told: it ends as asked, a moment later
+        ("own", 7),  # the script's own handler
+        ("fork", 100 - signal.SIGTERM),  # what the script forks ends at once
+        ("held", None),  # the whole job was told: the agent will end it
+    ],
+)
+def test_a_rank_that_is_told_to_end_waits_for_the_agent_if_that_was_told_too(kind: str, code: int | None) -> None:
+    command = [sys.executable, "-c", RANK, str(ROOT / "runtime/rank/shutdown.py"), kind]
+    rank = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    assert rank.stdout is not None
+    own_end, pid = rank.stdout.readline().split()
+    assert own_end == str(kind == "own")
+    os.kill(int(pid), signal.SIGTERM)
+    if code is None:
+        with pytest.raises(subprocess.TimeoutExpired):
+            rank.wait(0.5)
+        rank.kill()
+        rank.wait()
+    else:
+        assert rank.wait(10) == code
+    rank.stdout.close()

@@ -1,0 +1,52 @@
+"""`holdfast drain --undo` frees the places that the drain took, wherever the rank runs by then."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.launcher.coordinator.job import Job
+from holdfast.proto.messages import Adopt
+
+from unit.launcher.coordinator.test_job import S, host, of, state_told
+from unit.launcher.coordinator.test_stragglers import CHAIN, Paced
+
+
+def drained(*targets: str) -> Paced:
+    cluster = Paced(CHAIN)
+    for target in targets:
+        assert cluster.job.on_drain(S, target, undo=False)[1] == ""
+    cluster.join(dict.fromkeys(range(4), 5))
+    return cluster
+
+
+def unused(job: Job) -> list[str]:
+    return [one.name for one in job.book.all.values() if one.drained]
+
+
+def test_rank_0_moves_when_it_is_drained_and_the_undo_frees_the_host_that_it_left() -> None:
+    job = drained("0").job
+    assert job.ranks[0].host == 3
+    actions, refused, told = job.on_drain(S, "0", undo=True)
+    assert (refused, told) == ("", "host0 is used again")
+    assert [(order.host, order.rank) for order in of(Adopt, actions)] == [(0, 3)]
+
+
+@pytest.mark.parametrize(("target", "left"), [("0", ["host2"]), ("2", ["host0"]), ("host2", ["host0"]), ("", [])])
+def test_an_undo_leaves_other_drains_in_place(target: str, left: list[str]) -> None:
+    job = drained("0", "host2").job
+    job.on_drain(S, target, undo=True)
+    assert unused(job) == left
+
+
+def test_the_next_coordinator_can_undo_it() -> None:
+    job = Job.from_cluster(4, state_told([drained("0", "1").job.tell()]), S, min_ranks=1)
+    job.on_agent_hello(S, host(0), [])
+    assert job.on_drain(S, "0", undo=True)[2] == "host0 is used again"
+    assert unused(job) == ["host1"]
+
+
+@pytest.mark.parametrize("target", ["hots2", "4", "-1"])
+def test_an_unknown_target_is_refused_and_undoes_nothing(target: str) -> None:
+    job = drained("2").job
+    assert "no rank and no host" in job.on_drain(S, target, undo=True)[1]
+    assert unused(job) == ["host2"]

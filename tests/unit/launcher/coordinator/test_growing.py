@@ -1,0 +1,94 @@
+"""Which hosts get new ranks in a job that started with fewer than it may have."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.repartition import Partitioner
+from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
+from holdfast.proto.plan import Stage, stages_of
+from holdfast.proto.planner import grid_plan
+
+from unit.launcher.coordinator.test_job import Cluster, S, host, of
+
+THREE_MICROBATCHES = (Stage(4, (0, 1), (2, 1)),)
+
+
+class Small(Cluster):
+    """Two ranks of at most five."""
+
+    def __init__(self, home: tuple[Stage, ...] = THREE_MICROBATCHES) -> None:
+        self.home = home
+        super().__init__(2, min_ranks=2, max_ranks=5, redundancy="none", wait_ns=0)
+
+    def joined(self, rank: int, live: int) -> Join:
+        return replace(super().joined(rank, live), stages=self.home)
+
+    def shown(self) -> tuple[list[int], list[int]]:
+        status = self.job.status()
+        return [row["rank"] for row in status["ranks"]], status["waiting"]
+
+
+def test_a_host_stays_a_spare_when_no_microbatch_is_left_for_it_and_status_shows_the_ranks_in_use() -> None:
+    small = Small()
+    assert small.shown() == ([0, 1], [])
+    assert of(Adopt, small.hello(host(2))) == [Adopt(2, 2, 1)]
+    assert of(Adopt, small.hello(host(3))) == []
+    assert small.shown() == ([0, 1, 2], [])
+
+
+def test_a_trainer_whose_layers_cannot_move_neither_grows_nor_waits_for_hosts() -> None:
+    small = Small(home=())
+    assert sorted(small.job.members) == [0, 1]
+    assert of(Adopt, small.hello(host(2))) == []
+    assert of(StopJob, small.job.on_tick(2 * S)) == []
+
+
+def test_a_coordinator_that_took_over_asks_for_the_stages_when_a_host_has_room() -> None:
+    job = Job.from_cluster(2, Small().job.tell().cluster, S, min_ranks=2, max_ranks=5)
+    for index in range(2):
+        job.on_agent_hello(S, host(index), [(index, 0, 1)])
+    assert of(Fence, job.on_committed(0, job.generation, 8, S, 1.0, False)) == []
+    job.on_agent_hello(S, host(2), [])
+    assert of(Fence, job.on_committed(0, job.generation, 16, S, 1.0, False))
+
+
+def test_a_new_rank_that_comes_after_the_first_trainer_leaves_again() -> None:
+    small = Small()
+    job = small.job
+    small.hello(host(2))
+    small.start(2)
+    job.on_join(S, 0, job.generation, replace(small.joined(0, 0), trainer=2))
+    assert of(Retire, job.on_join(S, 2, job.generation, small.joined(2, 0))) == [Retire(2, 2, 1)]
+    assert of(Adopt, small.hello(host(3))) == []
+
+
+@pytest.mark.parametrize("home", [(), (Stage(4, (0, 1), (1, 1)),)], ids=["layers cannot move", "two microbatches"])
+def test_a_new_rank_leaves_when_the_next_trainer_has_no_work_for_it(home: tuple[Stage, ...]) -> None:
+    small = Small()
+    job = small.job
+    small.hello(host(2))
+    small.start(2)
+    job.on_ready(S, 2)
+    job.on_committed(0, job.generation, 5, S, 1.0, False)
+    small.join({0: 5, 1: 5, 2: 0})
+    assert sorted(job.members) == [0, 1, 2]
+    small.home, small.held = home, {}
+    for rank in (0, 0, 1, 2):  # the first join begins the trainer
+        job.on_join(S, rank, job.generation, replace(small.joined(rank, 0), trainer=2))
+    assert (job.trainer, sorted(job.members)) == (2, [0, 1])
+
+
+@pytest.mark.parametrize("interleave", [1, 2])
+def test_every_rank_has_work_in_one_stage_at_any_size_that_a_job_grows_to(interleave: int) -> None:
+    partitioner = Partitioner(
+        2, home=stages_of(grid_plan(units=8, stages=2, microbatches=4, replicas=1, interleave=interleave))
+    )
+    for size in range(3, partitioner.most_ranks() + 1):
+        partition = partitioner._wanted(frozenset(range(size)), 2, None)
+        assert partition is not None
+        assert sorted(rank for stage in partition.stages for rank in stage.ranks) == list(range(size))
+        assert all(min(stage.microbatches) > 0 and sum(stage.microbatches) == 4 for stage in partition.stages)

@@ -1,0 +1,274 @@
+"""The model of a run and its views, on records whose right answers are known. No job is started."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+import re
+from dataclasses import fields
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+from holdfast.launcher.cli import main
+from holdfast.launcher.cli.status import as_json
+from holdfast.launcher.cli.top import Selection
+from holdfast.launcher.event_log import claim
+from holdfast.launcher.observe.model import LIVES, HostState, RankState, RunModel, kind_of
+from holdfast.launcher.observe.records import RunRecords, open_run
+from holdfast.launcher.observe.report import compare_losses
+from holdfast.launcher.observe.screen import dashboard, ranks_now
+from holdfast.launcher.observe.steps import BUCKETS, STEP, StepHistory
+from holdfast.launcher.observe.summary import RunSummary, summarize
+from holdfast.proto.gen import control_pb2 as pb
+
+ROOT = Path(__file__).resolve().parents[4]
+
+from holdfast.benchmarks.scale.long_report import SyntheticRun  # noqa: E402
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> SyntheticRun:
+    """20 steps of a second; steps 8 to 10 are done twice."""
+    made = SyntheticRun(tmp_path / "run")
+    made.train(10)
+    made.fail(2, back=3)
+    made.train(12)
+    return made
+
+
+def model_of(run: SyntheticRun) -> RunModel:
+    return open_run(str(run.events.parent)).model
+
+
+def summary_of(run: SyntheticRun) -> RunSummary:
+    return summarize(model_of(run), run.now)
+
+
+def test_every_second_of_the_wall_time_has_one_place(run: SyntheticRun) -> None:
+    summary = summary_of(run)
+    lost = {"start-up": 5, "detect": 0.25, "reform": 2, "restore": 1, "resume": 0.5, "rolled back": 3}
+    assert {part: s for part, s in summary.spent_s.items() if s > 1e-6} == pytest.approx(
+        {"committed steps": 20, **lost}
+    )
+    assert (summary.goodput, summary.gaps) == (pytest.approx(20 / 31.75), [])
+
+
+def test_a_rollback_past_an_earlier_recovery_takes_steps_from_both_generations(run: SyntheticRun) -> None:
+    run.fail(1, back=16)
+    assert list(model_of(run).steps.curve()["position"]) == [1, 2, 3, 4, 5]
+    assert summary_of(run).spent_s["committed steps"] == pytest.approx(5)
+
+
+def test_steps_without_a_record_are_said_and_are_not_counted_as_recovery(run: SyntheticRun) -> None:
+    run.step, run.now = run.step + 7, run.now + 7
+    run.fail(0)
+    summary = summary_of(run)
+    assert (summary.spent_s["not recorded"], summary.spent_s["resume"]) == pytest.approx((7, 1))
+    assert "No record of 7 steps" in summary.gaps[0]
+
+
+def test_percentiles_are_of_all_recoveries_while_a_rank_keeps_few_lives(tmp_path: Path) -> None:
+    run = SyntheticRun(tmp_path)
+    for seconds in range(200, 0, -1):
+        run.fail(1, reform_s=seconds)
+    assert summary_of(run).spans_s["reform"] == {"p50": 100, "p99": 198, "worst": 200}
+    lane = model_of(run).ranks[1]
+    assert (len(lane.lives), lane.losses) == (LIVES, 200)
+
+
+def test_a_long_run_keeps_few_points_and_its_one_spike_in_portions_of_any_size(run: SyntheticRun) -> None:
+    run.train(100_000)
+    run.train(1, seconds=50, worse=100)
+    run.train(100_000)
+    other = StepHistory()
+    for part in np.array_split(np.fromfile(run.steps, STEP), 37):
+        other.add(part)
+    curve = model_of(run).steps.curve()
+    assert len(curve["loss"]) <= BUCKETS
+    assert (curve["seconds_max"].max(), (curve["loss_max"] > 100).sum()) == (50, 1)
+    for name, column in other.curve().items():
+        np.testing.assert_allclose(column, curve[name])
+
+
+def test_records_cut_off_anywhere_are_read_and_read_on(run: SyntheticRun) -> None:
+    whole, expected = {path: path.read_bytes() for path in (run.events, run.steps)}, summary_of(run)
+    follower = RunRecords([run.events])
+    for part in range(54):
+        for path, content in whole.items():
+            path.write_bytes(content[: len(content) * part // 53])
+        assert summarize(follower.refresh(), run.now) == summarize(RunRecords([run.events]).refresh(), run.now)
+        dashboard(follower.model, run.now, 80, 23)
+    assert summarize(follower.model, run.now) == expected
+    assert summarize(follower.model, run.now + 3600).outcome == "cut off"
+
+
+def test_damage_is_skipped_and_counted(run: SyntheticRun) -> None:
+    run.events.write_bytes(run.events.read_bytes() + b'{"time":17\n[1]\n\xff\n')
+    run.steps.write_bytes(run.steps.read_bytes() + bytes(STEP.itemsize))
+    run.event("recovery", causes=3)
+    run.event("of_a_later_version")
+    assert (summary_of(run).step, summary_of(run).gaps) == (20, ["5 damaged records skipped."])
+
+
+def test_a_run_is_called_exact_only_if_the_records_show_it(run: SyntheticRun) -> None:
+    assert summary_of(run).exactness == "exact"
+    run.form(inexact_since=21)
+    run.train(3)
+    run.fail(1)
+    assert summary_of(run).exactness == "NOT exact since step 21"
+    run.fail(1, back=10)
+    assert summary_of(run).exactness == "exact"
+    run.generation += 1  # formed by a coordinator whose record is on another host
+    run.train(1)
+    assert summary_of(run).exactness == "exactness unknown"
+    run.event("inexact", since=4)
+    assert summary_of(run).exactness == "NOT exact since step 4"
+
+
+def test_failures_are_told_apart() -> None:
+    reasons = ("SIGKILL", "SIGSEGV", "exit 69", "hung in backward", "killed by the kernel: out of memory", "unknown")
+    kinds = ["killed", "crashed", "device gone", "hung", "out of memory", "other"]
+    assert [kind_of({"reason": reason}) for reason in reasons] == kinds
+
+
+def test_a_new_job_moves_the_old_steps_aside_and_another_host_of_the_job_does_not(run: SyntheticRun) -> None:
+    run.events.write_text('{"time":1.7e9,"event":"saver_started"}\n' + run.events.read_text())
+    claim(run.events, "synthetic", anew=False)
+    assert run.steps.exists()
+    claim(run.events, "synthetic", anew=True)
+    assert not run.steps.exists()
+    assert open_run(f"{run.events}.1").model.steps.count == 23
+
+
+def test_two_runs_are_compared_by_the_bits_of_their_losses(run: SyntheticRun, tmp_path: Path) -> None:
+    other = SyntheticRun(tmp_path / "other")
+    other.train(15)
+    assert "bit-identical in all 15 steps" in compare_losses(model_of(run), model_of(other))
+    other.train(1, worse=1e-14)
+    other.train(1, worse=math.nan)
+    assert re.search("in 2 of 17 steps.*first at step 16", compare_losses(model_of(run), model_of(other)))
+
+
+def test_the_page_needs_no_other_file_and_runs_nothing_from_the_records(run: SyntheticRun, tmp_path: Path) -> None:
+    run.fail(1, "</script><script>evil()")
+    empty = SyntheticRun(tmp_path / "empty", job="<script>evil()")
+    assert main(["report", str(run.events), str(empty.events), "-o", str(tmp_path / "a.html")]) == 0
+    page = (tmp_path / "a.html").read_text()
+    assert "<script>evil" not in page
+    assert not re.search(r"src=|href=|url\(", re.sub(r"(?s)<script>.*?</script>", "", page))
+    assert "No steps are recorded" in page
+
+
+@pytest.mark.parametrize("ranks", [4, 64, 512])
+def test_top_fits_the_terminal_and_shows_the_selected_rank(tmp_path: Path, ranks: int) -> None:
+    run = SyntheticRun(tmp_path, ranks)
+    for _ in range(30):
+        run.fail(1, "exit 1\x1b[2J")
+    model = model_of(run)
+    rows = tuple(RankState(rank, 4000000, 30, "backward", 30, 29, 0.012, 60, (rank % 4,) * 2) for rank in range(ranks))
+    model.add_state(HostState("synthetic", 0, "node0", run.now, 0.5, "", rows))
+    for width, height in ((80, 23), (100, 30), (160, 50)):
+        out = io.StringIO()
+        Console(file=out, width=width, color_system=None).print(dashboard(model, run.now, width, height, ranks - 1))
+        shown = out.getvalue()
+        assert len(shown.splitlines()) <= height, shown
+        assert re.search(rf"(?s)30.0 s left.*▸ {ranks - 1} .*backward +30 +12 ms +1 behind.*30 recoveries", shown), (
+            shown
+        )
+        assert not {"…", "\x1b"} & set(shown), shown
+    assert {row.phase for _, row in ranks_now(model, run.now + 60)} == {"no data"}, "its host fell silent"
+
+
+def test_keys_move_the_selection_in_the_order_shown() -> None:
+    assert Selection().after("\x1b[Bs", [0, 2, 1]) == Selection(2, "stack")
+    assert Selection(2, "log").after("\x1b[6~\x1b", [0, 2, 1]) == Selection(1, "ranks")
+    assert Selection().after("jql", []).view == "quit"
+
+
+def test_tensorboard_reads_each_step_once_and_each_recovery(run: SyntheticRun, tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    assert main(["export", str(run.events), "--tensorboard", str(tmp_path / "tb")]) == 0
+    read = EventAccumulator(str(tmp_path / "tb")).Reload()
+    assert [one.step for one in read.Scalars("train/loss")] == list(range(1, 21))
+    assert [(one.step, one.value) for one in read.Scalars("recovery/total_seconds")] == [(7, 4.25)]
+
+
+def test_follow_writes_each_new_step_once_until_the_job_ends(
+    run: SyntheticRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def clock() -> float:
+        run.train(5)
+        if run.step == 35:
+            run.event("stop", reason="over")
+        return run.now + 90  # the records lag
+
+    monkeypatch.setattr("holdfast.launcher.cli.export.time", SimpleNamespace(time=clock))
+    monkeypatch.setattr("holdfast.launcher.cli.export.FOLLOW_S", 0.0)
+    assert main(["export", str(run.events), "--tensorboard", str(tmp_path / "tb"), "--follow"]) == 0
+    read = EventAccumulator(str(tmp_path / "tb")).Reload()
+    assert [one.step for one in read.Scalars("train/loss")] == list(range(1, 36))
+
+
+def test_trace_and_csv_have_the_chosen_steps_and_mark_those_rolled_back(run: SyntheticRun, tmp_path: Path) -> None:
+    trace, table = tmp_path / "a.json", tmp_path / "a.csv"
+    assert main(["export", str(run.events), "--trace", str(trace), "--csv", str(table), "--steps", "7:9:2"]) == 0
+    rows = csv.DictReader(table.read_text().splitlines())
+    assert [(row["step"], row["kept"]) for row in rows] == [("7", "1"), ("9", "0"), ("9", "1")]
+    events = json.loads(trace.read_text())["traceEvents"]
+    slices = {one["name"]: (one["ts"] / 1e6, one["dur"] / 1e6) for one in events if one["ph"] == "X"}
+    expected = {"rank 2 SIGKILL": (15.5, 4.25), "reform": (15.75, 2), "step, rolled back": (13, 1)}
+    assert expected.items() <= slices.items()
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("report", "no job runs"),
+        ("top nowhere", "no run 'nowhere'"),
+        ("report .", "holds several runs"),
+        ("report run/events.d/steps-00000000.bin", "has no records"),
+        ("report run -o no/a.html", "cannot write no/a.html"),
+        ("export run", "nothing to write"),
+        ("export run --csv a --steps 9:3", "--steps is FIRST:LAST"),
+        ("export run --tensorboard run/events.jsonl", "cannot write"),
+    ],
+)
+@pytest.mark.usefixtures("run")
+def test_bad_input_is_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str, said: str
+) -> None:
+    SyntheticRun(tmp_path / "other")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    assert main(command.split()) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert said in line
+
+
+def test_status_is_strict_json_and_every_field_is_documented() -> None:
+    assert json.loads(as_json("", {"loss": math.nan})) == {"loss": None, "events": None}
+    messages = (pb.StatusReply, pb.Exactness, pb.RankRow, pb.HostRow, pb.RedundancyRow, pb.StageRow)
+    names = {one.name for message in messages for one in message.DESCRIPTOR.fields}
+    names |= {one.name for one in fields(RunSummary)}
+    page = (ROOT / "docs/guides/monitoring.md").read_text()
+    assert {name for name in names if f"`{name}`" not in page} == set()
+
+
+@pytest.mark.parametrize(("other_stop_time", "stopped"), [(10.1, True), (None, False)])
+def test_the_first_host_to_leave_a_job_that_is_stopped_as_a_whole_is_no_failure(
+    other_stop_time: float | None, stopped: bool
+) -> None:
+    model = RunModel()
+    model.add_event({"time": 11, "event": "host_lost", "host": 0, "ranks": [0], "reason": "host a lost: it is gone"})
+    model.add_state(HostState("j", 0, "a", 11.1, 0.5, "stopped", (), 10.0))
+    model.add_state(HostState("j", 1, "b", 11.2, 0.5, "", (), other_stop_time))
+    assert (model.outcome(11.3) == "stopped", not model.incidents) == (stopped, stopped)

@@ -1,0 +1,194 @@
+"""Schedulers' variables, the rendezvous file and the metrics, without a cluster (tests/cluster has real ones)."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import signal
+import socket
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from holdfast.ckpt.ipc.sockets import listen
+from holdfast.launcher import scheduler_env as scheduler
+from holdfast.launcher.agent.host import HostServices
+from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
+from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
+from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
+from holdfast.launcher.cli import usage
+from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
+from holdfast.launcher.cli.run import build_parser
+from holdfast.launcher.coordinator.hosts import HostBook
+from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.messages import Host
+from holdfast.launcher.options import JobOptions
+from holdfast.proto import exit_codes as exits
+from holdfast.proto.address import split
+from holdfast.proto.errors import ConfigError, TryAgain
+
+SRUN = {
+    "SLURM_JOB_ID": "1234567", "SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID": "2",
+    "SLURM_STEP_NODELIST": "gpu[007-009,012]", "SLURM_TOPOLOGY_ADDR": "top.leaf3.gpu009",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("environment", "argv", "wanted"),
+    [
+        ({}, "", {"nnodes": "1:1", "master_port": None, "failure_domain": "", "rdzv_id": "none"}),
+        ({}, "--nnodes 2 --master-addr a", {"endpoint": "a:29500"}),
+        ({"MASTER_ADDR": "a", "MASTER_PORT": "7"}, "--nnodes 2", {"endpoint": "a:7"}),
+        ({"MASTER_ADDR": "a", "MASTER_PORT": "7"}, "", {"master_addr": "127.0.0.1", "master_port": None}),
+        (SRUN, "", {"nnodes": "4", "node_rank": 2, "endpoint": "gpu007:24567", "failure_domain": "switch=leaf3"}),
+        (SRUN, "--node-rank 0 --failure-domain r1", {"node_rank": 0, "failure_domain": "r1"}),
+        (SRUN, "--nnodes 1", {"nnodes": "1", "node_rank": 0, "master_port": None}),
+        (SRUN, "--standalone", {"nnodes": "1:1", "node_rank": 0}),
+        (SRUN, "--nnodes 4 --rdzv-backend c10d --rdzv-endpoint a:1", {"node_rank": 0, "endpoint": "a:1"}),
+        (SRUN | {"SLURM_STEP_NUM_TASKS": "32"}, "", {"nnodes": "1:1"}),
+        (SRUN | {"SLURM_TOPOLOGY_ADDR": "gpu009"}, "", {"failure_domain": ""}),
+        (SRUN | {"PET_NODE_RANK": "3", "PET_MASTER_ADDR": "b"}, "", {"node_rank": 3, "master_addr": "b"}),
+        ({"SLURM_JOB_ID": "9", "SLURM_ARRAY_JOB_ID": "7"}, "--rdzv-file f", {"rdzv_id": "slurm-7"}),
+    ],
+)
+def test_the_scheduler_says_what_the_command_does_not(
+    environment: dict[str, str], argv: str, wanted: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    arguments = parse_on_cluster(build_parser(), [*argv.split(), "train.py"], environment)
+    found = vars(arguments) | {"endpoint": job_options(arguments).endpoint}
+    assert {name: found[name] for name in wanted} == wanted
+
+
+def test_host_lists_and_numbers_are_read_as_slurm_writes_them() -> None:
+    assert [scheduler.first_host(one) for one in ("a", "a,b[1-2]", "r[2,4]n[01-08]-ib")] == ["a", "a", "r2n01-ib"]
+    with pytest.raises(ConfigError, match=r"SLURM_JOB_END_TIME .* 'soon'"):
+        scheduler.end_time({"SLURM_JOB_END_TIME": "soon"})
+
+
+def test_help_and_guide_show_all_exit_codes_and_metrics() -> None:
+    guide = (Path(__file__).parents[3] / "docs/guides/clusters.md").read_text()
+    assert exits.HELP in usage()
+    assert exits.HELP in build_parser().format_help()
+    assert all(f"| {code} | {meaning} |" in guide for code, meaning in exits.MEANINGS.items())
+    assert all(f"`holdfast_{name}`" in guide for name in METRICS)
+
+
+def test_a_round_has_one_successor_and_a_late_write_does_not_hide_it(tmp_path: Path) -> None:
+    file, rounds = RendezvousFile(tmp_path / "file"), []
+    for turn in range(5):
+        before, wishes = file.read(), [Round(name=f"{turn}x{host}") for host in range(8)]
+        with ThreadPoolExecutor(8) as pool:
+            won = list(pool.map(file.begin, wishes, [before] * 8))
+        assert sum(won) == 1
+        rounds.append(wishes[won.index(True)])
+        assert file.read() == rounds[-1]
+    file.write(replace(rounds[0], beat=9))
+    assert file.read() == rounds[-1]
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
+
+
+@pytest.fixture
+def comer(tmp_path: Path) -> Iterator[Any]:
+    with contextlib.ExitStack() as stack:
+
+        def make(run_id: str = "a", **options: float) -> FileRendezvous:
+            asked = JobOptions(local_address="127.0.0.1", **{"host_wait_s": 60.0, **options})
+            made = FileRendezvous(tmp_path / "file", run_id, asked, lambda: None)
+            stack.callback(made.close, None)
+            return made
+
+        yield make
+
+
+def test_of_four_hosts_three_get_seats_and_the_other_ends_as_the_job_does(comer: Any) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        hosts = {pool.submit(host.meet, 3, 3, 0.0, spare=False): host for host in [comer() for _ in range(4)]}
+        done = as_completed(hosts)
+        seated = {one.result().rank: hosts[one] for one in (next(done), next(done), next(done))}
+        assert sorted(seated) == [0, 1, 2]
+        seated[1].close(exits.FAILED)  # not in charge: its failure may be its own
+        seated[0].close(exits.USAGE)
+        assert next(done).result() == exits.USAGE
+    with pytest.raises(TryAgain, match="only 1 of 2 hosts"):
+        comer("another", host_wait_s=0.0).meet(2, 2, 0.0, spare=False)
+
+
+def test_a_round_whose_port_is_open_is_replaced_only_once_nobody_writes(comer: Any, tmp_path: Path) -> None:
+    listener, liveness_port = listen("127.0.0.1")
+    with listener:
+        RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[liveness_port]), None)
+        with pytest.raises(TryAgain, match="no job that this host can join"):
+            comer(host_wait_s=0.2).meet(1, 2, 0.0, spare=False)
+        assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
+
+
+@pytest.mark.parametrize("text", ["", "notes", "[]", '{"name": "../x"}'])
+def test_somebody_elses_file_is_left_alone(comer: Any, tmp_path: Path, text: str) -> None:
+    (tmp_path / "file").write_text(text)
+    with pytest.raises(ConfigError, match="is not a file of Holdfast's"):
+        comer().meet(2, 2, 0.0, spare=False)
+    assert (tmp_path / "file").read_text() == text
+
+
+def test_a_lobby_counts_neither_strangers_nor_hosts_that_have_left() -> None:
+    listener, liveness_port = listen("127.0.0.1")
+    with contextlib.closing(Lobby(listener, "secret")) as lobby:
+        with (
+            socket.create_connection(split(liveness_port)) as host,
+            socket.create_connection(split(liveness_port)) as stranger,
+        ):
+            stranger.sendall(b"GET /")
+            host.sendall(b"secret")
+            assert next(filter(None, (lobby.count(0.05) for _ in range(200)))) == 1
+        assert any(lobby.count(0.05) == 0 for _ in range(200))
+
+
+def test_a_spare_that_says_hello_first_takes_no_starting_hosts_number() -> None:
+    book = HostBook(1)
+    book.reserved = 3
+    known = [book.hello(0, Host(index, liveness_port=f"door{index}")) for index in (0, -1, 1, 2)]
+    assert [host and host.index for host in known] == [0, 3, 1, 2]
+
+
+def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -> None:
+    alive = [False, True]
+    with serving("127.0.0.1:0", alive.pop, lambda: None) as port:
+
+        def get(path: str) -> tuple[int, str]:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as line:
+                line.request("GET", path)
+                answer = line.getresponse()
+                return answer.status, answer.read().decode()
+
+        assert [get(path)[0] for path in ("/healthz", "/healthz", "/")] == [200, 503, 404]
+        assert get("/metrics")[1].endswith("\nholdfast_leader 0.0\n")
+        for bind, why in ((f"127.0.0.1:{port}", "cannot listen"), ("http", "is PORT or HOST:PORT")):
+            with pytest.raises(ConfigError, match=why), serving(bind, alive.pop, lambda: None):
+                pass
+    assert "\nholdfast_step -1.0\n" in exposition(Job(2).status())
+
+
+@pytest.mark.parametrize(
+    ("left_s", "protected", "in_memory", "stops"),
+    [(10, False, [], False), (10, False, ["step-1.pt"], True), (10, True, [], True), (600, True, ["step-1.pt"], False)],
+)
+def test_only_a_script_with_state_to_save_is_stopped_before_the_time_limit(
+    monkeypatch: pytest.MonkeyPatch, left_s: int, protected: bool, in_memory: list[str], stops: bool
+) -> None:
+    done: list[object] = []
+    host: Any = object.__new__(HostServices)  # without its processes
+    host.run, host.saving = SimpleNamespace(end_time=time.time() + left_s), SimpleNamespace(grace_s=20.0)
+    host.memory, host._closed, host._deadline = SimpleNamespace(held=lambda: {0: in_memory}), False, None
+    host._supervisor = SimpleNamespace(view=lambda: SimpleNamespace(managed=protected))
+    host._loop = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
+    monkeypatch.setattr("os.kill", lambda pid, number: done.append(number))
+    host._watch_time_limit()
+    assert done == [signal.SIGTERM if stops else "looks again"]

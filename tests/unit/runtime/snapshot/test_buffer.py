@@ -1,0 +1,382 @@
+"""Snapshot buffers: frozen weights, spares, the host's memory budget, and verification during a restore."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch import nn
+
+from holdfast.ckpt.memory import parallel
+from holdfast.ckpt.memory.budget import PARITY_SLOT
+from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
+from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest_from, digest_while
+from holdfast.ckpt.parity.seal_record import measure
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.device.write_tracking import WriteTracker
+from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.rank.config import Identity
+from holdfast.runtime.recovery.memory import Memory
+from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
+from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.state.optimizer import OptimizerState
+from holdfast.runtime.state.owner import Entry, StateOwner
+
+from support.crew import FakeSession
+from support.protected import JOB, TOKEN, Host
+
+MIB = 1 << 20
+ELEMENTS = 700_001  # ends inside a page and inside a digest block
+needs_userfaultfd = pytest.mark.skipif(WriteTracker()._userfaultfd < 0, reason="no asynchronous userfaultfd here")
+
+
+class Counting(CpuDevice):
+    """Counts the bytes that it copies."""
+
+    copied = 0
+
+    def copy_to_host(self, destinations: Any, sources: Any, mark: Any) -> None:
+        self.copied += sum(source.nbytes for source in sources)
+        super().copy_to_host(destinations, sources, mark)
+
+
+class Rank(StateOwner):
+    """A trained weight and a frozen one, with its snapshots."""
+
+    step = 0
+    plan_digest = b"plan".ljust(32)
+
+    def __init__(self, host: Host, frozen: torch.Tensor, rank: int = 0, ranks: int = 1, **identity: Any) -> None:
+        self.tensors = {"trained": torch.zeros(10), "frozen": frozen}
+        self.loaded: list[Any] = []
+        self._ranks = ranks
+        own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True)
+        self.session: Any = FakeSession(replace(own, **identity))
+        self.device = Counting()
+        self.snapshots = Snapshots(self, self.session, self.device, every=1, exact=True)
+        self.snapshots.reserve()
+
+    def peers(self) -> tuple[int, ...]:
+        return tuple(range(self._ranks))
+
+    def entries(self) -> list[Entry]:
+        return [Entry(name, "weight", tensor, frozen=name == "frozen") for name, tensor in self.tensors.items()]
+
+    def metadata(self) -> dict[str, Any]:
+        return {"seed": torch.ones(4)}
+
+    def load(self, step: int, tensors: Mapping[tuple[str, str], torch.Tensor], metadata: Any) -> None:
+        self.loaded.append(metadata)
+        for name, tensor in self.tensors.items():
+            tensor.copy_(tensors[name, "weight"])
+        self.step = step
+
+    def forget(self) -> None:
+        self.step = NO_STEP
+
+    def train(self, steps: int = 1) -> int:
+        """Snapshot that many steps. Returns the bytes that the last one copied."""
+        for _ in range(steps):
+            self.step, self.device.copied = self.step + 1, 0
+            self.tensors["trained"].fill_(self.step)
+            self.snapshots.begin(self.step)
+            self.snapshots.fence()
+        return self.device.copied
+
+    def restore(self, step: int) -> None:
+        ranks = tuple(Participant(rank, 1, 0, Source("snapshot")) for rank in range(self._ranks))
+        Memory(self, self.snapshots, self.session).restore(Form(2, ranks, step))
+
+
+def restored(host: Host, step: int) -> dict[str, torch.Tensor]:
+    other = Rank(host, torch.zeros(ELEMENTS))
+    other.restore(step)
+    return other.tensors
+
+
+def mapped_weight(folder: Path) -> torch.Tensor:
+    save_file({"weight": torch.randn(ELEMENTS)}, folder / "model.safetensors")
+    return load_file(folder / "model.safetensors")["weight"]
+
+
+def flip(host: Host, step: int, name: str, at: int = 0, slot: int = 0) -> None:
+    """Damage one byte of an entry in a sealed snapshot."""
+    assert host.writer is not None
+    half = next(half.half for half in host.writer.list() if (half.slot, half.step) == (slot, step))
+    host.writer.open(slot, half).close()
+    with host.writer.arena(slot, half, 1) as mapped:
+        entry = next(entry for entry in mapped.half.read().entries if name in (entry.name, entry.state))
+        mapped.half.view(entry)[at] ^= 1
+
+
+# ---- frozen weights -------------------------------------------------------------------------------------
+
+WRITES: dict[str, Callable[[torch.Tensor, Any], object]] = {
+    "data": lambda tensor, alias: tensor.data[ELEMENTS // 2].add_(1),
+    "older numpy alias": lambda tensor, alias: alias.__setitem__(5000, 7.0),
+    "first element": lambda tensor, alias: tensor.data[0].add_(1),
+    "last element": lambda tensor, alias: tensor.data[-1].add_(1),
+    "raw pointer": lambda tensor, alias: ctypes.memset(alias.ctypes.data + MIB, 1, 4),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize(
+    "memory",
+    [pytest.param("heap", marks=needs_userfaultfd), pytest.param("file", marks=needs_userfaultfd), "file, old kernel"],
+)
+def test_a_frozen_weight_is_copied_only_after_a_write(host: Host, tmp_path: Path, memory: str, write: str) -> None:
+    weight = torch.randn(ELEMENTS) if memory == "heap" else mapped_weight(tmp_path)
+    rank, alias = Rank(host, weight), weight.numpy()
+    if memory == "file, old kernel":
+        rank.snapshots._tracker._userfaultfd = -1
+    assert rank.train(2) > weight.nbytes
+    assert rank.train(2) < 100
+    assert torch.equal(restored(host, 4)["frozen"], weight)
+    WRITES[write](weight, alias)
+    for step in (5, 6, 7):
+        rank.train()
+        assert torch.equal(restored(host, step)["frozen"], weight)
+        assert restored(host, step)["trained"][0] == step
+
+
+def test_a_mapped_weight_is_copied_again_when_its_file_changes(host: Host, tmp_path: Path) -> None:
+    rank = Rank(host, weight := mapped_weight(tmp_path))
+    rank.train(3)
+    before = weight.clone()
+    with (tmp_path / "model.safetensors").open("r+b") as file:
+        file.seek(MIB)
+        file.write(bytes(64))
+    rank.train()
+    assert not torch.equal(weight, before)
+    assert torch.equal(restored(host, 4)["frozen"], weight)
+
+
+def test_memory_that_cannot_be_tracked_is_copied_at_every_step(host: Host) -> None:
+    shared = torch.frombuffer(mmap.mmap(-1, 4 * ELEMENTS), dtype=torch.float32)
+    assert Rank(host, shared).train(4) > shared.nbytes
+    rank = Rank(host, torch.randn(ELEMENTS))
+    rank.snapshots._tracker._userfaultfd = -1
+    assert rank.train(4) > shared.nbytes
+
+
+def test_damage_to_frozen_weights_is_not_sealed_by_later_snapshots_and_is_repaired(host: Host, tmp_path: Path) -> None:
+    assert host.protector is not None
+    host.protector.kill()  # it might find the damage first
+    rank = Rank(host, weight := mapped_weight(tmp_path))
+    rank.train(2)
+    flip(host, 1, "frozen")
+    flip(host, 2, "frozen", at=-1)
+    rank.train(2)
+    with pytest.raises(SnapshotCorrupt):
+        restored(host, 3)
+    assert torch.equal(restored(host, 4)["frozen"], weight), "bytes after the last complete block are rewritten"
+    rank.train()
+    assert torch.equal(restored(host, 5)["frozen"], weight)
+
+
+def test_damage_to_frozen_weights_is_repaired_before_any_reader_finds_it(host: Host, tmp_path: Path) -> None:
+    assert host.protector is not None
+    host.protector.kill()
+    rank = Rank(host, weight := mapped_weight(tmp_path))
+    rank.train(2)
+    flip(host, 2, "frozen")
+    rank.train(32)
+    assert torch.equal(restored(host, 34)["frozen"], weight)
+
+
+def test_a_script_marks_the_weights_that_need_no_gradient() -> None:
+    model = nn.Linear(2, 2)
+    state = ScriptState({"model": model}, rank=0, world_size=1, device=torch.device("cpu"))
+    assert [entry.frozen for entry in state.entries()] == [False, False]
+    model.weight.requires_grad_(False)
+    assert [entry.frozen for entry in state.entries()] == [True, False]
+
+
+def test_the_protector_reads_frozen_blocks_once_and_checks_them_then() -> None:
+    data = memoryview(bytearray(torch.randint(256, (4096 + 4 * MIB,), dtype=torch.uint8).numpy()))
+    frozen = Prefix(2, digest_from(block_sum(data[4096:], range(2))))
+    ranges, where = [(0, MIB + 4096), (MIB + 4096, 4 * MIB)], {"first": 4096, "data_bytes": 4 * MIB}
+    earlier, _ = measure(data, ranges, **where, frozen=frozen)
+    data[4096 + 2 * MIB + 5] ^= 1
+    expected = measure(data, ranges, **where)
+    data[4096] ^= 1
+    assert measure(data, ranges, **where, frozen=frozen, earlier=earlier) == expected
+    with pytest.raises(SnapshotCorrupt, match="frozen"):
+        measure(data, ranges, **where, frozen=frozen)
+
+
+# ---- spares ---------------------------------------------------------------------------------------------
+
+
+def lagging(host: Host) -> Rank:
+    """Its halves hold step 1, which has parity, and step 2, which waits for it."""
+    rank = Rank(host, torch.zeros(ELEMENTS))
+    rank.train(2)
+    rank.snapshots.durability = Durability(sealed=2, protected=1, placement=1)
+    return rank
+
+
+def test_every_step_is_snapshotted_while_parity_lags(host: Host) -> None:
+    rank = lagging(host)
+    for held in ({1, 2, 3}, {1, 2, 3, 4}, {1, 2, 4, 5}):
+        rank.train()
+        assert rank.snapshots.held()[0][0] == held
+    assert (rank.snapshots.skipped, rank.snapshots.steps()) == (0, [1, 2])
+    assert restored(host, 5)["trained"][0] == 5
+    for sealed in (2, 6):
+        rank.snapshots.durability = Durability(sealed, sealed, placement=1)
+        rank.train()
+    assert rank.snapshots.held()[0][0] == {6, 7}
+
+
+def test_a_step_that_is_done_again_does_not_stay_in_a_spare(host: Host) -> None:
+    lagging(host).train(2)
+    replacement = Rank(host, torch.zeros(ELEMENTS))
+    replacement.snapshots.held()
+    replacement.snapshots.resumed(2, [Holdings(1, 2)])
+    assert replacement.snapshots.held()[0][0] == {1, 2}
+
+
+def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    rank, asked, arena = lagging(host), [], SmpClient.arena
+
+    def too_large(client: SmpClient, slot: int, half: int, nbytes: int) -> Any:
+        asked.append(half)
+        return arena(client, slot, half, 1 << 50)
+
+    monkeypatch.setattr(SmpClient, "arena", too_large)
+    rank.train(3)
+    assert (rank.snapshots.skipped, rank.snapshots.held()[0][0], asked) == (3, {1, 2}, [2])
+
+
+# ---- the host's memory ----------------------------------------------------------------------------------
+
+
+def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    assert host.writer is not None
+    ranks = [Rank(host, torch.zeros(ELEMENTS), rank, together=True, world_size=2, ranks=2) for rank in (0, 1)]
+    host.writer.expect(PARITY_SLOT, 5_000_000)
+    for rank in ranks:
+        rank.snapshots.resumed(0, [Holdings()])
+        rank.snapshots.fence()
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "needs 15.9 MB of this host's memory (2 snapshots of 2 ranks 5.9 MB, parity 10.0 MB)" in line
+
+
+def test_a_host_that_is_too_small_is_refused_before_anything_is_allocated(host: Host) -> None:
+    assert host.writer is not None
+    rank = Rank(host, torch.zeros(ELEMENTS), together=True)
+    host.writer.expect(1, 1 << 45)
+    with pytest.raises(ConfigError, match=r"not enough memory: protection needs 70368.75 GB .* --snapshots off"):
+        rank.snapshots.resumed(0, [Holdings()])
+    assert host.writer.list() == ()
+
+
+def test_deadlines_grow_with_the_state(host: Host) -> None:
+    assert host.writer is not None
+    before_s = host.writer._working_s()
+    host.writer.expect(0, 500 * SLOWEST_BYTES_PER_S)
+    assert host.writer._working_s() == before_s + 1000
+    assert patient(beat_age_ns=0, held_ns=2 * HOLD_NS, nbytes=100 * SLOWEST_BYTES_PER_S)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.RMSprop, torch.optim.Adagrad, torch.optim.NAdam])
+def test_future_optimizer_state_has_the_real_shapes_and_no_memory(kind: Any) -> None:
+    trained = {str(shape): nn.Parameter(torch.ones(shape)) for shape in [(), (7,), (9, 1), (3, 2), (5, 5, 4)]}
+    state = OptimizerState(kind(trained.values()), trained, Entry)
+    future = state.future_entries()
+    sum(parameter.sum() for parameter in trained.values()).backward()
+    state.optimizer.step()
+    real = [entry for name in trained for entry in state.entries(name)]
+    assert [(e.name, e.state, e.tensor.shape) for e in future] == [(e.name, e.state, e.tensor.shape) for e in real]
+    assert all(entry.tensor.untyped_storage().nbytes() <= 8 for entry in future)
+
+
+# ---- restore --------------------------------------------------------------------------------------------
+
+
+def replicas(host: Host) -> list[Rank]:
+    ranks = [Rank(host, torch.ones(ELEMENTS), rank, ranks=2) for rank in (0, 1)]
+    for rank in ranks:
+        rank.train()
+    return ranks
+
+
+def test_ranks_that_restore_together_verify_each_snapshot_once(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert host.writer is not None
+    ranks, both, verified = replicas(host), threading.Barrier(2, timeout=60), SmpClient.verified
+    monkeypatch.setattr(SmpClient, "verified", lambda *call: (both.wait(), verified(*call), both.wait()))
+    other = threading.Thread(target=ranks[1].restore, args=(1,))
+    other.start()
+    ranks[0].restore(1)
+    other.join()
+    assert host.writer.stats()["verified"] == 0
+    monkeypatch.undo()
+    ranks[0].restore(1)
+    assert host.writer.stats()["verified"] == 1, "an earlier verification does not count for a later restore"
+
+
+@pytest.mark.parametrize("reader", [0, 1])
+def test_damaged_weights_leave_no_state_whichever_rank_kept_them(host: Host, reader: int) -> None:
+    rank = replicas(host)[reader]
+    assert host.writer is not None
+    flip(host, 1, "frozen", slot=max(host.writer.list(), key=lambda half: half.nbytes).slot)
+    with pytest.raises(SnapshotCorrupt):
+        rank.restore(1)
+    assert rank.step == NO_STEP
+    assert [half.state for half in host.writer.list()].count("CORRUPT") == 1
+
+
+def test_damaged_metadata_never_reaches_the_owner(host: Host) -> None:
+    rank = replicas(host)[0]
+    flip(host, 1, "extra")
+    with pytest.raises(SnapshotError):
+        rank.restore(1)
+    assert rank.loaded == []
+
+
+def test_what_could_not_be_verified_is_not_trained_from(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lost(*call: Any) -> None:
+        raise PeerLost("lost the snapshot manager")
+
+    rank = replicas(host)[0]
+    monkeypatch.setattr(SmpClient, "verify", lost)
+    with pytest.raises(PeerLost):
+        rank.restore(1)
+    assert rank.step == NO_STEP
+
+
+# ---- several CPUs ---------------------------------------------------------------------------------------
+
+
+def test_a_digest_is_the_same_on_any_number_of_threads_and_in_any_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = memoryview(torch.randint(256, (5 * MIB + 3,), dtype=torch.uint8).numpy())
+    alone, running, threads = digest_while(data, lambda: True), RunningDigest(data), set()
+    running.add(3 * MIB - 1, 3 * MIB + 1)
+    monkeypatch.setattr(parallel, "SPAN_BLOCKS_MIN", 1)
+    monkeypatch.setattr(parallel, "_threads", lambda: (3, threading.Semaphore(2)))
+    assert digest_while(data, lambda: not threads.add(threading.current_thread())) == alone == running.digest()
+    assert len(threads) == 3
+    swapped = memoryview(b"".join([data[MIB : 2 * MIB], data[:MIB], data[2 * MIB :]]))
+    assert digest_while(swapped, lambda: True) != alone
+
+
+def test_the_cpu_quota_of_a_container_limits_the_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
+    for quota, cpus in (("max", 8), ("250000", 3)):
+        (tmp_path / "cpu.max").write_text(f"{quota} 100000\n")
+        assert parallel.usable_cpus(tmp_path) == cpus

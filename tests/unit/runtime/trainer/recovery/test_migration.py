@@ -1,0 +1,424 @@
+"""A job whose layers are divided anew while it trains has the bits of one rank that was never disturbed."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import threading
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+HELPERS = Path(__file__).resolve().parents[4] / "support"
+
+from holdfast.proto.errors import ConfigError, PeerLost  # noqa: E402
+from holdfast.proto.ids import NO_STEP  # noqa: E402
+from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
+from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
+from holdfast.proto.planner import grid_plan, share  # noqa: E402
+from holdfast.runtime.comm.tags import MOVES  # noqa: E402
+from holdfast.runtime.trainer.config import TrainerConfig  # noqa: E402
+from holdfast.runtime.trainer.recovery import migration  # noqa: E402
+from holdfast.runtime.trainer.worker import Worker  # noqa: E402
+
+from support.crew import Crew, FakeSession, PostGroup, assert_equal  # noqa: E402
+from support.protected import Host  # noqa: E402
+from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
+
+LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
+UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))
+"""Of two ranks with three layers each, the first takes the fourth layer."""
+
+
+def arguments(**more: Any) -> dict[str, Any]:
+    """A job of six units and eight microbatches."""
+    layers = [lambda: nn.Embedding(WORDS, DIM), *[Block] * 4]
+    return {
+        "layers": [*layers, lambda: nn.Linear(DIM, DIM)],
+        "loss": nn.functional.mse_loss,
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "scheduler": lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20),
+        "data": Pairs(words=True),
+        "microbatch_size": 2,
+        "microbatches": 8,
+        "clip_norm": 0.5,
+        **more,
+    }
+
+
+def go_over(crew: Crew, now: Partition, before: Partition, rungs: dict[int, str], step: int = 0) -> None:
+    """A new generation in which the job is divided as `now`."""
+    step = step or max(worker.step for worker in crew.workers)
+    for rank in crew.present:
+        crew.workers[rank].snapshots.fence()
+    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))  # type: ignore[arg-type]
+    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+
+
+@pytest.mark.parametrize("zero", [0, 1])
+def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(host: Host, zero: int) -> None:
+    alone = Crew(1, "exact", **arguments())
+    alone.train(12)
+    crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, zero=zero))
+    crew.train(3)
+    # Rank 3 is lost: the other replica of its stage takes its microbatches, and nothing moves.
+    first = Partition(2, (Stage(3, (0, 2), (4, 4)), Stage(3, (1,), (8,))))
+    stay = "snapshot" if zero else "live"
+    go_over(crew, first, AT_FIRST, {0: stay, 1: stay, 2: stay})
+    crew.train(6)
+    # Then three ranks share the layers.
+    second = Partition(3, (Stage(2, (0,), (8,)), Stage(2, (1,), (8,)), Stage(2, (2,), (8,))))
+    go_over(crew, second, first, {0: "snapshot", 1: "snapshot", 2: "snapshot"})
+    crew.train(9)
+    # It comes back.
+    go_over(crew, Partition(4), second, dict.fromkeys(range(4), "snapshot"))
+    crew.train(12)
+    assert crew.losses == alone.losses
+    if not zero:
+        assert_equal(crew, alone)
+
+
+# ---- how layers move ------------------------------------------------------------------------------------------
+
+
+class Image(nn.Module):
+    """A weight that does not lie in row-major order, and a table that no snapshot holds."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.conv = nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last)
+        # Not from the process' generator, which the ranks of a crew share.
+        self.register_buffer("table", torch.linspace(0, 1, DIM), persistent=False)
+
+    def forward(self, h: torch.Tensor) -> torch.Tensor:
+        return h + self.conv((h * self.table).reshape(len(h), 2, 2, -1)).reshape(h.shape)
+
+
+def tied() -> list[Any]:
+    torch.manual_seed(0)
+    one = Block()
+    return [nn.Embedding(WORDS, DIM), one, Block().requires_grad_(False), one, Block(), one]
+
+
+def made_before() -> list[Any]:
+    """Functions that give what the script has made."""
+    return [lambda layer=layer: layer for layer in (nn.Embedding(WORDS, DIM), *(Block() for _ in range(5)))]
+
+
+MODELS: dict[str, Callable[[], dict[str, Any]]] = {
+    "made by functions": dict,
+    "ZeRO-1": lambda: {"zero": 1},
+    "the script's own modules, tied and frozen": lambda: {"layers": tied()},
+    "the same with ZeRO-1": lambda: {"layers": tied(), "zero": 1},
+    "channels last, fused": lambda: {
+        "layers": [lambda: nn.Embedding(WORDS, DIM), *[Image] * 5],
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01, fused=True),
+    },
+    "moments from the start": lambda: {"optimizer": lambda parameters: torch.optim.Adagrad(parameters, lr=0.1)},
+    "no moments": lambda: {"optimizer": lambda parameters: torch.optim.SGD(parameters, lr=0.1)},
+}
+
+
+def any_partition(number: int, draw: random.Random) -> Partition:
+    ranks = [0, *draw.sample([1, 2, 3], draw.randint(1, 3))]
+    draw.shuffle(ranks)
+    stages = draw.randint(1, len(ranks))
+    cuts = [0, *sorted(draw.sample(range(1, 6), stages - 1)), 6]
+    holders = [tuple(sorted(ranks[at::stages])) for at in range(stages)]
+    dealt = [tuple(map(len, share(8, len(some)))) for some in holders]
+    return Partition(number, tuple(map(Stage, [b - a for a, b in itertools.pairwise(cuts)], holders, dealt)))
+
+
+@pytest.mark.parametrize("seed", range(LONG))
+@pytest.mark.parametrize("model", MODELS)
+def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
+    host: Host, model: str, seed: int
+) -> None:
+    draw, now = random.Random(f"{model} {seed}"), AT_FIRST
+    alone = Crew(1, "exact", **arguments(**MODELS[model]()))
+    alone.train(12)
+    crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, **MODELS[model]()))
+    crew.train(2)
+    for step in range(4, 13, 2):
+        before, now = now, any_partition(step, draw)
+        ranks = [rank for stage in now.stages for rank in stage.ranks]
+        crew.leave()
+        for rank in [rank for rank in ranks if rank not in crew.present or draw.random() < 0.2]:
+            crew.workers[rank] = crew._worker(rank, 1)
+        go_over(crew, now, before, dict.fromkeys(ranks, "snapshot"), step - 2)
+        crew.train(step)
+    assert crew.losses == alone.losses
+    if "ZeRO" not in model:
+        assert_equal(crew, alone)
+
+
+@pytest.fixture
+def two(host: Host) -> Crew:
+    """A pipeline after its third step."""
+    crew = Crew(2, "exact", smp=host.smp, **arguments())
+    crew.train(3)
+    return crew
+
+
+def assert_ends_as_one_rank(crew: Crew) -> None:
+    alone = Crew(1, "exact", **arguments())
+    for one in (alone, crew):
+        one.train(6)
+    assert_equal(crew, alone)
+
+
+def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(two: Crew) -> None:
+    def memory() -> dict[tuple[str, str], int]:
+        return {
+            (e.name, e.state): e.tensor.data_ptr() for one in two.engines for e in one.entries() if e.name[0] != "3"
+        }
+
+    before, moving = memory(), [entry.tensor.nbytes for entry in two.engines[1].entries() if entry.name[0] == "3"]
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    assert {one.rung: one.nbytes for one in two.restored[0].sources}["peer"] == sum(moving)
+    assert [one.rung for one in two.restored[1].sources] == ["live"]
+    assert_ends_as_one_rank(two)
+    assert memory() == before
+
+
+def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) -> None:
+    start = migration.in_background
+    monkeypatch.setattr(migration, "in_background", lambda work, name: start(lambda: (until(), work())[1], name))
+
+
+def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+    computed, waited = threading.Event(), list[bool]()
+    delay_moments(monkeypatch, lambda: waited.append(computed.wait(30)))
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    two.engines[0].injector.at = lambda point, *where: computed.set() if point == "exchange" else None  # type: ignore[method-assign]
+    assert_ends_as_one_rank(two)
+    assert waited == [True] * 4
+
+
+def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots(
+    two: Crew, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def giver_is_dead() -> None:
+        with two.post.changed:
+            two.post.changed.wait_for(lambda: two.post.broken, 30)
+
+    with monkeypatch.context() as patched:
+        delay_moments(patched, giver_is_dead)
+        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        two.groups[1].isend = lambda *message: lambda: None  # type: ignore[method-assign]
+        two.post.shut()
+        assert two.workers[0].report().live_step == NO_STEP
+    two.workers[1] = two._worker(1, 1)
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    assert [one.rung for one in two.restored[0].sources] == ["snapshot"]
+    assert_ends_as_one_rank(two)
+
+
+def test_a_giver_keeps_its_state_when_the_taker_dies(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused(shipment: Any) -> None:
+        raise PeerLost("the taker is dead")
+
+    delay_moments(monkeypatch, lambda: monkeypatch.setattr(two.groups[1], "wait", refused))
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    with pytest.raises(PeerLost):
+        two.workers[1].settle()
+    assert two.workers[1].report().live_step == 3
+    two.post.shut()
+
+
+@pytest.mark.parametrize("back", [0, 1], ids=["from live ranks", "from snapshots"])
+def test_buffers_follow_the_place_of_a_replica(host: Host, back: int) -> None:
+    """Rank 2 was the second replica, and becomes the first."""
+    layers = [lambda: nn.Embedding(WORDS, DIM), lambda: nn.BatchNorm1d(Pairs(words=True)[0][0].numel()), *[Block] * 4]
+    crew, plain = (
+        Crew(4, "exact", smp=smp, **arguments(layers=layers, stages=2, replicas=2)) for smp in (host.smp, "")
+    )
+    crew.train(3 + back)
+    plain.train(3)
+    go_over(crew, Partition(2, (Stage(6, (2, 3), (4, 4)),)), AT_FIRST, {2: "snapshot", 3: "snapshot"}, 3)
+    for now, before in ((2, 0), (3, 2)):
+        found, expected = (one.workers[rank].engine.state.buffers(1) for one, rank in ((crew, now), (plain, before)))
+        assert all(map(torch.equal, found, expected))
+
+
+def test_a_rank_whose_moments_came_before_a_failure_has_its_state(two: Crew) -> None:
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    assert [worker.report().live_step for worker in two.workers] == [3, 3]
+    go_over(two, UNEVEN, AT_FIRST, {0: "live", 1: "live"})
+    assert_ends_as_one_rank(two)
+
+
+@pytest.mark.parametrize("thread", ["Thread", "holdfast-migration"], ids=["weights", "moments"])
+def test_a_bit_that_flips_on_the_way_is_never_trained_with(
+    two: Crew, monkeypatch: pytest.MonkeyPatch, thread: str
+) -> None:
+    isend = PostGroup.isend
+
+    def flipping(group: PostGroup, tensor: torch.Tensor, dst: int, tag: int) -> Any:
+        hit = tag == MOVES[migration._DATA] and threading.current_thread().name.startswith(thread)
+        return isend(group, tensor ^ 1 if hit else tensor, dst, tag)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(PostGroup, "isend", flipping)
+        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        if thread != "Thread":
+            two.train(4)
+    taker, _ = (worker.report() for worker in two.workers)
+    assert taker.live_step == NO_STEP
+    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    assert_ends_as_one_rank(two)
+
+
+def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host: Host) -> None:
+    def halving(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        for parameter in parameters:
+            parameter.data.mul_(0.5)
+        return torch.optim.AdamW(parameters)
+
+    crew, alone = (Crew(n, "exact", smp=smp, **arguments(optimizer=halving)) for n, smp in ((2, host.smp), (1, "")))
+    crew.train(3)
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(5)
+    assert_equal(crew, alone)
+
+
+def test_an_optimizer_that_leaves_out_a_parameter_after_a_move_is_refused(host: Host) -> None:
+    each = len(list(Block().parameters()))
+    crew = Crew(2, "exact", smp=host.smp, **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])))
+    crew.train(3)
+    with pytest.raises(ConfigError, match=r"3\..* was trained until layers moved"):
+        go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+
+
+def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_a_move(host: Host) -> None:
+    def made(ranks: int, smp: str) -> Crew:
+        crew = Crew(ranks, "exact", smp=smp, **arguments())
+        for rank in crew.present:
+            torch.manual_seed(0)
+            layers = [nn.Embedding(WORDS, DIM), *(nn.Linear(DIM, DIM, bias=False) for _ in range(5))]
+            for layer in layers[2:]:
+                layer.weight = layers[1].weight
+            own = {layer.weight for layer in layers}
+            given = arguments(
+                layers=layers, optimizer=lambda ps, own=own: torch.optim.AdamW([p for p in ps if p in own])
+            )
+            crew.workers[rank] = Worker(TrainerConfig(**given), FakeSession(replace(crew.identity, rank=rank)))  # type: ignore[arg-type]
+        go_over(crew, AT_FIRST, AT_FIRST, dict.fromkeys(crew.present, "live"))
+        crew.train(3)
+        return crew
+
+    crew, alone = made(2, host.smp), made(1, "")
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(5)
+    assert_equal(crew, alone)
+
+
+def test_layers_that_functions_only_hand_out_can_leave_and_come_back(host: Host) -> None:
+    def handing_out() -> list[Any]:
+        torch.manual_seed(0)
+        return made_before()
+
+    alone, crew = Crew(1, "exact", **arguments(layers=handing_out())), Crew(2, "exact", smp=host.smp, **arguments())
+    for rank in crew.present:
+        crew.arguments["layers"] = handing_out()
+        crew.workers[rank] = crew._worker(rank, 0)
+    go_over(crew, AT_FIRST, AT_FIRST, {0: "live", 1: "live"})
+    crew.train(2)
+    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    crew.train(4)
+    go_over(crew, Partition(3), UNEVEN, {0: "snapshot", 1: "snapshot"})
+    for one in (crew, alone):
+        one.train(6)
+    assert_equal(crew, alone)
+
+
+def rates_by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    """The embedding, other matrices and vectors each have a rate of their own."""
+    rates = {p: 0.2 if len(p) == WORDS else 0.01 * p.dim() for p in parameters}
+    groups = [{"params": [p for p in rates if rates[p] == r], "lr": r, "base": r} for r in sorted({*rates.values()})]
+    return torch.optim.AdamW(groups)
+
+
+def set_by_hand(crew: Crew, step: int) -> None:
+    """What the loop of every rank does before that step."""
+    for engine in crew.engines:
+        for group in engine.state.optimizer.param_groups:  # type: ignore[union-attr]
+            group["lr"], group["betas"] = group["base"] / step, (0.9 - group["base"] / step, 0.99)
+        engine.adjustments.made_for(step)
+
+
+@pytest.mark.parametrize(
+    ("stages", "exact"),
+    [
+        ((Stage(1, (1,), (8,)), Stage(5, (0,), (8,))), True),
+        ((Stage(6, (0,), (8,)),), True),
+        ((Stage(6, (1,), (8,)),), False),
+    ],
+    ids=["the others tell", "others had the same settings", "nobody knows"],
+)
+def test_what_the_loop_has_set_for_a_step_moves_with_the_layers_or_is_called_not_exact(
+    host: Host, stages: tuple[Stage, ...], exact: bool
+) -> None:
+    crew, alone = (
+        Crew(n, "exact", smp=smp, **arguments(optimizer=rates_by_shape)) for n, smp in ((2, host.smp), (1, ""))
+    )
+    for step in range(1, 6):
+        for one in (crew, alone):
+            set_by_hand(one, step)
+        if step == 4:
+            go_over(crew, Partition(2, stages), AT_FIRST, {r: "snapshot" for stage in stages for r in stage.ranks})
+        for one in (crew, alone):
+            one.train(step)
+    notes = [crew.restored[rank].note for rank in crew.present]
+    if exact:
+        assert_equal(crew, alone)
+    assert notes == (
+        [""] * len(notes) if exact else ["what the loop set in the optimizer for 0.weight in step 4 went with its rank"]
+    )
+
+
+class Stacked(torch.optim.SGD):
+    """Keeps the momentum of a group with its first parameter, as nanochat's Muon does."""
+
+    def step(self) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            self.state[group["params"][0]]["momentum"] = torch.stack([p.grad for p in group["params"]])
+
+
+@pytest.mark.parametrize("each", [True, False], ids=["a group each", "one group"])
+def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_state_of_a_group(each: bool) -> None:
+    def stacked(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        return Stacked([{"params": [p]} for p in parameters] if each else parameters)
+
+    layers = [lambda: nn.Linear(DIM, DIM, bias=False)] * 2
+    crew = Crew(1, "exact", **arguments(layers=layers, data=Pairs(words=False), optimizer=stacked))
+    crew.engines[0]._identity = replace(crew.identity, elastic=True)
+    with nullcontext() if each else pytest.raises(ConfigError, match="one momentum for all parameters of a group"):
+        crew.train(1)
+
+
+@pytest.mark.parametrize(
+    ("live", "alike", "zero", "expected"),
+    [
+        ({0, 1, 2, 3}, True, False, [3]),
+        ({0, 1, 2}, True, False, [1]),
+        ({0, 2}, True, False, [3, 1]),
+        ({0, 1, 2}, False, False, [3, 1]),
+        ({0, 1, 2, 3}, False, True, [3, 1]),
+    ],
+    ids=["its own replica", "any live one", "all snapshots", "buffers of its replica", "all parts"],
+)
+def test_who_gives_a_layer(live: set[int], alike: bool, zero: bool, expected: list[int]) -> None:
+    before, after = (
+        grid_plan(units=4, stages=2, replicas=2, microbatches=4, split=split) for split in ([2, 2], [3, 1])
+    )
+    assert migration.givers(before, after, 2, 2, live, alike=alike, zero=zero) == expected

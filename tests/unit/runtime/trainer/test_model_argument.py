@@ -1,0 +1,271 @@
+"""Trainer(model=...) when ranks are lost for good, rebuilt from neighbours, or swapped. Ranks are threads."""
+
+from __future__ import annotations
+
+import copy
+import difflib
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import default_collate
+
+from holdfast import ConfigError, Trainer
+from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.plan import AT_FIRST, Partition, Stage
+from holdfast.runtime.model.weight_residency import is_absent
+from holdfast.runtime.trainer.initial_weights import choose_sources
+
+from support import zoo
+from support.crew import Crew, assert_equal
+
+
+def arguments(name="llama", **more):
+    """Without dropout: threads share their random generators."""
+    return {
+        "model": zoo.build(name, dropout=0.0),
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "data": zoo.data(name),
+        "microbatch_size": 2,
+        "microbatches": 4,
+        **more,
+    }
+
+
+def repartition(crew, now, before, rungs, step):
+    for rank in crew.present:
+        crew.workers[rank].snapshots.fence()
+    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))
+    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+
+
+def assert_holds_own_weights_only(crew):
+    for engine in crew.engines:
+        own = {name for _, name in engine.state.parameters}
+        assert {name for name, p in engine.model.module.named_parameters() if not is_absent(p)} == own
+        assert engine.model.weights.known <= own
+
+
+@pytest.mark.parametrize("name", ["llama", "t5", "handwritten"])
+def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host, name):
+    alone = Crew(1, "exact", **arguments(name))
+    alone.train(5)
+    crew = Crew(3, "exact", smp=host.smp, **arguments(name, split=[2, 2, 2]))
+    crew.train(2)
+    two = Partition(2, (Stage(1, (2,), (4,)), Stage(5, (0,), (4,))))
+    repartition(crew, two, AT_FIRST, {0: "snapshot", 2: "snapshot"}, 2)
+    crew.train(4)
+    assert_holds_own_weights_only(crew)
+    repartition(crew, Partition(3, (Stage(6, (0,), (4,)),)), two, {0: "snapshot"}, 4)
+    crew.train(5)
+    assert_equal(crew, alone)
+
+
+class Small(torch.nn.Module):
+    """Tells its blocks of the batch by an attribute, and has buffers that different layers use."""
+
+    def __init__(self, detach=False):
+        super().__init__()
+        torch.manual_seed(2)
+        self.table, self.head = torch.nn.Embedding(zoo.VOCABULARY, 8), torch.nn.Linear(8, 1)
+        self.blocks, self.detach = torch.nn.ModuleList(Scaled(8, 8) for _ in range(2)), detach
+        self.register_buffer("scale", torch.tensor(2.0))
+        self.register_buffer("mean", torch.zeros(8))
+
+    def forward(self, input_ids, attention_mask, labels):
+        x = self.table(input_ids) * self.scale
+        for block in self.blocks:
+            block.factor = int(input_ids.sum()) % 7 + 1
+            x = block(x)
+        self.mean.lerp_(x.detach().mean((0, 1)), 0.5)
+        return self.head(x.detach() if self.detach else x).square().mean()
+
+
+class Scaled(torch.nn.Linear):
+    def forward(self, x):
+        return (super().forward(x) * self.factor).tanh()
+
+
+@pytest.mark.parametrize("detach", [False, True])
+def test_buffers_recomputed_blocks_and_unused_gradients_do_not_depend_on_the_cut(detach):
+    options = arguments("handwritten", model=Small(detach), checkpoint_activations=True)
+    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", **options, split=[2, 2])
+    for one in (alone, crew):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert torch.equal(crew.workers[0].collect().tensors["mean"], alone.engines[0].model.module.mean)
+
+
+def test_with_zero1_a_tied_weight_is_trained_in_all_its_places_although_the_script_knows_one():
+    def by_name(parameters):
+        return torch.optim.AdamW(dict(parameters.named_parameters()).items(), lr=0.01)
+
+    alone, crew = Crew(1, "exact", **arguments()), Crew(2, "exact", **arguments(stages=1, zero=1, optimizer=by_name))
+    for one in (alone, crew):
+        one.train(3)
+    assert crew.losses == alone.losses
+
+
+def test_layers_move_when_the_data_is_a_stream(host):
+    class Stream:
+        position = 0
+
+        def __iter__(self):
+            while True:
+                self.position += 1
+                yield default_collate(zoo.texts()[self.position : self.position + 2])
+
+        def state_dict(self):
+            return {"position": self.position}
+
+        def load_state_dict(self, state):
+            self.position = state["position"]
+
+    options = arguments("handwritten", data=Stream())
+    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", smp=host.smp, **options)
+    alone.train(4)
+    crew.train(2)
+    repartition(crew, Partition(2, (Stage(6, (0,), (4,)),)), AT_FIRST, {0: "snapshot"}, 2)
+    crew.train(4)
+    assert_equal(crew, alone)
+
+
+def test_a_later_trainer_takes_over_the_model_and_the_earlier_one_is_refused():
+    options = arguments("handwritten")
+    first = Trainer(**options)
+    next(first.steps(until=5)).run()
+    trained, second = first.state_dict(), Trainer(**options)
+    next(second.steps(until=5))
+    torch.testing.assert_close(second.state_dict(), trained, rtol=0, atol=0)
+    with pytest.raises(ConfigError, match="a later Trainer has taken over"):
+        first.state_dict()
+
+
+def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0():
+    alone = Crew(1, "exact", **arguments())
+    alone.train(2)
+
+    class Unseeded(Crew):
+        def _worker(self, rank, incarnation):
+            self.arguments["model"] = zoo.build("llama", dropout=0.0)
+            for parameter in self.arguments["model"].parameters():
+                parameter.data.add_(rank)
+            return super()._worker(rank, incarnation)
+
+    crew = Unseeded(3, "exact", **arguments(split=[2, 2, 2]))
+    repartition(
+        crew, Partition(2, (Stage(2, (2,), (4,)), Stage(4, (1,), (4,)))), AT_FIRST, {0: "live", 1: "live", 2: "live"}, 0
+    )
+    crew.train(2)
+    assert_equal(crew, alone)
+
+
+def test_the_source_of_an_initial_value_is_the_lowest_rank_that_has_the_jobs_or_else_any():
+    known = {0: {"a", "b"}, 1: {"a", "b", "c"}, 2: {"a", "b", "c"}}
+    assert choose_sources("abc", {0: (), 1: (), 2: {"b"}}, known) == {"a": 0, "b": 2, "c": 1}
+    with pytest.raises(ConfigError, match="no rank has a value of d"):
+        choose_sources("d", {}, known)
+
+
+def test_a_lost_block_of_a_model_is_rebuilt_from_its_neighbours():
+    crew = Crew(4, "neighbours", **arguments(split=[2, 1, 1, 2]))
+    crew.train(9, ["rank=1,step=3,at=forward"])
+    name = "model.layers.{}.mlp.up_proj.weight"
+    below, above = (
+        crew.engines[rank].model.module.get_parameter(name.format(block)).clone() for rank, block in ((0, 0), (2, 2))
+    )
+    exponent = crew.engines[0].config.neighbours.exponent
+    norms = crew.engines[0].lossy.norms[1] ** exponent, crew.engines[2].lossy.norms[3] ** exponent
+    assert crew.recover().sources[1].rung == "neighbours"
+    rebuilt = crew.engines[1].model.module.get_parameter(name.format(1))
+    torch.testing.assert_close(rebuilt, (below * norms[0] + above * norms[1]) / sum(norms))
+    crew.train(12)
+    assert crew.losses[12] < crew.losses[1]
+
+
+def test_swapped_stages_run_a_models_blocks_in_the_swapped_order_and_rebuild_the_first_stage():
+    alone, chain = Crew(1, "exact", **arguments(stages=4, swap=True)), Crew(1, "exact", **arguments())
+    crew = Crew(4, "neighbours+", **arguments())
+    for one in (alone, chain, crew):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert crew.losses[1] != chain.losses[1]
+    crew.train(9, ["rank=0,step=3,at=forward"])
+    assert crew.recover().sources[0].rung == "neighbours"
+    crew.train(12)
+    assert crew.losses[12] < crew.losses[1]
+
+
+@pytest.mark.parametrize("layout", [{"stages": 2, "replicas": 2}, {"stages": 2, "interleave": 2}])
+def test_accumulated_groups_give_the_same_bits_in_every_layout(layout):
+    options = arguments(microbatches=12, accumulate=3)
+    alone, crew = Crew(1, "exact", **options), Crew(2 * layout.get("replicas", 1), "exact", **options, **layout)
+    tree = Crew(1, "exact", **options | {"accumulate": 1})
+    for one in (alone, crew, tree):
+        one.train(2)
+    assert_equal(crew, alone)
+    assert any(not torch.equal(tensor, tree.state()[name]) for name, tensor in alone.state().items())
+
+
+def test_a_coordinator_deals_out_whole_groups_of_accumulated_microbatches(host):
+    options = arguments(microbatches=12, accumulate=3)
+    alone, crew = Crew(1, "exact", **options), Crew(4, "exact", smp=host.smp, stages=1, **options)
+    alone.train(2)
+    crew.train(1)
+    assert crew.engines[0].stages() == (Stage(6, (0, 1, 2, 3), (1, 1, 1, 1)),)
+    repartition(crew, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), AT_FIRST, dict.fromkeys(range(3), "live"), 1)
+    crew.train(2)
+    assert_equal(crew, alone)
+
+
+def test_losses_of_padded_microbatches_are_those_of_a_plain_loop_over_the_whole_batch():
+    options = arguments(shuffle=False)
+    options["data"][2]["labels"][:] = options["data"][3]["labels"][:] = -100  # one microbatch counts nothing
+    model = copy.deepcopy(options["model"])
+    optimizer, trainer = options["optimizer"](model.parameters()), Trainer(**options)
+    for step in trainer.steps(until=3):
+        loss = model(**default_collate(options["data"][8 * step.number - 8 : 8 * step.number])).loss
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert step.run().loss == pytest.approx(loss.item(), abs=1e-6)
+        kept = trainer.state_dict()
+    torch.testing.assert_close(kept, model.state_dict(), atol=1e-4, rtol=0)
+    assert kept["lm_head.weight"] is kept["model.embed_tokens.weight"]
+    torch.testing.assert_close(options["model"].state_dict(), kept, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "words"),
+    [
+        ({"layers": [torch.nn.Identity()]}, "give either model"),
+        ({"model": None}, "give either model"),
+        ({"model": "gpt2"}, "model is an nn.Module, got a str"),
+        ({"dtype": torch.int8}, "dtype is a floating-point type"),
+        ({"accumulate": 3}, "4 microbatches do not divide into groups of accumulate=3"),
+        ({"accumulate": 2, "swap": True, "stages": 4}, "which swapped stages alternate"),
+        ({"swap": True, "stages": 4}, r"blocks that set attributes, as they do cells.0.penalty"),
+        ({"data": [(torch.ones(10, dtype=torch.long), 0)] * 8}, r"pairs, so Trainer needs loss=fn"),
+        ({"metrics": lambda output, labels: output.logits}, "metrics must return a dictionary"),
+        ({"metrics": lambda output, labels: {"all": output.logits}}, "and 'all' is neither"),
+    ],
+)
+def test_wrong_arguments_are_refused_in_one_line(wrong, words):
+    with pytest.raises(ConfigError, match=words):
+        next(Trainer(**arguments("handwritten") | wrong).steps(until=1)).run()
+
+
+def test_memory_and_weights_are_refused_where_a_replacement_could_not_have_them():
+    trainer = Trainer(**arguments("handwritten"))
+    with pytest.raises(ConfigError, match=r"called before trainer.steps\(\)"):
+        trainer.state_dict()
+    next(trainer.steps(until=1))
+    with pytest.raises(ConfigError, match="first used inside the loop"):
+        trainer.memory["late"] = 1
+
+
+def test_at_most_twelve_lines_of_the_example_differ_from_the_plain_script():
+    examples = Path(__file__).resolve().parents[4] / "examples"
+    plain, ours = ((examples / name).read_text().splitlines() for name in ("finetune_plain.py", "finetune.py"))
+    changes = difflib.SequenceMatcher(None, plain, ours).get_opcodes()
+    assert 0 < sum(max(b - a, d - c) for kind, a, b, c, d in changes if kind != "equal") <= 12

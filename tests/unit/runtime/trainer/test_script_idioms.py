@@ -1,0 +1,287 @@
+"""What ordinary scripts do to layers, losses and rates: the bits of one process in every layout and through a kill."""
+
+from __future__ import annotations
+
+import copy
+import random
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.plan import Partition, Stage
+from holdfast.runtime import Trainer
+from holdfast.runtime.layers.state import resting
+from holdfast.runtime.trainer.config import TrainerConfig
+
+from support.crew import Crew, assert_equal
+
+DIM, CLASSES, STEPS = 6, 3, 4
+
+
+class Samples:
+    """Of any shape; the class is the index's."""
+
+    def __init__(self, *shape: int) -> None:
+        self.shape = shape
+
+    def __len__(self) -> int:
+        return 32
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+        return torch.randn(self.shape, generator=torch.Generator().manual_seed(index)), index % CLASSES
+
+
+def crew(layers: list[nn.Module], stages: int = 2, replicas: int = 1, **more: Any) -> Crew:
+    torch.manual_seed(0)
+    given: dict[str, Any] = {
+        "loss": functional.cross_entropy,
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.05, weight_decay=0.1),
+        "data": Samples(DIM),
+        "microbatch_size": 2,
+        "microbatches": 4,
+    }
+    return Crew(
+        stages * replicas, "exact", keep_every=1, layers=layers, stages=stages, replicas=replicas, **(given | more)
+    )
+
+
+def body() -> nn.Module:
+    return nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh())
+
+
+def head() -> nn.Module:
+    return nn.Linear(DIM, CLASSES)
+
+
+# ---- between two layers ------------------------------------------------------------------------------------------
+
+
+class Pooled(nn.Module):
+    """Gives what its layer gives, and something that nothing uses, as pretrained encoders do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body, self.pool = body(), body()
+
+    def forward(self, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return self.body(x), self.pool(x)
+
+
+class First(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.head = head()
+
+    def forward(self, x: torch.Tensor, pooled: torch.Tensor) -> torch.Tensor:
+        return torch.as_tensor(self.head(x))
+
+
+class Turned(nn.Module):
+    """Hands on the words' dimension in front, or one word alone: no copy is made."""
+
+    def __init__(self, inner: nn.Module, *, last: bool = False) -> None:
+        super().__init__()
+        self.inner, self.last = inner, last
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        turned: torch.Tensor = self.inner(x).transpose(1, 2)
+        return turned[:, :, 3] if self.last else turned
+
+
+def pictures() -> list[nn.Module]:
+    layers = [
+        nn.Sequential(nn.Conv2d(3, 16, 3, padding=1), nn.ReLU()),
+        nn.Sequential(nn.BatchNorm2d(16), nn.AvgPool2d(2)),
+        nn.Sequential(nn.Conv2d(16, 16, 3), nn.BatchNorm2d(16), nn.AdaptiveAvgPool2d(1)),
+        nn.Sequential(nn.Flatten(), nn.Linear(16, CLASSES)),
+    ]
+    model: Any = nn.Sequential(*layers)
+    return list(model.to(memory_format=torch.channels_last))
+
+
+def turned() -> list[nn.Module]:
+    return [
+        Turned(nn.Linear(24, 17)),
+        Turned(nn.Linear(37, 33)),
+        Turned(nn.Sequential(nn.LayerNorm(17), nn.Linear(17, 9)), last=True),
+        nn.Linear(9, CLASSES),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("layers", "shape", "stages"),
+    [([Pooled(), First()], (DIM,), [2]), (pictures(), (3, 12, 12), [2, 3, 4]), (turned(), (37, 24), [2, 3, 4])],
+    ids=["an output that nothing uses", "channels last", "transposed"],
+)
+def test_a_boundary_between_ranks_does_not_show(layers: list[nn.Module], shape: Any, stages: list[int]) -> None:
+    alone = crew(layers, 1, data=Samples(*shape))
+    alone.train(STEPS)
+    for count in stages:
+        ranks = crew(layers, count, data=Samples(*shape))
+        ranks.train(STEPS)
+        assert_equal(ranks, alone)
+
+
+# ---- what a script has set up ------------------------------------------------------------------------------------
+
+
+def test_what_was_put_in_evaluation_mode_stays_there_and_a_loaded_model_is_trained() -> None:
+    norm: Any = nn.Sequential(nn.Linear(DIM, DIM), nn.BatchNorm1d(DIM))
+    norm[1].running_mean.fill_(0.3)
+    norm[1].eval()
+    cold = nn.Sequential(body(), nn.Dropout()).requires_grad_(False).eval()
+    ranks = crew([norm, cold, head()], validation=Samples(DIM), validate_every=1)
+    ranks.train(2)
+    modules: dict[int, Any] = {
+        unit: module for engine in ranks.engines for unit, module in engine.state.modules.items()
+    }
+    assert torch.equal(modules[0][1].running_mean, torch.full((DIM,), 0.3))
+    assert [modules[0].training, modules[0][1].training, modules[1].training] == [True, False, False]
+    loaded = [copy.deepcopy(module).eval() for module in (norm, cold, head())]
+    assert resting(loaded, dict(enumerate(loaded))) == []
+
+
+def test_a_layer_that_moves_is_in_the_mode_that_it_had_and_one_that_stays_is_not_built_again() -> None:
+    loaded = [module.eval() for module in (body(), nn.Sequential(body(), nn.Dropout()).requires_grad_(False), head())]
+    resting(loaded, {0: loaded[0]})
+    loaded[0].train()  # as its first step does
+    assert resting(loaded, {0: loaded[0], 1: loaded[1]}) == []
+    engine = crew([body, body, body, head]).engines[0]
+    before = engine.state.modules
+    engine.follow(Partition(2, (Stage(3, (0,), (4,)), Stage(1, (1,), (4,)))))
+    assert [module is before.get(unit) for unit, module in engine.state.modules.items()] == [True, True, False]
+
+
+class Langevin(torch.optim.SGD):
+    """Adds noise to what it has updated."""
+
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data += 0.01 * random.random()
+
+
+def test_an_update_draws_the_same_random_numbers_in_whatever_process_it_runs() -> None:
+    layers, found = [body(), head()], []
+    for seed in (1, 2):
+        random.seed(seed)
+        ranks = crew(layers, 1, optimizer=lambda parameters: Langevin(parameters, lr=0.1))
+        ranks.train(2)
+        found.append(ranks.state())
+    assert all(torch.equal(value, found[1][name]) for name, value in found[0].items())
+
+
+# ---- what a forward changes, and a kill --------------------------------------------------------------------------
+
+
+class Average(nn.Module):
+    """Puts another tensor in the place of a buffer, and new memory under a weight."""
+
+    mean: torch.Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = body()
+        self.gain = nn.Parameter(torch.full((DIM,), 2.0))
+        self.register_buffer("mean", torch.zeros(DIM))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.mean = 0.9 * self.mean + 0.1 * x.detach().mean(0)
+        self.gain.data = self.gain.data / self.gain.data.norm() * 0.99
+        return torch.as_tensor(self.body(x - self.mean) * self.gain)
+
+
+class Centred(nn.Module):
+    """A loss that remembers."""
+
+    centre: torch.Tensor
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("centre", torch.zeros(CLASSES))
+
+    def forward(self, scores: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+        self.centre = 0.9 * self.centre + 0.1 * scores.detach().mean(0)
+        return functional.cross_entropy(scores - self.centre, target)
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_what_layers_and_the_loss_make_of_themselves_is_there_after_a_kill(lost: int) -> None:
+    """Of the rank that is lost, and of the one that does the broken step again."""
+    layers = [Average(), Average(), head()]
+    whole, broken = (crew(layers, loss=Centred()) for _ in range(2))
+    whole.train(STEPS)
+    broken.train(STEPS, [f"rank={lost},step=3,at=exchange"])
+    broken.recover()
+    broken.train(STEPS)
+    assert_equal(broken, whole)
+
+
+def test_a_loss_that_remembers_does_not_take_the_place_of_an_object_that_the_script_calls_loss() -> None:
+    loss, meter = Centred(), nn.BatchNorm1d(1)
+    given: dict[str, Any] = {"layers": [head()], "loss": loss, "data": Samples(DIM), "state": {"loss": meter}}
+    config = TrainerConfig(**given, optimizer=torch.optim.SGD, microbatch_size=1, microbatches=1)  # type: ignore[arg-type]
+    assert [*config.with_zero("", "exact").state.values()] == [meter, loss]
+
+
+# ---- what a loop does between two steps --------------------------------------------------------------------------
+
+
+def test_a_rate_that_the_loop_sets_for_a_step_is_that_steps_when_it_is_done_again() -> None:
+    """A survivor that is taken back two steps does them again within one run()."""
+    (worker,) = crew([head()], 1).workers
+    engine = worker.engine
+    assert engine.state.optimizer is not None
+    (group,) = engine.state.optimizer.param_groups
+    captured: Any = None
+    for step in (1, 2, 3):
+        group["lr"] = step / 10
+        engine.adjustments.made_for(step)
+        assert group["lr"] == [0.05, 0.1, 0.2][step - 1], "as captured, until the step begins"
+        worker.train_step()
+        assert group["lr"] == step / 10
+        captured = captured or (engine.state.metadata(), {(e.name, e.state): e.tensor for e in engine.state.entries()})
+    engine.state.load(captured[1], captured[0])
+    engine.adjustments.captured()
+    told = []
+    for step in (2, 3):
+        engine.adjustments.begin(step)
+        told.append(group["lr"])
+    assert told == [0.2, 0.3]
+
+
+def rates(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    OPTIMIZERS.append(torch.optim.SGD(parameters, lr=0.1))
+    return OPTIMIZERS[-1]
+
+
+OPTIMIZERS: list[torch.optim.Optimizer] = []
+
+
+@pytest.mark.parametrize(
+    ("change", "behind", "message"),
+    [
+        (lambda layer: OPTIMIZERS[-1].param_groups[0].update(lr=0.2), True, "the optimizer's lr was set behind step"),
+        (lambda layer: layer.requires_grad_(False), False, "requires_grad was changed after the Trainer was made"),
+        (lambda layer: OPTIMIZERS[-1].add_param_group({"params": [nn.Parameter(torch.ones(1))]}), False, "changed"),
+    ],
+)
+def test_what_a_replacement_would_not_come_by_is_refused(change: Any, behind: bool, message: str) -> None:
+    layer = nn.Linear(DIM, CLASSES)
+    given: dict[str, Any] = {"loss": functional.cross_entropy, "data": Samples(DIM), "optimizer": rates}
+    trainer = Trainer(layers=[layer], microbatch_size=2, microbatches=1, **given)
+
+    def train() -> None:
+        for step in trainer.steps(until=3):
+            if behind:
+                step.run()
+            change(layer)
+            if not behind:
+                step.run()
+
+    with pytest.raises(ConfigError, match=message):
+        train()

@@ -1,0 +1,534 @@
+"""Models as their owners have them: the losses of a plain loop, and the same bits however the layers are laid out."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, refuse_parts, separate
+
+from support.crew import Crew
+
+WORDS, DIM, STEPS, MICROBATCHES, SIZE = 11, 8, 4, 4, 2
+LAYOUTS: list[dict[str, Any]] = [
+    {"stages": 1},
+    {"stages": 2},
+    {"stages": 3},
+    {"stages": 2, "replicas": 2},
+    {"stages": 2, "replicas": 2, "zero": 1},
+    {"stages": 2, "interleave": 2},
+]
+Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]
+
+
+class Sentences:
+    """Words, and those that follow."""
+
+    def __len__(self) -> int:
+        return 64
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
+        words = torch.randint(WORDS, (5,), generator=torch.Generator().manual_seed(index))
+        return words, words.roll(1)
+
+
+def next_word(scores: torch.Tensor, words: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(scores.flatten(0, 1), words.flatten())
+
+
+def adamw(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(parameters, lr=0.02)
+
+
+class Head(nn.Module):
+    """Scores by the words' own vectors; `twice`: the weight under a second name."""
+
+    def __init__(self, words: nn.Embedding, *, twice: bool = False) -> None:
+        super().__init__()
+        self.weight = words.weight
+        if twice:
+            self.table = words
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x @ self.weight.T + (0.1 * x @ self.table.weight.T if "table" in self._modules else 0.0)
+
+
+class Mixed(nn.Module):
+    """Looks at all words in the middle of the model; every other time, if `sometimes`."""
+
+    def __init__(self, words: nn.Embedding, *, sometimes: bool = False) -> None:
+        super().__init__()
+        self.weight, self.linear, self.sometimes = words.weight, nn.Linear(DIM, DIM), sometimes
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if self.sometimes and x.sum() > 0:
+            return self.linear(x)
+        return self.linear(x + torch.tanh(x @ self.weight.T) @ self.weight)
+
+
+class Around(nn.Module):
+    """Something of its own around a module that others have too."""
+
+    def __init__(self, inner: nn.Module) -> None:
+        super().__init__()
+        self.inner, self.scale = inner, nn.Parameter(torch.rand(DIM))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.scale * self.inner(x)
+
+
+def frozen(module: nn.Module) -> nn.Module:
+    return module.requires_grad_(False)
+
+
+def block() -> nn.Module:
+    return nn.Sequential(nn.LayerNorm(DIM), nn.Linear(DIM, DIM), nn.Tanh())
+
+
+def models() -> dict[str, list[nn.Module]]:
+    torch.manual_seed(0)
+    words, one = nn.Embedding(WORDS, DIM), block()
+    head = nn.Linear(DIM, WORDS)
+    cold = frozen(nn.Embedding(WORDS, DIM))
+    return {
+        "a weight in three layers": [words, Mixed(words), block(), Head(words)],
+        "a weight in five layers, twice in the last": [
+            words,
+            Mixed(words),
+            Mixed(words),
+            Mixed(words),
+            Head(words, twice=True),
+        ],
+        "a weight that one layer uses sometimes": [words, Mixed(words, sometimes=True), block(), Head(words)],
+        "one block four times": [words, one, one, one, one, Head(words)],
+        "one block at two places that are not neighbours": [words, one, block(), one, head],
+        "one block inside others": [words, Around(one), Around(one), nn.Sequential(one, block()), head],
+        "a frozen weight in three layers": [cold, Mixed(cold), block(), Head(cold)],
+        "nothing to train in the first layers": [cold, frozen(block()), block(), head],
+        "nothing to train in the middle": [words, block(), frozen(block()), nn.Tanh(), head],
+        "nothing to train at the end": [words, block(), block(), frozen(nn.Linear(DIM, WORDS))],
+        "layers that begin in place": [
+            words,
+            *[nn.Sequential(nn.ReLU(inplace=True), nn.Linear(DIM, DIM)) for _ in "ab"],
+            head,
+        ],
+    }
+
+
+def crew(layers: list[nn.Module], layout: dict[str, Any], **more: Any) -> Crew:
+    given: dict[str, Any] = {"data": Sentences(), "loss": next_word, "optimizer": adamw, "shuffle": False}
+    given |= {"microbatch_size": SIZE, "microbatches": MICROBATCHES, "clip_norm": 0.5, **layout, **more}
+    return Crew(layout.get("stages", 1) * layout.get("replicas", 1), "exact", layers=layers, **given)
+
+
+def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) -> list[float]:
+    """What a loop without us gives."""
+    model, data = nn.Sequential(*copy.deepcopy(layers)), data or Sentences()
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    made, losses = optimizer(trained), []
+    for step in range(STEPS):
+        first, total = step * SIZE * MICROBATCHES, 0.0
+        for at in range(first, first + SIZE * MICROBATCHES, SIZE):
+            x, y = (torch.stack(part) for part in zip(*(data[at + i] for i in range(SIZE)), strict=True))
+            loss = next_word(model(x), y) / MICROBATCHES
+            loss.backward()
+            total += loss.item()
+        nn.utils.clip_grad_norm_(trained, 0.5)
+        made.step()
+        made.zero_grad()
+        losses.append(total)
+    return losses
+
+
+def assert_as_a_plain_loop(layers: list[nn.Module], optimizer: Make = adamw) -> None:
+    """In float64: a plain loop adds in another order, and in float32 what that is worth depends on the processor."""
+    precise = [layer.double() for layer in copy.deepcopy(layers)]
+    ranks = crew(precise, LAYOUTS[0], optimizer=optimizer)
+    ranks.train(STEPS)
+    assert list(ranks.losses.values()) == pytest.approx(plain(precise, optimizer), rel=1e-12)
+
+
+@pytest.mark.parametrize("name", models())
+def test_every_layout_gives_the_bits_of_one_rank_and_the_losses_of_a_plain_loop(name: str) -> None:
+    assert_as_a_plain_loop(models()[name])
+    alone: dict[int, float] = {}
+    for layout in LAYOUTS:
+        ranks = crew(models()[name], layout)
+        ranks.train(STEPS)
+        alone = alone or ranks.losses
+        assert ranks.losses == alone, layout
+        assert {engine.report.lr for engine in ranks.engines if engine.report} == {0.02}, "every rank tells the rate"
+
+
+class Long:
+    """A stream of sentences padded to the longest of their batch, as a collator does; one is very long."""
+
+    def __init__(self) -> None:
+        self.at = 0
+
+    def __iter__(self) -> Any:
+        while True:
+            self.at += 1
+            length = 1 + self.at * 7 % 5 + 20 * (self.at == 6)
+            words = torch.randint(WORDS, (SIZE, length), generator=torch.Generator().manual_seed(self.at))
+            yield words, words.roll(1, dims=1)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"at": self.at}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.at = state["at"]
+
+
+def test_microbatches_may_have_any_length() -> None:
+    layers, runs = models()["one block four times"], []
+    for layout in LAYOUTS:
+        ranks = crew(layers, layout, data=Long(), validation=Long(), validate_every=2)
+        ranks.train(STEPS)
+        runs.append(ranks.losses)
+    assert all(losses == runs[0] for losses in runs)
+
+
+# ---- optimizers whose groups are not the same on all stages ------------------------------------------------------
+
+
+def one_each(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    """A group for each parameter; the first one of a stage has another rate than that of the stage before."""
+    groups = [{"params": [p], "lr": 0.01 * p.dim()} for p in parameters]
+    return torch.optim.SGD(groups, lr=0.01, momentum=0.9)
+
+
+class Both(torch.optim.Optimizer):
+    """Matrices in one way, all else in another; wants groups that say which, and remembers whom it was made for."""
+
+    made: list[Any] = []  # noqa: RUF012
+
+    def __init__(self, groups: Any) -> None:
+        assert all(set(group) == {"params", "lr", "matrices"} for group in groups)
+        self.made.append([parameter for group in groups for parameter in group["params"]])
+        super().__init__(groups, {})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                kept = self.state[parameter]
+                kept["sum"] = kept.get("sum", 0) + parameter.grad
+                update = kept["sum"].sign() if group["matrices"] else parameter.grad
+                parameter.data = parameter.data - group["lr"] * update  # new memory in the place of the old
+
+
+def matrices_apart(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    groups = [
+        {"params": [p for p in parameters if (p.dim() == 2) is two], "lr": 0.01 if two else 0.1, "matrices": two}
+        for two in (True, False)
+    ]
+    return Both([group for group in groups if group["params"]])
+
+
+@pytest.mark.parametrize("optimizer", [one_each, matrices_apart])
+def test_stages_may_have_other_groups_and_rates_and_an_optimizer_meets_the_users_parameters_only(
+    optimizer: Make,
+) -> None:
+    layers = models()["one block four times"]
+    assert_as_a_plain_loop(layers, optimizer)
+    alone: dict[int, float] = {}
+    for layout in LAYOUTS[:4]:
+        Both.made.clear()
+        ranks = crew(layers, layout, optimizer=optimizer)
+        ranks.train(STEPS)
+        alone = alone or ranks.losses
+        assert ranks.losses == alone, layout
+        assert all(engine.state.future_entries(at_most=True) for engine in ranks.engines), "room for its state"
+        ours = {id(p) for engine in ranks.engines for p in engine.state.parameters.values()}
+        assert {id(p) for made in Both.made for p in made} <= ours
+
+
+def test_one_parameter_that_would_be_updated_in_two_ways_is_refused() -> None:
+    words = nn.Embedding(WORDS, DIM)
+
+    def uneven(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, lr=0.1 / len(parameters))
+
+    with pytest.raises(
+        ConfigError, match=r"optimizer's lr is 0\.0\d+ for 0\.weight on rank 0, and 0\.1 for 3\.weight on rank 1"
+    ):
+        crew([words, block(), nn.Tanh(), Head(words)], {"stages": 2, "split": [3, 1]}, optimizer=uneven)
+
+
+# ---- a step in which nothing counts ------------------------------------------------------------------------------
+
+
+def masked(scores: torch.Tensor, words: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Only every other sentence of the job has labels; without any, the loss is a constant."""
+    counts = words[words < 4]
+    if not len(counts):
+        return torch.zeros(()), torch.zeros(())
+    return nn.functional.cross_entropy(scores[words < 4], counts, reduction="sum"), torch.tensor(len(counts))
+
+
+class Silent(Sentences):
+    """Those of the second step have no label that counts."""
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
+        words, labels = super().__getitem__(index)
+        step = index // (SIZE * MICROBATCHES)
+        return words, torch.full_like(labels, 4) if step == 1 else labels
+
+
+@pytest.mark.parametrize("layout", LAYOUTS[:4], ids=str)
+def test_a_step_in_which_nothing_counts_is_left_out_and_said_to_be(layout: dict[str, Any]) -> None:
+    layers = [nn.Embedding(WORDS, DIM), block(), nn.Linear(DIM, WORDS)]
+    ranks = crew(layers, layout, data=Silent(), loss=masked, validation=Silent(), validate_every=1)
+    ranks.train(1)
+    before = {name: tensor.clone() for name, tensor in ranks.state().items()}
+    ranks.train(2)
+    for engine in ranks.engines:
+        assert engine.report is not None
+        assert (engine.report.skipped, engine.report.grad_norm) == (True, 0.0)
+        assert math.isnan(engine.report.loss)
+    assert all(torch.equal(tensor, before[name]) for name, tensor in ranks.state().items())
+    ranks.train(3)
+    assert ranks.losses[3] < 3, "and the job goes on"
+
+
+class Borrower(nn.Module):
+    """Scores by a weight that it does not own."""
+
+    def __init__(self, words: nn.Embedding) -> None:
+        super().__init__()
+        self.words = (words,)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x @ self.words[0].weight.T
+
+
+def test_a_weight_that_is_used_and_not_registered_is_refused_wherever_its_owner_is() -> None:
+    words = nn.Embedding(WORDS, DIM)
+    for layout in LAYOUTS[:2]:
+        with pytest.raises(ConfigError, match=r"layer 2 \(Borrower\) uses a parameter of shape \[11, 8\] that is not"):
+            crew([words, block(), Borrower(words)], layout).train(1)
+    with pytest.raises(ConfigError, match="the loss uses a parameter of shape"):
+        crew([words, block()], LAYOUTS[0], loss=lambda x, y: next_word(x @ words.weight.T, y)).train(1)
+
+
+def test_a_rank_that_is_lost_with_shared_weights_comes_back_with_them() -> None:
+    layers = models()["one block four times"]
+    whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
+    whole.train(STEPS)
+    broken.train(STEPS, ["rank=1,step=3,at=backward"])
+    assert broken.dead == {1}
+    broken.recover()
+    broken.train(STEPS)
+    assert broken.losses == whole.losses
+
+
+# ---- ties themselves ---------------------------------------------------------------------------------------------
+
+
+def test_names_of_one_parameter_are_one_tie_however_they_were_found() -> None:
+    pairs = [[(3, "w"), (1, "w")], [(2, "b"), (0, "b")], [(1, "w"), (7, "w")], [(5, "x"), (7, "w")], [(9, "y")]]
+    assert [tie.names for tie in join_ties(pairs)] == [["0.b", "2.b"], ["1.w", "3.w", "5.x", "7.w"]]
+    layers = models()["a weight in five layers, twice in the last"]
+    names = [["0.weight", "1.weight", "2.weight", "3.weight", "4.weight"]]
+    assert [tie.names for tie in find_ties(layers, {})] == names
+
+
+def test_places_on_one_rank_are_one_memory_with_one_state() -> None:
+    engine = crew(models()["one block four times"], {"stages": 1}).engines[0]
+    assert engine.state.optimizer is not None
+    assert len(engine.state.parameters) == 1 + 4 * 4 + 1
+    assert len(engine.state.optimizer.param_groups[0]["params"]) == 1 + 4
+    assert len({parameter.data_ptr() for parameter in engine.state.parameters.values()}) == 1 + 4
+
+
+def test_ties_that_cannot_be_kept_are_refused_in_words() -> None:
+    one = block()
+    with pytest.raises(
+        ConfigError, match="layer 2 has weights that layer 0 has too, and the function that gives layer 2"
+    ):
+        crew([lambda: one, block(), lambda: one], {"stages": 1})  # type: ignore[list-item]
+    declared = nn.Linear(DIM, DIM)
+    declared.holdfast_ties = {"weight": (0, "wight")}  # type: ignore[assignment]
+    with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.wight, and there is no such parameter"):
+        crew([block(), declared], {"stages": 1})
+    declared.holdfast_ties = {"weight": (0, "0.weight")}  # type: ignore[assignment]
+    with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.0\.weight, which has another shape or type"):
+        crew([block(), declared], {"stages": 1})
+    declared.holdfast_ties = {"weight": (0, "1.weight")}  # type: ignore[assignment]
+    frozen(declared)
+    with pytest.raises(
+        ConfigError, match=r"0\.1\.weight and 1\.weight are one parameter, but requires_grad is set for"
+    ):
+        crew([block(), declared], {"stages": 1})
+
+
+def test_a_function_that_gives_a_part_of_a_model_is_refused_if_another_rank_has_its_weight() -> None:
+    @functools.cache
+    def words() -> nn.Embedding:
+        return nn.Embedding(WORDS, DIM)
+
+    old = nn.Embedding(WORDS, DIM)
+    model = nn.ModuleDict({"words": old, "block": block(), "head": Head(old)})
+    tied: list[list[Any]] = [
+        [lambda: model["words"], block, lambda: model["head"]],
+        [old, block, lambda: Head(old)],
+        [words, block, lambda: Head(words())],
+    ]
+    for layers in tied:
+        before = {id(parameter) for parameter in living(nn.Parameter)}
+        with pytest.raises(
+            ConfigError, match="layer 2 has weights that layer 0 has too, and the function that gives la"
+        ):
+            refuse_parts(layers, {2: layers[2]()}, before, 0)
+    made: list[nn.Module] = []
+
+    def kept() -> nn.Module:
+        made.append(block())
+        return made[-1]
+
+    fine: list[Any] = [lambda: model["words"], kept, lambda: model["block"], nn.Tanh]
+    for unit in range(len(fine)):
+        before = {id(parameter) for parameter in living(nn.Parameter)}
+        refuse_parts(fine, {unit: fine[unit]()}, before, 0)
+    assert len(made) == 3, "made for its own rank, and for two that have parts of a model; never twice for one"
+
+
+def test_a_weight_that_was_tied_is_tied_for_the_next_trainer_too() -> None:
+    """The first one gave each layer a Parameter of its own; the script's modules still mean one."""
+    modules = [nn.Linear(4, 4, bias=False), nn.Linear(4, 4), nn.Linear(4, 4, bias=False)]
+    modules[2].weight = modules[0].weight
+    before = find_ties(modules, dict(enumerate(modules)))
+    separate(modules, dict(enumerate(modules)))
+    assert modules[2].weight is not modules[0].weight
+    assert find_ties(modules, dict(enumerate(modules))) == before != ()
+
+
+class Seeded(list[nn.Module]):
+    """A script's layers, as each of its processes makes them: `torch.manual_seed(1337 + rank)`."""
+
+    ranks = 0
+
+    def __deepcopy__(self, memo: Any) -> list[nn.Module]:
+        torch.manual_seed(1337 + Seeded.ranks)
+        Seeded.ranks += 1
+        words = nn.Embedding(WORDS, DIM)
+        return [words, Mixed(words), block(), nn.Sequential(nn.Linear(DIM, DIM), nn.BatchNorm1d(5)), Head(words)]
+
+
+def test_the_job_starts_from_the_weights_of_rank_0_however_each_rank_seeded_its_own() -> None:
+    runs = []
+    for layout in (LAYOUTS[0], LAYOUTS[4]):
+        Seeded.ranks = 0
+        ranks = crew(Seeded(), layout)
+        weights = {name: value.clone() for name, value in ranks.state().items()}
+        ranks.train(2)
+        hosted = [(unit, module) for engine in ranks.engines for unit, module in engine.state.modules.items()]
+        tied = [module.get_parameter("weight") for unit, module in hosted if unit in (0, 1, 4)]
+        assert all(torch.equal(weight, tied[0]) for weight in tied), layout
+        runs.append((weights, ranks.losses))
+    (weights, losses), (expected, alone) = runs
+    assert losses == alone
+    assert all(torch.equal(weights[name], value) for name, value in expected.items())
+
+
+class Annealed(nn.Module):
+    """Counts its calls in training, and says so in the way that modules have for it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear, self.calls = nn.Linear(DIM, DIM), 0
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.calls += 1
+        return self.linear(x) * 0.9**self.calls
+
+    def get_extra_state(self) -> dict[str, int]:
+        return {"calls": self.calls}
+
+    def set_extra_state(self, state: dict[str, int]) -> None:
+        self.calls = state["calls"]
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_what_a_module_keeps_beside_tensors_is_part_of_the_state(lost: int) -> None:
+    """Of the rank that is lost, and of the one that does the broken step again."""
+    layers = [nn.Embedding(WORDS, DIM), block(), Annealed(), nn.Linear(DIM, WORDS)]
+    whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
+    whole.train(STEPS)
+    broken.train(STEPS, [f"rank={lost},step=3,at=backward"])
+    broken.recover()
+    broken.train(STEPS)
+    assert broken.losses == whole.losses
+
+
+class Counting(nn.Module):
+    """Counts its calls, and nobody is told. What it shows to others, or learns once, is no such thing."""
+
+    def __init__(self, where: str) -> None:
+        super().__init__()
+        self.linear, self.where, self.calls, self.longest = nn.Linear(DIM, DIM), where, 0, 0
+        self.register_buffer("seen", torch.zeros(1), persistent=False)
+        self.register_buffer("table", torch.zeros(1, dtype=torch.float8_e4m3fn), persistent=False)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.last, self.longest = x, max(self.longest, x.shape[1])
+        if self.where == "attribute":
+            self.calls += 1
+        elif self.where == "buffer":
+            self.seen += 1
+        else:
+            self.seen = self.seen + (self.where == "buffer, put anew")
+        return self.linear(x) * 0.9 ** (self.calls + self.seen.item())
+
+
+@pytest.mark.parametrize("where", ["attribute", "buffer", "buffer, put anew", "nowhere"])
+def test_a_recovery_is_not_called_exact_if_a_layer_remembers_what_no_snapshot_keeps(
+    where: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    named = {"attribute": "layer 1: calls of 0 (Counting)", "buffer": "layer 1: seen of 0 (Counting)"}.get(
+        where.partition(",")[0]
+    )
+    layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Counting(where)), block(), nn.Linear(DIM, WORDS)]
+    ranks = crew(layers, {"stages": 2}, keep_every=1)
+    ranks.train(5)
+    assert [record.message.partition(": changed by forward")[0] for record in caplog.records] == [named] * bool(named)
+    ranks.train(9, ["rank=0,step=7,at=backward"])
+    ranks.recover()
+    assert [engine.lossy.since for engine in ranks.engines] == ([7, 7] if named else [0, 0])
+    assert ranks.engines[0].outside.names == ([named] if named else [])
+
+
+def test_sparse_gradients_are_refused_in_one_line() -> None:
+    with pytest.raises(ConfigError, match=r"layer 0 \(Embedding\) has an embedding with sparse=True"):
+        crew([nn.Embedding(WORDS, DIM, sparse=True), nn.Linear(DIM, WORDS)], LAYOUTS[0])
+
+
+def test_looking_for_everything_of_a_kind_disturbs_no_other_thread() -> None:
+    failed, stop = [], threading.Event()
+
+    def build() -> None:
+        try:
+            while not stop.is_set():
+                tuple(str(number) for number in range(300))
+        except SystemError as error:
+            failed.append(error)
+
+    thread = threading.Thread(target=build)
+    thread.start()
+    module = nn.Sequential(nn.Linear(2, 2), Head(nn.Embedding(WORDS, DIM)))
+    for _ in range(10):
+        assert {id(part) for part in module.modules()} <= {id(part) for part in living(nn.Module)}
+        assert {id(part) for part in module.parameters()} <= {id(part) for part in living(nn.Parameter)}
+    stop.set()
+    thread.join()
+    assert failed == []
