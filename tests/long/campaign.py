@@ -24,7 +24,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).resolve().parent.parent / "examples" / "pretrain.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
 ZERO1 = "DP=2xPP=2 ZeRO-1"
 LAYOUTS = {"PP=4": ["--stages", "4"], "DP=2xPP=2": ["--stages", "2"], ZERO1: ["--stages", "2"]}
 OPTIONS = {ZERO1: ["--zero", "1"]}  # of `holdfast run`; those above are the script's

@@ -23,7 +23,7 @@ from typing import Any
 
 import psutil
 
-HERE = Path(__file__).resolve().parent
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
 RANKS = 4
 DEADLINE_S = 60.0
 
@@ -68,10 +68,9 @@ def main() -> int:
     chance = random.Random(arguments.seed)
     with tempfile.TemporaryDirectory(prefix="holdfast-cycles-") as name:
         events = Path(name, "events.jsonl")
-        script = str(HERE.parent / "examples" / "pretrain.py")
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(RANKS), "--standbys", "1",
-            "--max-restarts", str(arguments.cycles + 10), "--events", str(events), script, "--preset", "tiny",
+            "--max-restarts", str(arguments.cycles + 10), "--events", str(events), str(SCRIPT), "--preset", "tiny",
             "--steps", "1000000", "--microbatches", "4", "--microbatch-size", "1", "--context", "32",
         ]  # fmt: skip
         job = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -37,10 +37,7 @@ from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spre
 from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
 from support.jobs import Ended, reference
 
-ROOT = Path(__file__).resolve().parent.parent
-
-
-SCRIPT = ROOT / "tests" / "support" / "scripts" / "hostjob.py"
+SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "hostjob.py"
 SECRET = "host-losses"
 START_S, RECOVER_S, END_S = 240.0, 180.0, 240.0
 STEPS_PER_LOSS, STEPS_MORE = 24, 16

@@ -22,10 +22,7 @@ from typing import Any
 
 from support.jobs import Ended, job, reference
 
-ROOT = Path(__file__).resolve().parent.parent
-
-
-SCRIPT = ROOT / "tests" / "support" / "scripts" / "savejob.py"
+SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "savejob.py"
 STEP, STEPS = 10, 30
 ALONE = ("--standbys", "0")  # nobody dies here
 LAYOUTS: dict[str, tuple[int, tuple[str, ...]]] = {

@@ -23,9 +23,6 @@ from holdfast.benchmarks.harness.report import Report, add_markdown
 from long.host_losses import SCRIPT, compare
 from support import jobs
 
-HERE = Path(__file__).resolve().parent
-
-
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 STEP_S = 0.5
 
