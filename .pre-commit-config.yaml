@@ -1,5 +1,5 @@
-# Seconds before a commit; .ci/run is what decides. Ours run through make, so that the versions stand in one place
-# (pyproject.toml). Set up once: pip install pre-commit && pre-commit install
+# Quick checks before each commit; .ci/run is the complete check. Local hooks run through make, so that tool versions
+# are pinned only in pyproject.toml. Set up once: pip install pre-commit && pre-commit install
 fail_fast: true
 exclude: ^proto/gen/
 repos:

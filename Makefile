@@ -1,15 +1,15 @@
-# One word a task; `make help` lists them. Everything goes into $(VENV), nothing into the system.
+# `make help` lists the targets. Everything is installed into $(VENV), never into the system.
 #
-#   make demo                      from a fresh clone to a run that survives a kill
-#   make test ARGS='-k planner'    ARGS goes to the tool behind the word
+#   make demo                      install Holdfast and run a job that survives failures
+#   make test ARGS='-k planner'    ARGS is passed to the target's command
 #
-# Our package is installed as a wheel built from a clean copy of the source: a build/lib left from an older build
-# would ship modules that are gone, and an editable install would hide a file that the wheel forgot.
+# Holdfast is installed as a wheel built from a clean copy of the source. A stale build/lib would ship deleted modules,
+# and an editable install would hide files that are missing from the wheel.
 
 VENV ?= .venv
 PYTHON ?= $(shell for p in python3.11 python3; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
-# Without a GPU a smaller build will do:
+# Without a GPU, the smaller CPU build is enough:
 #   make venv TORCH='torch==2.13.0 --index-url URL-OF-PYTORCH-CPU-WHEELS'
 TORCH ?= torch==2.13.0
 ARGS ?=
@@ -18,13 +18,13 @@ BIN := $(VENV)/bin
 SOURCE := proto ckpt runtime launcher examples
 PACKAGES := $(SOURCE) benchmarks
 METADATA := setup.py pyproject.toml README.md LICENSE
-# Folders are prerequisites too, so that a deleted module leads to a new wheel; `proto/.`, because `proto` is a word.
+# Folders are prerequisites too, so that deleting a module rebuilds the wheel. `proto/.` avoids the target `proto`.
 SOURCES = $(shell find $(addsuffix /.,$(PACKAGES)) -name __pycache__ -prune -o -print) $(METADATA)
-# -I maps our folder to the path that generated code imports itself by: no sed, no sys.path.
+# -I maps proto/ to the import path that the generated code must use.
 PROTOC = $(BIN)/python -m grpc_tools.protoc -Iholdfast/proto/gen=proto \
 	--python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$(patsubst proto/%,holdfast/proto/gen/%,$(wildcard proto/*.proto))
-# An environment that stands upon $(VENV).
+# Creates a virtual environment that also sees the packages of $(VENV).
 UPON = $(BIN)/python -m venv $(1) \
 	&& $(BIN)/python -c "import sys; print(*[p for p in sys.path if p.endswith('site-packages')], sep='\n')" \
 		> $$(echo $(1)/lib/python3*/site-packages)/base.pth
@@ -34,29 +34,37 @@ export PYTHONSAFEPATH := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: help venv demo demo-neighbours test try test-long interop test-interop interop-smoke check format types proto links chaos bench \
+.PHONY: help venv demo demo-neighbours test test-jobs try docs test-long interop test-interop interop-smoke check format types proto links chaos bench \
 	bench-checkpoints gpu clean cluster test-cluster
 .DEFAULT_GOAL := help
 
-help:  ## list these words
-	@grep -E '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/:.*## /\t/' | expand -t 10
+help:  ## list the targets
+	@grep -E '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/:.*## /\t/' | expand -t 19
 
-venv: $(VENV)/.installed  ## virtual environment with torch, our wheel and the tools (VENV=.venv)
+venv: $(VENV)/.installed  ## create the virtual environment with torch, Holdfast and the development tools
 
-demo: venv  ## train on four processes, kill some, compare with an undisturbed run
+demo: $(VENV)/.package  ## train on four ranks, inject failures, and compare with an uninterrupted run
 	$(BIN)/python examples/demo.py $(ARGS)
 
-demo-neighbours: venv  ## killed stages rebuilt from their neighbours, no snapshots; loss.svg shows both curves
+demo-neighbours: $(VENV)/.package  ## rebuild killed stages from their neighbours, and plot the loss in loss.svg
 	$(BIN)/python examples/demo_neighbours.py $(ARGS)
 
-# Files side by side, each in one process: jobs that wait for clocks leave the cores to what computes, and tests of one
-# file share their unbroken runs. The files with jobs first, so that none of them is left over for the end.
-test: venv  ## what a change can break, in minutes
-	$(BIN)/pytest -q -n 4 --dist loadfile --no-loadscope-reorder --durations 10 \
-		tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests $(ARGS)
+# Each file runs in one worker, so that its tests can share their uninterrupted reference runs. There are more workers
+# than cores because jobs spend much of their time waiting. The slow folders come first, so that all workers end together.
+PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder --durations 10
+TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests
 
-# The sources as they are come before what is installed: nothing is built after an edit.
-try: links  ## some tests in seconds, no install: make try ARGS='tests/unit/runtime/snapshot/test_double_buffer.py -k half'
+test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
+	$(PYTEST) -n 3 -m 'smoke or not job' $(TESTS) $(ARGS)
+
+test-jobs: venv  ## run the remaining multi-process tests
+	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
+
+docs: venv links  ## build the manual into build/site; a broken link is an error
+	PYTHONPATH=$(CURDIR)/build/links $(BIN)/mkdocs build --strict --quiet
+
+# Imports the working tree instead of the installed wheel, so nothing is rebuilt after an edit.
+try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit/proto
 	@test -e $(VENV)/.installed || $(MAKE) venv
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/pytest -q $(ARGS)
 
@@ -70,9 +78,10 @@ SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(er
 # $(call WITHIN,minutes of the sample,minutes at full size). SIGINT lets the part end its jobs and remove its namespaces.
 WITHIN = timeout --verbose --foreground --signal INT --kill-after 2m $(call SIZED,$(1),$(2))m
 PYTEST_LONG = -m pytest -q --durations 10 -o faulthandler_timeout=3600
+CAMPAIGN = env PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m long.
 CHAOS_TESTS = $(wildcard tests/multiprocess/test_*chaos.py)
 # The files of a folder that have more to run with HOLDFAST_LONG.
-GROWING = $(filter-out $(CHAOS_TESTS),$(shell grep -lE '\b(HOLDFAST_)?LONG\b' $(1)/test_*.py))
+GROWING = $(filter-out $(CHAOS_TESTS),$(sort $(shell grep -rlE --include='test_*.py' '\b(HOLDFAST_)?LONG\b' $(1))))
 
 LONG_planted = $(call WITHIN,15,60) $(BIN)/python tests/planted.py $(call SIZED,--sample 4)
 LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/python $(PYTEST_LONG) -n 2 \
@@ -80,16 +89,16 @@ LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/pytho
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
-LONG_kills = $(call WITHIN,5,30) $(BIN)/python tests/long/campaign.py $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
-LONG_checkpoints = $(call WITHIN,4,40) $(BIN)/python tests/long/checkpoint_faults.py \
+LONG_kills = $(call WITHIN,5,30) $(CAMPAIGN)campaign $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
+LONG_checkpoints = $(call WITHIN,4,40) $(CAMPAIGN)checkpoint_faults \
 	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
-LONG_resumes = $(call WITHIN,4,20) $(BIN)/python tests/long/resume_matrix.py \
+LONG_resumes = $(call WITHIN,4,20) $(CAMPAIGN)resume_matrix \
 	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
-LONG_hosts = $(call WITHIN,6,120) $(BIN)/python tests/long/host_losses.py $(call SIZED,--codes 2+2 --sample 4)
+LONG_hosts = $(call WITHIN,6,120) $(CAMPAIGN)host_losses $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
-LONG_soak = $(call WITHIN,8,60) $(BIN)/python tests/long/soak.py $(call SIZED,--minutes 1 --layouts 2x2)
+LONG_soak = $(call WITHIN,8,60) $(CAMPAIGN)soak $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/recovery/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
-LONG_patience = $(call WITHIN,6,40) $(BIN)/python tests/long/patience.py --minutes $(call SIZED,0.5,20)
+LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
 	-k 'not (test_smoke or other_world or other_ranks or master_copy or tied_models or its_universal or holds_deepspeeds)'
 LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
@@ -98,7 +107,7 @@ CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_j
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 
-test-long:  ## a sample of every long campaign, in about 45 minutes; SIZE=full takes hours (LONG='seeds soak')
+test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
 	@failed=; summary=; begun=$$(date +%s); \
 	for part in $(LONG); do \
 		start=$$(date +%s); result=passed; \
@@ -112,19 +121,19 @@ test-long:  ## a sample of every long campaign, in about 45 minutes; SIZE=full t
 long-interop: interop
 long-cluster: cluster
 long-%: venv
-	$(or $(LONG_$*),$(error $* is no part of test-long; there are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
+	$(or $(LONG_$*),$(error $* is not a part of test-long; the parts are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
 
-# An environment of its own: DeepSpeed has no place among what our users install. It builds nothing but itself here.
+# A separate environment, because DeepSpeed is not a dependency. DS_BUILD_OPS=0 skips its C++ extensions.
 interop:
 	$(MAKE) venv VENV=$(VENV)/interop
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6'
 
-test-interop: interop  ## tests against the real DeepSpeed, FSDP2 and Trainers, for some minutes (ARGS goes to pytest)
+test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)
 
-# The short half, in an environment that stands upon $(VENV): what is there already is not installed again.
-interop-smoke: venv  ## each framework's own checkpoint through our format and back, two minutes (ARGS goes to pytest)
+# The quick subset of test-interop. Its environment reuses the packages of $(VENV).
+interop-smoke: venv  ## convert each framework's own checkpoint to the universal format and back
 	$(call UPON,$(VENV)/smoke)
 	$(VENV)/smoke/bin/pip install -q 'setuptools>=77'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
@@ -137,30 +146,30 @@ cluster: venv
 	$(if $(CLUSTER_PIP),$(VENV)/cluster/bin/pip install -q $(CLUSTER_PIP))
 	tests/cluster/unpack_slurm.sh $(VENV)/cluster/slurm
 
-test-cluster: cluster  ## the recipes of docs/guides/clusters.md on a real Slurm, a real Ray and as pods; as root, on Debian
+test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs root on Debian
 	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
-check: venv  ## lint, formatting, and whether generated code is current
+check: venv  ## check lint, formatting and generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	rm -rf build/generated && mkdir -p build/generated
 	$(call PROTOC,build/generated)
 	@diff -r -x __init__.py -x __pycache__ build/generated/holdfast/proto/gen proto/gen \
-		|| { echo "proto/gen is not what proto/*.proto says: make proto" >&2; exit 1; }
+		|| { echo "proto/gen is out of date: run make proto" >&2; exit 1; }
 
-format: venv  ## lint fixes and formatting, in place
+format: venv  ## apply lint fixes and formatting
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-# By path: asked for by name, mypy would take our wheel in $(VENV) and name its files in errors.
-types: venv links  ## mypy, strict: packages and examples
+# Packages are given by path. Given by name, mypy would check the installed wheel instead.
+types: venv links  ## type-check the packages and examples with mypy
 	$(BIN)/mypy $(addprefix build/links/holdfast/,$(SOURCE))
 
 proto: venv links  ## generate proto/gen from proto/*.proto
 	$(call PROTOC,build/links)
 
-# build/links/holdfast/runtime -> ../../../runtime: the import package as type checkers and protoc want to see it.
-links:  ## build/links: the four folders under their import name
+# build/links/holdfast/runtime -> ../../../runtime: the working tree under its import name, for mypy and protoc.
+links:  ## link the source folders into build/links under their import names
 	@mkdir -p build/links/holdfast
 	@for package in $(PACKAGES); do \
 		test -L build/links/holdfast/$$package || ln -s ../../../$$package build/links/holdfast/$$package; done
@@ -169,17 +178,17 @@ links:  ## build/links: the four folders under their import name
 chaos: venv  ## train while processes are killed, stopped and hung at random (ARGS: options of holdfast chaos)
 	$(BIN)/holdfast chaos $(ARGS) -- $(BIN)/holdfast run --nproc-per-node 4 examples/pretrain.py --steps 300
 
-bench: venv  ## measure (ARGS: options of holdfast bench)
+bench: venv  ## run a benchmark (ARGS: options of holdfast bench)
 	$(BIN)/holdfast bench $(ARGS)
 
-bench-checkpoints: interop  ## measure checkpoints against DeepSpeed's tools and others (ARGS goes to the script)
+bench-checkpoints: interop  ## benchmark checkpoint operations against DeepSpeed's tools and others
 	$(VENV)/interop/bin/pip install -q huggingface_hub
 	$(VENV)/interop/bin/holdfast bench checkpoints $(ARGS)
 
-gpu: venv  ## all that needs a GPU, in under ten minutes; results in benchmarks/results
+gpu: venv  ## run the tests and measurements that need a GPU
 	$(BIN)/python benchmarks/gpu.py
 
-clean:  ## remove what these words made, but for the virtual environment and your runs
+clean:  ## remove build outputs; keeps the virtual environment and run folders
 	rm -rf build dist demo-out loss.svg .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find $(PACKAGES) tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
@@ -190,11 +199,16 @@ $(VENV)/.torch:
 	$(BIN)/pip install -q 'setuptools>=77'
 	@touch $@
 
-# One stamp for the wheel, its dependencies and the tools: the second call costs a stat of each source file. It is
-# of the time of the copy: what is edited while pip works is newer, and not yet installed.
+# $(call INSTALL,extras). The stamp carries the time of the copy, so a file edited while pip runs is installed next time.
+INSTALL = touch $@.begun && copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT \
+	&& cp -R $(PACKAGES) $(METADATA) "$$copy" && find "$$copy" -name __pycache__ -prune -exec rm -rf {} + \
+	&& echo "$(BIN)/pip install holdfast$(1)" \
+	&& $(BIN)/pip install -q --no-build-isolation "holdfast$(1) @ file://$$copy" && mv $@.begun $@
+
+# The demos need only Holdfast and its dependencies.
+$(VENV)/.package: $(VENV)/.torch $(SOURCES)
+	@$(call INSTALL)
+
 $(VENV)/.installed: $(VENV)/.torch $(SOURCES)
-	@touch $@.begun && copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT \
-		&& cp -R $(PACKAGES) $(METADATA) "$$copy" && find "$$copy" -name __pycache__ -prune -exec rm -rf {} + \
-		&& echo "$(BIN)/pip install holdfast[dev]" \
-		&& $(BIN)/pip install -q --no-build-isolation "holdfast[dev] @ file://$$copy"
-	@mv $@.begun $@
+	@$(call INSTALL,[dev])
+	@touch -r $@ $(VENV)/.package

@@ -1,9 +1,9 @@
-"""Maps the top-level folders onto one import package; every other fact is in pyproject.toml."""
+"""Maps the top-level folders onto one import package; all other metadata is in pyproject.toml."""
 
 from setuptools import find_packages, setup
 
 ROOTS = ("proto", "ckpt", "runtime", "launcher", "examples", "benchmarks")
-PUBLIC = "runtime/public"  # what `import holdfast` gives
+PUBLIC = "runtime/public"  # installed as the top-level package
 FOLDERS = [*ROOTS, *(f"{root}.{sub}" for root in ROOTS for sub in find_packages(root, exclude=["public"]))]
 
 setup(

@@ -1,10 +1,11 @@
-"""Train a 4-stage decoder while its ranks are killed, train it again undisturbed, and compare every bit.
+"""Train a 4-stage decoder while its ranks fail, train it again without failures, and compare the results bit by bit.
 
-    python examples/demo.py [--steps 120] [--out demo-out]
+    python examples/demo.py [--steps 100] [--out demo-out]
 
-Ranks are killed, crash and hang, and each is replaced. One loses its device: the other three share its layers until it
-is given back. A terminal shows the picture of `holdfast top`; a pipe gets a line for each recovery. Exit code 0 only if
-every fault fired and was survived, the rank came back, and all parameters and optimizer state are bit-identical.
+One rank is killed, one crashes and one hangs; each is replaced. Another loses its device, and the other three share its
+layers until it returns. A terminal shows the dashboard of `holdfast top`, and a pipe gets a line for each recovery. The
+exit code is 0 only if the job survived every fault, the rank returned, and all parameters and optimizer state are
+bit-identical.
 """
 
 from __future__ import annotations
@@ -35,24 +36,25 @@ from holdfast.launcher.observe.summary import duration, number, summarize
 HERE = Path(__file__).resolve().parent
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 GONE = 3
-"""The rank that nobody replaces."""
-FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.55, 0, "kill"), (0.70, 1, "segv"), (0.85, 2, "hang"))
-"""(part of the run, rank, kind): by step, so that all fire on a machine of any speed."""
+"""The rank that loses its device and is not replaced."""
+FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.65, 0, "segv"), (0.85, 1, "hang"))
+"""(fraction of the run, rank, kind). Faults are tied to steps, so that all of them fire on a machine of any speed."""
 SHOWN_AS = {"kill": "killed", "segv": "crashed", "hang": "hung", "gone": "device gone"}
 BACK = 0.34
-"""Early, so that the rank is back before a fast machine has finished."""
+"""The fraction of the run at which that rank returns. It is early, so that a fast machine has not finished by then."""
 REFRESH_S = 0.25
 
 
 def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[RunModel]:
-    """Run the job in `out`; gives its model a few times a second, last when it has ended. Exits if the job fails."""
+    """Run the job in `out`, and yield its records a few times a second and once it has ended. Exits if the job
+    fails."""
     job = f"{out.name}-{os.getpid()}"
     command = [
         *HOLDFAST, "run", "--nproc-per-node", "4", "--job-id", job, "--log-dir", str(out), *options,
         str(HERE / "pretrain.py"), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
-    for path in out.glob("state/rank-*.safetensors"):  # nothing of an earlier demo may be shown, or compared
+    for path in out.glob("state/rank-*.safetensors"):  # do not show or compare the results of an earlier demo
         path.unlink()
     claim(out / "events.jsonl", job, anew=True)
     records, output = RunRecords([out / "events.jsonl"]), out / "output.log"
@@ -76,20 +78,21 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
 def with_faults(arguments: argparse.Namespace, out: Path, console: Console) -> RunModel:
     """The first run, shown live."""
     faults = ";".join(f"rank={r},step={int(at * arguments.steps)},at=backward:1,kind={kind}" for at, r, kind in FAULTS)
-    given, told = False, 0
+    given, printed = False, 0
     with Live(console=console, auto_refresh=False) as live:
         for model in train(arguments, out, "--min-ranks", "3", "--lease-min", "1", "--faults", faults):
             away = GONE in model.ranks and model.ranks[GONE].state == "retired"
             if away and not given and (model.steps.recent["step"] >= BACK * arguments.steps).any():
                 back = [*HOLDFAST, "drain", str(GONE), "--undo", "--job", model.job]
-                subprocess.run(back, check=False, stdout=subprocess.DEVNULL)  # the verdict tells whether it came
+                # the verdict checks that the rank returned
+                subprocess.run(back, check=False, stdout=subprocess.DEVNULL)
                 given = True
             live.update(dashboard(model, time.time(), console.width, console.height - 1), refresh=True)
-            for outage in model.outages[told:] if not console.is_interactive else ():
+            for outage in model.outages[printed:] if not console.is_interactive else ():
                 print(
                     f"  step {outage.resume_step}: {outage.cause}; next step in {duration(outage.seconds)}", flush=True
                 )
-            told = len(model.outages)
+            printed = len(model.outages)
     return model
 
 
@@ -102,7 +105,7 @@ def undisturbed(arguments: argparse.Namespace, out: Path, console: Console) -> R
 
 
 def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
-    """Whether the final states are equal in every type, shape and byte; and that in words."""
+    """Whether the final states are equal in every dtype, shape and byte, and a line that says so."""
     left, right = (
         {name: tensor for path in out.glob("state/*.safetensors") for name, tensor in deserialize(path.read_bytes())}  # type: ignore[no-untyped-call]
         for out in (broken, unbroken)
@@ -114,19 +117,19 @@ def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
 
 
 def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> dict[str, tuple[bool, str]]:
-    """Five lines by their heading, each with whether it is as it should be."""
-    hurt, calm = (summarize(model, time.time()) for model in (broken, unbroken))
+    """The lines of the verdict by heading, each with whether its check passed."""
+    faulty, clean = (summarize(model, time.time()) for model in (broken, unbroken))
     kinds = ", ".join(dict.fromkeys(one.kind for one in broken.incidents))
     planned = Counter((rank, SHOWN_AS[kind]) for _, rank, kind in FAULTS)
     fired = (planned & Counter((rank, one.kind) for one in broken.incidents for rank in one.ranks)).total()
-    total, back = hurt.spans_s.get("total", {}), broken.ranks[GONE].state == "finished"
+    total, back = faulty.spans_s.get("total", {}), broken.ranks[GONE].state == "finished"
     times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))}"
-    losses = f"{number(hurt.loss, '.8f')} with faults, {number(calm.loss, '.8f')} without"
+    losses = f"{number(faulty.loss, '.8f')} with faults, {number(clean.loss, '.8f')} without"
     return {
         "faults": (fired == len(FAULTS), f"{fired} of {len(FAULTS)} survived: {kinds}"),
-        "recovery": (bool(hurt.exact), f"{times} to the next step; a step takes {duration(calm.step_s)}"),
-        "elastic": (back, f"went on with 3 ranks; rank {GONE} {'came' if back else 'DID NOT come'} back"),
-        "loss": (hurt.loss == calm.loss, losses),
+        "recovery": (bool(faulty.exact), f"{times} to the next step; a step takes {duration(clean.step_s)}"),
+        "elastic": (back, f"continued on 3 ranks; rank {GONE} {'came' if back else 'DID NOT come'} back"),
+        "loss": (faulty.loss == clean.loss, losses),
         "state": state,
     }
 
@@ -134,7 +137,7 @@ def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> di
 def main() -> int:
     """Both runs, the verdict and the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=120, help="optimizer steps of each run (120)")
+    parser.add_argument("--steps", type=int, default=100, help="optimizer steps of each run (100)")
     parser.add_argument("--preset", default="demo", help="size of the model (demo)")
     parser.add_argument("--out", type=Path, default=Path("demo-out"), help="for both runs and the report (demo-out)")
     arguments = parser.parse_args()

@@ -48,8 +48,12 @@ def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
     items[:] = [item for item in items if item in chosen]
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply --sample, and multiply the examples of property tests."""
+    """Mark the multi-process tests, apply --sample, and multiply the examples of property tests."""
+    for item in items:
+        if item.path.parent.name == "multiprocess":
+            item.add_marker("job")
     _sample(config, items)
     factor = int(os.environ.get("HOLDFAST_LONG", "1"))
     for item in items if factor > 1 else []:

@@ -16,23 +16,19 @@ import argparse
 import os
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NamedTuple, NoReturn
-
-os.environ.setdefault("OMP_NUM_THREADS", "1")  # as in conftest.py
-
-import pytest
-import torch  # noqa: F401 - once, not in each fork
+from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher")
+PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples")
 
 # What is broken; the file, and the tests that should find it; what is there once, and what it becomes.
-# "blind": chosen by somebody who had not seen the tests. Those find holes; the others keep them closed.
+# A language model chose all of these bugs. It chose those marked "blind" without having seen the tests.
 BUGS: Final = """
 detection: who waits for a slow peer is taken for hung
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/ranks/test_failure_detector.py
@@ -271,34 +267,20 @@ def planted(clean: Path, folder: Path, bug: Bug) -> Path:
 
 
 def first_failure(sources: Path, tests: Iterable[str]) -> str:
-    """The first of these tests that fails on these sources; empty if all pass. Runs them in a fork."""
-    report = sources / "report"
-    child = os.fork()
-    if not child:
-        _test(sources, [f"tests/{name}" for name in tests], report)
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    told = report.read_text(encoding="utf-8")
-    failed = re.search(r"^(?:FAILED|ERROR) tests/(.+?)(?: - .*)?$", told, re.MULTILINE)
-    if code != (1 if failed else 0):
-        sys.exit(f"these tests cannot be run: {' '.join(tests)}\n{told}")
+    """The first of these tests that fails on these sources, or an empty string if all pass."""
+    paths = [f"tests/{name}" for name in tests]
+    # PYTHONPATH takes precedence over the installed package, also in the processes that the tests start.
+    environment = {
+        "PYTHONPATH": str(sources),
+        "PYTHONSAFEPATH": "1",
+        "HYPOTHESIS_STORAGE_DIRECTORY": f"{sources}/found",
+    }
+    command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-p", "no:cacheprovider", *paths]
+    ended = subprocess.run(command, cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, check=False)
+    failed = re.search(r"^(?:FAILED|ERROR) tests/(.+?)(?: - .*)?$", ended.stdout, re.MULTILINE)
+    if ended.returncode != (1 if failed else 0):
+        sys.exit(f"cannot run {' '.join(paths)}:\n{ended.stdout}{ended.stderr}")
     return failed[1] if failed else ""
-
-
-def _test(sources: Path, tests: list[str], report: Path) -> NoReturn:
-    code = 3
-    try:
-        with report.open("w") as file:
-            os.dup2(file.fileno(), 1)
-            os.dup2(file.fileno(), 2)
-        os.chdir(ROOT)
-        # Before what is installed, here and in processes that tests start.
-        sys.path.insert(0, str(sources))
-        os.environ |= {"PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
-        os.environ["HYPOTHESIS_STORAGE_DIRECTORY"] = str(sources / "found")
-        code = pytest.main(["-xq", "--tb=no", "-p", "no:cacheprovider", *tests])
-        sys.stdout.flush()
-    finally:
-        os._exit(code)
 
 
 def main() -> int:

@@ -100,6 +100,7 @@ def test_training_leaves_whole_checkpoints_and_says_so(saved: Saved) -> None:
     assert set(manifest["steps"].values()) == {10}
 
 
+@pytest.mark.smoke
 def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sharded: Saved) -> None:
     """What is equal is checked by the fixture; this, that something was sharded and that ranks were replaced."""
     run = sharded.unbroken
@@ -148,6 +149,7 @@ def test_a_checkpoint_of_a_sharded_optimizer_goes_on_in_another_layout_without(
     assert_same(run, saved.unbroken, since=10)
 
 
+@pytest.mark.smoke
 def test_a_run_that_was_resumed_survives_failures_and_goes_on_saving(saved: Saved, tmp_path: Path) -> None:
     """The first death comes when there may be no snapshot yet: the state is then in the checkpoint alone."""
     faults = ["rank=1,step=11,at=forward:0,kind=kill", "rank=1,step=17,at=applied,kind=kill"]

@@ -58,6 +58,7 @@ def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_la
     assert [event["rank"] for event in run.events if event["event"] == "rank_lost"] == [lost, 1], run.err
 
 
+@pytest.mark.smoke
 def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> None:
     """Its checkpoints go on, too; and it hands on what its loop has set for the step that is redone."""
     alone = jobs.reference(tmp_path / "alone", ELASTIC, "--by-hand")

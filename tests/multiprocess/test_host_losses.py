@@ -55,6 +55,7 @@ def lose(job: HostJob, *indices: int) -> None:
         job.hosts[index].kill()
 
 
+@pytest.mark.smoke
 def test_a_lost_host_is_made_up_for_by_parity_and_its_rank_goes_on_elsewhere(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     lose(job, 1)

@@ -149,6 +149,7 @@ def job(tmp_path: Path) -> Iterator[Job]:
         job.proc.wait(10.0)
 
 
+@pytest.mark.smoke
 def test_a_plain_torchrun_script_finds_torchruns_environment(job: Job) -> None:
     assert job.run("--nproc-per-node", "2", PLAIN, "one", "--two") == 0, job.err
     ranks = [json.loads(line) for line in job.out.splitlines()]

@@ -17,8 +17,8 @@ import pytest
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
 from holdfast.launcher.chaos.schedule import KINDS
 
-from multiprocess.test_protect import SCRIPTS, different, left_in
 from support import jobs
+from support.protect_jobs import SCRIPTS, different, left_in
 
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 HOSTS = 3

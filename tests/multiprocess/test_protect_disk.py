@@ -13,8 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from multiprocess.test_protect import DEADLINE_S, SCRIPTS, Ended, different, run, unbroken  # noqa: F401
 from support import jobs, warm
+from support.protect_jobs import DEADLINE_S, SCRIPTS, Ended, different, run
 
 TIMES = int(os.environ.get("HOLDFAST_LONG", "1"))
 RANKS = 3
@@ -81,7 +81,9 @@ def test_a_step_that_the_loop_of_one_rank_went_on_from_is_kept_if_the_others_soo
     assert (job.code, job.saved()) == (75, [10]), job.output
 
 
-def test_a_job_that_was_stopped_goes_on_as_if_it_had_not_been(unbroken: Ended, tmp_path: Path) -> None:  # noqa: F811
+def test_a_job_that_was_stopped_goes_on_as_if_it_had_not_been(tmp_path: Path) -> None:
+    (tmp_path / "unbroken").mkdir()
+    unbroken = run(tmp_path / "unbroken")
     job = Stopped(tmp_path, until="20")
     assert job.saved() >= [max(job.committed())], "what any loop saw committed is there"
     resumed = run(tmp_path, "--checkpoint-dir", str(job.checkpoints), "--resume", "latest")

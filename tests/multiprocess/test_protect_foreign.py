@@ -18,9 +18,9 @@ import psutil
 import pytest
 import torch
 
-from multiprocess.test_protect import LONG, SCRIPTS, different, seeded
 from support import jobs, warm
 from support.hosts import wait_for
+from support.protect_jobs import LONG, SCRIPTS, different, seeded
 
 STEPS, RANKS, DEADLINE_S = 66, 2, 300.0
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS)]

@@ -13,8 +13,8 @@ from holdfast.launcher.observe.records import open_run
 ROOT = Path(__file__).resolve().parents[2]
 
 from long.host_losses import count, is_protected, options_of  # noqa: E402
-from multiprocess.test_protect import SCRIPTS, STEPS, Ended, different, left_in, run  # noqa: E402
 from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.protect_jobs import SCRIPTS, STEPS, Ended, different, left_in, run  # noqa: E402
 
 RANKS, DEADLINE_S = 3, 240.0
 

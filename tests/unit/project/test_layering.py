@@ -17,6 +17,7 @@ a module that breaks it, so that a rule which finds nothing any more is itself f
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -89,6 +90,12 @@ PURE: Final = (
     "holdfast.launcher.coordinator.trainer_sequence",
 )
 SERVE_ANY_OWNER: Final = ("snapshot.writer", "rank.session", "recovery.memory", "recovery.disk", "recovery.peer")
+
+RUNTIME_FOLDERS: Final = (
+    *("device", "state", "comm", "data", "rank", "parallel", "layers", "snapshot", "recovery", "trace"),
+    *("model", "pipeline", "trainer", "protect"),
+)
+"""A folder of the runtime imports only folders that come before it."""
 
 Names = list[tuple[str, ast.AST]]
 
@@ -212,6 +219,36 @@ def other_processes(module: Module) -> list[str]:
     own = folder(module.name)
     allowed = {"", own, *PROCESSES.get(own, ())} if module.root == "launcher" else {"", *PROCESSES}
     return [module.at(node, f"imports {name}") for name, node in imported(module) if folder(name) not in allowed]
+
+
+def later_folders(module: Module) -> list[str]:
+    """Imports of a runtime folder that comes later in RUNTIME_FOLDERS."""
+
+    def position(name: str) -> int:
+        folder = name.removeprefix(f"{RUNTIME}.").partition(".")[0]
+        return RUNTIME_FOLDERS.index(folder) if name.startswith(RUNTIME) and folder in RUNTIME_FOLDERS else -1
+
+    own = position(module.name)
+    return [module.at(node, f"imports {name}") for name, node in imported(module) if 0 <= own < position(name)]
+
+
+def path_edits(module: Module) -> list[str]:
+    """Additions to sys.path."""
+    calls = [node.func for node in nodes_of(module.tree) if isinstance(node, ast.Call)]
+    found = [node for node in calls if ast.unparse(node) in ("sys.path.insert", "sys.path.append", "sys.path.extend")]
+    stores = [node for node in nodes_of(module.tree) if isinstance(getattr(node, "ctx", None), ast.Store)]
+    found += [node for node in stores if isinstance(node, ast.expr) and re.match(r"sys\.path\b", ast.unparse(node))]
+    return [module.at(node, "edits sys.path") for node in found]
+
+
+def crossed_imports(module: Module) -> list[str]:
+    """Imports between tests and benchmarks, and imports of a test file."""
+    others = ("holdfast.benchmarks.",) if module.path.startswith("tests/") else ("support.", "long.", "tests.")
+    return [
+        module.at(node, f"imports {name}")
+        for name, node in imported(module)
+        if f"{name}.".startswith(others) or re.search(r"(^|\.)test_\w+(\.|$)", name)
+    ]
 
 
 def spelt_wrong(module: Module) -> list[str]:
@@ -399,6 +436,10 @@ def test_in_the_launcher_a_folder_is_a_process() -> None:
         (knows_accelerators, "torch.cuda.synchronize()"),
         (knows_accelerators, "torch.empty(3, pin_memory=True)"),
         (knows_accelerators, "tensor.to('cuda')"),
+        (path_edits, "sys.path.insert(0, folder)"),
+        (path_edits, "sys.path[:0] = [folder]"),
+        (crossed_imports, "from support import jobs"),
+        (crossed_imports, "from unit.launcher.test_job import Cluster"),
         (pickles, "import pickle"),
         (pickles, "from cloudpickle import dumps"),
     ],
@@ -487,10 +528,20 @@ def test_the_packages_keep(rule: Rule) -> None:
     _nothing([line for module in packages() for line in rule(module)])
 
 
-def test_tests_and_benchmarks_can_wait_for_any_descriptor() -> None:
-    folders = [ROOT / "tests", ROOT / "benchmarks"]
-    modules = [_read(path, path.stem) for folder in folders for path in sorted(folder.rglob("*.py"))]
-    _nothing([line for module in modules if "select" in module.text for line in selects(module)])
+def test_runtime_folders_import_only_earlier_folders() -> None:
+    assert later_folders(_broken("from ..trainer import engine", f"{RUNTIME}.snapshot.writer"))
+    _nothing([line for module in packages() for line in later_folders(module)])
+
+
+def test_only_the_code_that_starts_a_users_script_sets_sys_path() -> None:
+    modules = [module for module in packages() if module.root != "launcher"]
+    _nothing([line for module in modules if "sys.path" in module.text for line in path_edits(module)])
+
+
+@pytest.mark.parametrize(("rule", "hint"), [(selects, "select"), (path_edits, "sys.path"), (crossed_imports, "import")])
+def test_tests_benchmarks_and_examples_follow(rule: Rule, hint: str) -> None:
+    paths = [path for folder in ("tests", "benchmarks", "examples") for path in sorted((ROOT / folder).rglob("*.py"))]
+    _nothing([line for path in paths if hint in (module := _read(path, path.stem)).text for line in rule(module)])
 
 
 @pytest.mark.parametrize("rule", [undocumented, too_long], ids=lambda r: r.__name__)
