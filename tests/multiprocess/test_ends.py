@@ -125,8 +125,8 @@ def test_an_error_of_the_script_is_one_traceback_and_ends_the_job_when_it_comes_
 
 ORPHAN = """
 import sys
-from holdfast.runtime.member import AgentLink
-from holdfast.runtime.recovery.rejoin import identity_from_environment
+from holdfast.runtime.rank.client import AgentLink
+from holdfast.runtime.rank.session import identity_from_environment
 from holdfast.runtime.trainer import Trainer
 
 if sys.argv[1] == "mid":

@@ -221,7 +221,7 @@ def test_a_scripts_default_timeout_does_not_reach_our_sockets_also_not_by_a_fork
     script = """
         import os, socket, torch
         from support.network import Network
-        from holdfast.runtime.forked import part_from_children
+        from holdfast.runtime.rank.fork_hooks import part_from_children
         socket.setdefaulttimeout(5.0)
         part_from_children()
         network = Network(2)

@@ -18,7 +18,7 @@ CPU = torch.device("cpu")
 THREADS = """
 import gc, sys, threading, time
 import torch
-from holdfast.runtime import rng
+from holdfast.runtime.device import rng
 
 cpu = torch.device("cpu")
 sys.setswitchinterval(1e-6)

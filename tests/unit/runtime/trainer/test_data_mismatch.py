@@ -201,7 +201,7 @@ def test_a_digest_tells_values_types_shapes_and_places_apart() -> None:
 
 FORKS = """
 import os, socket, sys, time
-from holdfast.runtime.forked import part_from_children
+from holdfast.runtime.rank.fork_hooks import part_from_children
 own = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
 part_from_children()
 ours = socket.create_connection(("127.0.0.1", int(sys.argv[1])))

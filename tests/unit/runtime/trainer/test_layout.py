@@ -133,7 +133,7 @@ def test_finding_kinds_loads_nothing_that_training_would_not() -> None:
     script = """
 import sys, torch
 from torch import nn
-from holdfast.runtime.layout import kinds_of
+from holdfast.runtime.trainer.layout import kinds_of
 def layer():
     made = nn.Linear(3, 3)
     nn.init.normal_(made.weight)

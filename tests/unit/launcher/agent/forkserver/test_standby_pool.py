@@ -172,7 +172,7 @@ def test_a_zygote_of_another_environment_does_not_fit() -> None:
 
 SLOW_TO_END = """
 import os, socket, time
-from holdfast.launcher.agent import zygote
+from holdfast.launcher.agent.forkserver import server as zygote
 from holdfast.launcher.processes import become_subreaper
 
 become_subreaper()  # as the agent is
@@ -205,7 +205,7 @@ def test_a_standby_is_ready_only_when_the_agent_can_wait_for_it() -> None:
 
 WARM_UP = """
 import os, torch
-from holdfast.launcher.agent import zygote
+from holdfast.launcher.agent.forkserver import server as zygote
 before = torch.get_num_threads(), len(os.listdir("/proc/self/task"))
 zygote.warm_up()
 print(before == (torch.get_num_threads(), len(os.listdir("/proc/self/task"))))
@@ -233,7 +233,7 @@ MODULES = {
 }
 LEARN = """
 import json, os, sys
-from holdfast.launcher.agent import zygote
+from holdfast.launcher.agent.forkserver import server as zygote
 
 os.environ["SCRATCH"] = "/of/the/zygote"
 learnt = zygote.Imported(tuple(sys.argv[1].split(",")), {"CALM_MODE": "quiet"}, ("SCRATCH",))
@@ -273,7 +273,7 @@ def test_what_ranks_set_alike_is_set_for_standbys_too_and_what_differs_is_each_r
 
 
 WITHOUT_TORCH = """
-from holdfast.launcher.agent import zygote
+from holdfast.launcher.agent.forkserver import server as zygote
 
 zygote.preload = lambda modules: None
 zygote.main()
