@@ -112,6 +112,14 @@ class HostBook:
                 found[index] = "it ended its ranks itself"
         return found
 
+    def failed_names(self) -> list[str]:
+        """Names of the lost hosts, except those that left after a stop notice."""
+        return [host.name for host in self.all.values() if host.lost and host.notice != "released"]
+
+    def lost_founder(self) -> bool:
+        """Whether one of the hosts that the job started with is lost."""
+        return any(host.lost for host in self.all.values() if host.index < self.reserved)
+
     def may_return(self, now_ns: int) -> list[Host]:
         """Hosts that were given up for their silence alone, a short while ago: they may only be cut off."""
         known = {host.liveness_port for host in self.all.values() if host.proven or not host.lost}

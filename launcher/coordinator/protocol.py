@@ -213,7 +213,7 @@ class CoordinatorProtocol:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
             if self.job is not None:
-                self._tell(self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.together))
+                self._tell(self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.membership.together))
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
         return self._taken()
@@ -267,7 +267,6 @@ class CoordinatorProtocol:
             return  # we were in charge for a moment only
         if isinstance(caller, AgentCaller):
             ranks = [(started.rank, started.incarnation, started.pid) for started in caller.ranks]
-            job.together = job.together or caller.cluster.together
             job.recall(now_ns, caller.cluster)
             actions = job.on_agent_hello(now_ns, caller.told, ranks)
             index = caller.told.index
@@ -381,8 +380,8 @@ class CoordinatorProtocol:
                     if action.cluster.members:
                         self._inform()
                 case Record(event):
-                    several = self.job is not None and self.job.trainer > 1
-                    self._out.append(Record({"trainer": self.job.trainer, **event}) if self.job and several else action)
+                    trainer = self.job.membership.trainer if self.job is not None else 1
+                    self._out.append(Record({"trainer": trainer, **event}) if trainer > 1 else action)
                 case Probe():
                     self._out.append(action)
                 case StepDown(reason):
@@ -480,5 +479,5 @@ def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, forei
         case Leaving():
             return job.on_leaving(now_ns, host)
         case Learnt(term, number):
-            return job.on_agent_learnt(now_ns, host, term, number)
+            return job.on_agent_learnt(host, term, number)
     return []

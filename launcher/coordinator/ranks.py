@@ -1,4 +1,4 @@
-"""What the coordinator knows of one rank: its place in the job. Pure."""
+"""The coordinator's record of one rank. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.proto.ids import NO_STEP
 
 @dataclass(slots=True)
 class RankRecord:
-    """One rank's place. `incarnation` is the newest that an agent started."""
+    """A rank and the process that runs it. `incarnation` is the newest one that an agent has started."""
 
     incarnation: int = 0
     pid: int = 0
@@ -17,14 +17,15 @@ class RankRecord:
     alive: bool = False
     connected: bool = False
     finished: bool = False
-    ended: bool = False  # its process is gone, with exit code 0
-    trainer: int = 1  # number of the script's trainer that it is in, or has finished
+    ended: bool = False  # the process has exited with code 0
+    trainer: int = 1  # number of the script's trainer that the rank is in, or has finished
     step: int = NO_STEP
 
     def has_left(self, trainer: int) -> bool:
-        """Whether it passed the last barrier with that trainer."""
+        """Whether the rank has passed the final barrier of `trainer`."""
         return self.finished and self.trainer == trainer
 
-    def begin_anew(self) -> None:
-        """Another process has the place, and runs the script from the top."""
-        self.finished, self.ended, self.trainer = False, False, 1
+    def advance_to(self, incarnation: int) -> None:
+        """Switch to `incarnation` if it is newer. A new process runs the script from the top."""
+        if incarnation > self.incarnation:
+            self.incarnation, self.finished, self.ended, self.trainer = incarnation, False, False, 1

@@ -59,14 +59,16 @@ def redundancy_row(
     }
 
 
-def rank_rows(ranks: Mapping[int, RankRecord], joined: Collection[int]) -> list[dict[str, object]]:
+def rank_rows(
+    ranks: Mapping[int, RankRecord], joined: Collection[int], hosts: Mapping[int, Host]
+) -> list[dict[str, object]]:
     """One row for each rank; `joined`: those that wait for a generation."""
     return [
         {
             "rank": rank,
             "incarnation": record.incarnation,
             "pid": record.pid,
-            "host": record.host,
+            "host": hosts[record.host].name if record.host in hosts else "",
             "alive": record.alive,
             "connected": record.connected,
             "finished": record.finished,

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.rank_assignment import RankAssignment
 from holdfast.launcher.coordinator.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
@@ -162,8 +163,8 @@ def test_a_spare_takes_the_rank_of_a_lost_device_also_at_the_smallest_size() -> 
 
 def test_the_wait_for_a_host_begins_when_too_few_ranks_are_left() -> None:
     job = Job(3, min_ranks=2, wait_ns=10 * S)
-    job._gives_up(0, 2)
-    job._gives_up(100 * S, 1)
+    job.assignment.unassign(0, 2)
+    job.assignment.unassign(100 * S, 1)
     assert [bool(job.on_tick(at * S)) for at in (101, 111)] == [False, True]
 
 
@@ -261,8 +262,8 @@ def test_a_replica_that_is_replaced_after_the_last_step_needs_no_share_of_a_rank
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "layers that move count as live": (Partitioner, "_moving", lambda *_, **named: set()),
     "the next coordinator recalls nothing": (Job, "recall", lambda *_: None),
-    "a job shrinks below --min-ranks": (Job, "_may_go_on", lambda self, without: True),
-    "nobody makes way for rank 0": (Job, "_makes_way", lambda *_: None),
+    "a job shrinks below --min-ranks": (RankAssignment, "can_continue_without", lambda self, without: True),
+    "nobody makes way for rank 0": (RankAssignment, "_displaced_by_rank_0", lambda *_: None),
 }
 
 

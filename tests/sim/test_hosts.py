@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.agent.control.protocol import AgentProtocol
-from holdfast.launcher.coordinator import job as job_module
+from holdfast.launcher.coordinator import parity_placement
 from holdfast.launcher.coordinator import quorum as quorum_module
 from holdfast.launcher.coordinator.hosts import HostBook, has_quorum
 from holdfast.launcher.coordinator.quorum import JointQuorum, configurations
@@ -383,7 +383,7 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
     ),
     "who is silent counts as dead": (anything, who_leads(silence_is_death)),
     "whoever is there decides": (anything, who_leads(anybody)),
-    "shards of any step will do": (anything, [(job_module, "decodable", any_step_will_do)]),
+    "shards of any step will do": (anything, [(parity_placement, "decodable", any_step_will_do)]),
     "ranks act on what nobody has learnt": (
         apart,
         [(JointQuorum, "waits", lambda *_: False), (JointQuorum, "is_learnt", lambda *_: True)],

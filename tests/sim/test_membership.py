@@ -1,6 +1,6 @@
 """The coordinator's mind under simulated failures: virtual clock, delayed messages, deaths at any moment.
 
-Ranks, agents and snapshot managers are small models around the real Membership and the real resume
+Ranks, agents and snapshot managers are small models around the real Job and the real resume
 decision. A failing seed is replayed with:  pytest tests/sim -k seeds --sim-seed N   (or SIM_SEED=N)
 """
 
@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from holdfast.launcher.coordinator.membership import Membership, State
+from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.membership import State
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.proto.recovery.durability import newest_common
@@ -53,7 +54,7 @@ class World:
 
     def __post_init__(self) -> None:
         self.chance = random.Random(self.seed)
-        self.coordinator = Membership(self.size)
+        self.coordinator = Job(self.size)
         self.processes = {rank: Process(0) for rank in range(self.size)}
         self.halves: dict[int, list[int]] = {rank: [NO_STEP, NO_STEP] for rank in range(self.size)}
         self.arrived: dict[tuple[int, int], dict[int, list[int]]] = {}
@@ -107,7 +108,8 @@ class World:
             if process.alive:
                 self.tell(
                     self.coordinator.on_rank_hello(
-                        self.now_ns, Hello(rank, process.incarnation, 1, 0, self.coordinator.world_size, 0, NO_STEP)
+                        self.now_ns,
+                        Hello(rank, process.incarnation, 1, 0, self.coordinator.membership.world_size, 0, NO_STEP),
                     )
                 )
 
@@ -296,13 +298,13 @@ def test_the_simulation_notices_a_wrong_rule_for_the_half_to_overwrite(
 
 def test_a_connection_that_breaks_without_a_death_forms_the_same_members_again() -> None:
     world = simulate(1, kills=0)
-    membership = world.coordinator
-    membership.ranks[0].finished = False
-    before = membership.generation
-    assert membership.state is State.RUNNING
-    membership.on_suspect(5, 0, before, "connection broke")
-    assert membership.on_tick(6) == []
-    due = membership.next_tick_ns()
+    job = world.coordinator
+    job.ranks[0].finished = False
+    before = job.membership.generation
+    assert job.membership.state is State.RUNNING
+    job.on_suspect(5, 0, before, "connection broke")
+    assert job.on_tick(6) == []
+    due = job.next_tick_ns()
     assert due is not None
-    assert any(isinstance(action, Fence) for action in membership.on_tick(due))
-    assert membership.generation == before + 1
+    assert any(isinstance(action, Fence) for action in job.on_tick(due))
+    assert job.membership.generation == before + 1

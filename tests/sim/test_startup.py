@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
-from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.host_events import HostEvents
 
 from support.simhosts import world as world_module
 from support.simhosts.network import MS, S
@@ -80,7 +80,7 @@ def test_a_slow_start_without_a_fault_is_not_given_up() -> None:
 
 MUTANTS = {
     "agents wait without a deadline": (StartupDeadlines, "overdue", lambda *_, **__: ""),
-    "ranks that were never reported have no host": (Job, "_seat_founders", lambda *_: []),
+    "ranks that were never reported have no host": (HostEvents, "_assign_founders", lambda *_: []),
     "a restarted first coordinator always stands by": (world_module, "has_formed", lambda _: True),
 }
 

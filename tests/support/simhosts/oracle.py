@@ -145,7 +145,7 @@ class Oracle:
             there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease after that
             lost += not there or machine.agent is None or machine.agent.protocol.me.index != number
             silent += machine.agent is not None and not machine.agent.running  # nobody tells of its parity
-        placement = next((one for one in job._placements if one.number == kept.placement), None)
+        placement = next((one for one in job.parity.recent if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
         # A late snapshot, and the job's last, take the half that has no parity yet (durability.needed).
         late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)

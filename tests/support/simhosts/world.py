@@ -220,8 +220,13 @@ class World(Oracle):
     def tolerates(self) -> int:
         """Hosts that may be lost now, by what the job says it has protected and by those who really live."""
         leader = self.leader()
-        placement = leader.job._current if leader is not None and leader.job is not None else None
-        if leader is None or leader.job is None or placement is None or leader.job._protected[0] != placement.number:
+        placement = leader.job.parity.current if leader is not None and leader.job is not None else None
+        if (
+            leader is None
+            or leader.job is None
+            or placement is None
+            or leader.job.parity.protected[0] != placement.number
+        ):
             return 0
         living = {
             m.agent.protocol.me.index for m in self.machines if m.agent is not None and self.reach(m, leader.machine)

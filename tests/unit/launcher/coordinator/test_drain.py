@@ -39,7 +39,7 @@ def test_an_undo_leaves_other_drains_in_place(target: str, left: list[str]) -> N
 
 
 def test_the_next_coordinator_can_undo_it() -> None:
-    job = Job.from_cluster(4, state_told([drained("0", "1").job.tell()]), S, min_ranks=1)
+    job = Job.from_cluster(4, state_told([drained("0", "1").job.publisher.publish()]), S, min_ranks=1)
     job.on_agent_hello(S, host(0), [])
     assert job.on_drain(S, "0", undo=True)[2] == "host0 is used again"
     assert unused(job) == ["host1"]

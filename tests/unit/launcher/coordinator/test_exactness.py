@@ -10,7 +10,7 @@ from holdfast.launcher.cli.arguments import plan_recovering
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator.actions import Record
 from holdfast.launcher.coordinator.exactness import Exactness
-from holdfast.launcher.coordinator.membership import Membership
+from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.options import Recovering
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -80,10 +80,10 @@ def test_back_at_a_checkpoint_from_before_the_run_is_exact_again() -> None:
 
 
 def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> None:
-    membership = Membership(3)
+    job = Job(3)
     for rank in range(3):
-        membership.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
-        membership.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, membership.world_size, 0, -1))
+        job.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
+        job.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 0, -1))
 
     def join(generation: int, live: dict[int, int]) -> list[object]:
         actions: list[object] = []
@@ -91,33 +91,33 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
             join = Join(
                 rank, step, (rank,), {}, units={rank: "block"}, incarnation=int(step < 0), until=9, recovery="auto"
             )
-            actions += membership.on_join(3, rank, generation, join)
+            actions += job.on_join(3, rank, generation, join)
         return actions
 
     join(1, {0: 4, 1: 4, 2: 4})
-    membership.on_rank_exited(10, RankExited(1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4))
-    membership.on_rank_started(11, 1, 1, 201, 0, "standby")
-    membership.on_rank_hello(12, Hello(1, 1, 201, 0, membership.world_size, 0, -1))
+    job.on_rank_exited(10, RankExited(1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4))
+    job.on_rank_started(11, 1, 1, 201, 0, "standby")
+    job.on_rank_hello(12, Hello(1, 1, 201, 0, job.membership.world_size, 0, -1))
     actions = join(2, {0: 6, 1: -1, 2: 6})
     (form,) = [action for action in actions if isinstance(action, Form)]
     assert (form.resume_step, form.members[1].source) == (6, Source("neighbours"))
-    membership.on_restored(1, Restored(2, 6, (Fetched("neighbours", 8, 2),), "averaged", restored_ns=20))
-    done = membership.on_committed(0, 2, 7, 30, 1.0, True)
+    job.on_restored(1, Restored(2, 6, (Fetched("neighbours", 8, 2),), "averaged", restored_ns=20))
+    done = job.on_committed(0, 2, 7, 30, 1.0, True)
     (record,) = [action.event for action in done if isinstance(action, Record)]
     assert record["exact"] is False
     assert record["inexact"] == {"1": {"rung": "neighbours", "stage": 1, "how": "averaged"}}
     (line,) = [action.line for action in done if isinstance(action, Announce)]
     assert line.endswith("resumed from step 6, step 7 committed; NOT exact: stage 1 rebuilt from its neighbours")
-    shown = describe("j", "", membership.status())
+    shown = describe("j", "", job.status())
     assert "NOT exact since step 7 (1 such recoveries; last: stage 1 rebuilt from its neighbours)" in shown
     last: list[object] = []
     for rank in range(3):
         incarnation = int(rank == 1)
-        last += membership.on_rank_exited(
+        last += job.on_rank_exited(
             40, RankExited(rank, incarnation, "", detected_ns=1, last_progress_ns=1, finished=True)
         )
     lines = [action.line for action in last if isinstance(action, Announce)]
-    assert lines == [membership.exactness.last_line()], "once, and with the job's end"
+    assert lines == [job.recoveries.exactness.last_line()], "once, and with the job's end"
 
 
 def asked(**given: object) -> Recovering:

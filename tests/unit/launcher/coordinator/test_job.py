@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from holdfast.launcher.coordinator.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
-from holdfast.launcher.coordinator.job import PLACEMENTS_KEPT, REBUILDS_TRIED, Job, fitting
+from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.membership import State
+from holdfast.launcher.coordinator.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
 from holdfast.launcher.messages import SILENT_NS, ClusterState, Host, Topology
 from holdfast.proto.messages import (
     Adopt,
@@ -90,7 +91,7 @@ class Cluster:
     def rank_hello(self, rank: int, generation: int = 0) -> list[Action]:
         slot = self.job.ranks[rank]
         return self.job.on_rank_hello(
-            self.now_ns, Hello(rank, slot.incarnation, 1, slot.host, self.job.world_size, generation, 0)
+            self.now_ns, Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, generation, 0)
         )
 
     def start(self, rank: int) -> None:
@@ -101,7 +102,7 @@ class Cluster:
 
     def joined(self, rank: int, live: int) -> Join:
         slot = self.job.ranks[rank]
-        placements = self.job._placements
+        placements = self.job.parity.recent
         parity = tuple(
             HeldParity(placement.number, stripe, index, self.parity.get(slot.host, frozenset()))
             for placement in placements
@@ -124,14 +125,14 @@ class Cluster:
     def join(self, live: dict[int, int]) -> list[Action]:
         actions: list[Action] = []
         for rank, step in live.items():
-            actions += self.job.on_join(self.now_ns, rank, self.job.generation, self.joined(rank, step))
+            actions += self.job.on_join(self.now_ns, rank, self.job.membership.generation, self.joined(rank, step))
         return [*actions, *self.learn()]
 
     def learn(self, *but: int) -> list[Action]:
         """The agents that are connected get what they were told last, and say so."""
         actions: list[Action] = []
         for index in [i for i, known in self.job.book.all.items() if known.connected and i not in but]:
-            actions += self.job.on_agent_learnt(self.now_ns, index, self.job.term, self.job._number)
+            actions += self.job.on_agent_learnt(index, self.job.term, self.job.publisher.number)
         return actions
 
     def kill(self, index: int) -> list[Action]:
@@ -210,11 +211,11 @@ def test_ranks_that_wait_for_what_a_silent_host_holds_go_on_when_that_host_speak
 
 def test_a_coordinator_that_hears_too_few_steps_down_and_gives_nothing_away() -> None:
     cluster = Cluster()
-    before = cluster.job.generation
+    before = cluster.job.membership.generation
     actions = cluster.pass_time(7, 0)
     assert of(StepDown, actions)
     assert of(Adopt, actions) == of(Fence, actions) == []
-    assert cluster.job.generation == before
+    assert cluster.job.membership.generation == before
 
 
 def test_hosts_that_are_cut_off_together_are_not_given_up_one_after_the_other() -> None:
@@ -351,14 +352,14 @@ def test_what_processes_of_older_incarnations_say_changes_nothing() -> None:
     cluster.kill(2)
     cluster.start(2)
     job, now_ns = cluster.job, cluster.now_ns
-    before = (job.generation, job.state, dict(job.members))
+    before = (job.membership.generation, job.membership.state, dict(job.membership.members))
     stale = replace(cluster.joined(2, 5), incarnation=0)
-    assert job.on_join(now_ns, 2, job.generation, stale) == []
+    assert job.on_join(now_ns, 2, job.membership.generation, stale) == []
     assert job.on_rank_started(now_ns, 2, 0, 1, 2, "fresh") == []
-    assert job.on_rank_hello(now_ns, Hello(2, 0, 1, 2, job.world_size, 1, 5)) == []
+    assert job.on_rank_hello(now_ns, Hello(2, 0, 1, 2, job.membership.world_size, 1, 5)) == []
     assert job.on_rank_exited(now_ns, RankExited(2, 0, "SIGKILL")) == []
     assert job.on_session_lost(2, 0) == []
-    assert (job.generation, job.state, dict(job.members)) == before
+    assert (job.membership.generation, job.membership.state, dict(job.membership.members)) == before
     assert job.ranks[2].host == 0
     assert job.ranks[2].connected
 
@@ -371,7 +372,7 @@ def test_a_join_of_a_generation_that_another_coordinator_began_begins_a_newer_on
     (fence,) = of(Fence, actions)
     assert isinstance(fence, Fence)
     assert fence.generation == 8
-    assert job.state is State.FORMING
+    assert job.membership.state is State.FORMING
 
 
 # ---- what others must know before ranks act on it ------------------------------------------------------------------
@@ -384,7 +385,7 @@ def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_lea
     joins = {rank: cluster.joined(rank, 5 if rank < 3 else -1) for rank in range(4)}
     actions: list[Action] = []
     for rank, joined in joins.items():
-        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.generation, joined)
+        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.membership.generation, joined)
     assert of(Form, actions) == []
     told = state_told(actions)
     assert (told.incarnations[3], told.members[3]) == (1, 0)
@@ -394,10 +395,10 @@ def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_lea
     assert laid is not None
     assert laid.number == 1, "the old parity is what is rebuilt from: nothing may take its place yet"
     assert of(Form, cluster.learn(1)) == [], "one of them is missing"
-    stale = cluster.job.on_agent_learnt(cluster.now_ns, 1, cluster.job.term, told.number - 1)
-    foreign = cluster.job.on_agent_learnt(cluster.now_ns, 1, Term(3, "another"), told.number)
+    stale = cluster.job.on_agent_learnt(1, cluster.job.term, told.number - 1)
+    foreign = cluster.job.on_agent_learnt(1, Term(3, "another"), told.number)
     assert of(Form, stale + foreign) == []
-    actions = cluster.job.on_agent_learnt(cluster.now_ns, 1, cluster.job.term, told.number)
+    actions = cluster.job.on_agent_learnt(1, cluster.job.term, told.number)
     (form,) = of(Form, actions)
     assert isinstance(form, Form)
     assert form.generation == 2
@@ -413,7 +414,7 @@ def test_a_lost_rank_that_starts_again_on_its_host_waits_for_nobody() -> None:
     actions: list[Action] = []
     for rank in range(3):
         joined = cluster.joined(rank, 5 if rank < 2 else -1)
-        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.generation, joined)
+        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.membership.generation, joined)
     assert len(of(Form, actions)) == 1, "no round trip more than the joins"
 
 
@@ -447,7 +448,7 @@ def test_a_coordinator_that_takes_over_in_between_asks_both_memberships_until_th
     number = state_told(actions).number
     assert number > 1 << 32, "later than whatever its predecessor told, and nobody here heard"
     for index in (0, 1, 2):
-        actions = job.on_agent_learnt(cluster.now_ns, index, job.term, number)
+        actions = job.on_agent_learnt(index, job.term, number)
     assert job.quorum.standing == ({0: 0, 1: 1, 2: 2, 3: 0},)
     assert state_told(actions).before == ()
 
@@ -457,7 +458,7 @@ def test_before_the_first_generation_stands_its_members_have_a_say_already() -> 
     job = Job(3, lease_ns=LEASE_NS)
     for index in range(3):
         job.on_agent_hello(S, host(index), [(index, 0, 1)])
-    job.on_rank_hello(S, Hello(0, 0, 1, 0, job.world_size, 0, 0))
+    job.on_rank_hello(S, Hello(0, 0, 1, 0, job.membership.world_size, 0, 0))
     for rank in range(3):
         actions = job.on_join(S, rank, 1, Join(rank, 0, (rank,), {}, until=UNTIL))
     assert of(Form, actions) == []
@@ -498,7 +499,7 @@ def test_the_first_generation_gets_a_placement_and_every_host_is_told() -> None:
     cluster = Cluster(3, redundancy="xor")
     (form,) = of(Form, cluster.formed)
     assert isinstance(form, Form)
-    assert form.placement == cluster.job.generation == 1
+    assert form.placement == cluster.job.membership.generation == 1
     for me in range(3):
         told = topology_of(cluster.formed, me)
         assert told.protectors == {h: f"host{h}:3" for h in range(3)}
@@ -523,10 +524,10 @@ def test_a_placement_stays_while_hosts_and_sizes_do_and_then_gets_a_higher_numbe
     assert isinstance(form, Form)
     assert (form.generation, form.placement) == (3, 3)
     assert event(actions, "placement") == {
-        "event": "placement", "placement": 3, "k": 1, "m": 1, "stripes": job._placements[-1].stripes.__len__(),
-        "warnings": list(job._placements[-1].warnings),
+        "event": "placement", "placement": 3, "k": 1, "m": 1, "stripes": job.parity.recent[-1].stripes.__len__(),
+        "warnings": list(job.parity.recent[-1].warnings),
     }  # fmt: skip
-    assert [placement.number for placement in job._placements] == [1, 3], "old parity may still be needed"
+    assert [placement.number for placement in job.parity.recent] == [1, 3], "old parity may still be needed"
     assert [placement.number for placement in state_told(actions).placements] == [1, 3]
 
 
@@ -537,12 +538,12 @@ def test_only_so_many_old_placements_are_kept() -> None:
         new = cluster.hello(host(-1, name=f"spare{round_}"))
         assert new[0] == WelcomeAgent(2 + round_)
         cluster.job.ranks[1].host = 2 + round_
-        cluster.job._waiting.clear()
+        cluster.job.assignment.waiting.clear()
         cluster.start(1)
         cluster.held = {0: {0: frozenset({5}), 1: frozenset({5})}, 2 + round_: {1: frozenset({5})}}
         assert of(Form, cluster.join({0: 5, 1: 5}))
-    assert len(cluster.job._placements) == PLACEMENTS_KEPT
-    numbers = [placement.number for placement in cluster.job._placements]
+    assert len(cluster.job.parity.recent) == PLACEMENTS_KEPT
+    numbers = [placement.number for placement in cluster.job.parity.recent]
     assert numbers == sorted(set(numbers))
 
 
@@ -584,7 +585,7 @@ def test_with_stale_copies_auto_is_a_mirror_unless_any_two_hosts_may_be_lost(tex
 
 def test_copies_of_stages_lie_on_hosts_without_an_adjacent_stage() -> None:
     cluster = Cluster(4, redundancy="auto", recovery="stale", stage_of={0: 2, 1: 3, 2: 0, 3: 1})
-    placement = cluster.job._current
+    placement = cluster.job.parity.current
     assert placement is not None
     assert (placement.k, placement.m) == (1, 1)
     kept = {(chunk.slot, stripe.parity[0]) for stripe in placement.stripes for chunk in stripe.data}
@@ -689,7 +690,7 @@ def test_a_rebuild_that_fails_every_time_ends_the_job_and_does_not_go_on_for_eve
     for _ in range(REBUILDS_TRIED):
         (form,) = of(Form, cluster.join({0: 5, 1: 5, 2: -1}))
         assert isinstance(form, Form)
-        cluster.job.on_suspect(cluster.now_ns, 2, cluster.job.generation, "that snapshot cannot be rebuilt")
+        cluster.job.on_suspect(cluster.now_ns, 2, cluster.job.membership.generation, "that snapshot cannot be rebuilt")
         cluster.pass_time(1, 0, 1)
     (stop,) = of(StopJob, cluster.join({0: 5, 1: 5, 2: -1}))
     assert isinstance(stop, StopJob)
@@ -702,11 +703,11 @@ def test_what_is_said_of_lost_state_is_of_the_placement_that_had_parity() -> Non
     cluster.kill(1)
     # The first loss was met with another placement, which the second did not leave the time for parity.
     cluster.job.ranks[1].host = 2
-    cluster.job._protect({rank: cluster.joined(rank, 5) for rank in range(3)})
-    assert cluster.job._current is not None
-    assert (cluster.job._current.k, cluster.job._current.m) == (1, 1)
+    cluster.job.parity._place({rank: cluster.joined(rank, 5) for rank in range(3)})
+    assert cluster.job.parity.current is not None
+    assert (cluster.job.parity.current.k, cluster.job.parity.current.m) == (1, 1)
     cluster.kill(2)
-    line = cluster.job._why_lost(Impossible(5, (1, 2)))
+    line = cluster.job.parity.why_lost(Impossible(5, (1, 2)))
     assert "2 hosts were lost" in line
     assert "redundancy rs:2+1 makes up for 1 at a time" in line
 
@@ -719,8 +720,8 @@ def test_warnings_of_a_placement_are_said_once() -> None:
     for round_ in range(2):
         for told in crowded:
             job.book.all[told.index].domain = f"rack{round_}"
-        job._current = None
-        said += of(Announce, job._protect({rank: cluster.joined(rank, 5) for rank in range(3)}))
+        job.parity.current = None
+        said += of(Announce, job.parity._place({rank: cluster.joined(rank, 5) for rank in range(3)}))
     assert len(said) <= 2
     assert all("failure domain" in line.line for line in said if isinstance(line, Announce))
 
@@ -735,13 +736,20 @@ def successor(cluster: Cluster, actions: list[Action]) -> Job:
 def test_a_healthy_job_is_taken_over_without_anybody_noticing() -> None:
     cluster = Cluster(3, redundancy="xor")
     job = successor(cluster, cluster.formed)
-    assert (job.generation, job.state, job.step, job.placement) == (1, State.RUNNING, 5, 1)
+    assert (job.membership.generation, job.membership.state, job.membership.step, job.parity.number) == (
+        1,
+        State.RUNNING,
+        5,
+        1,
+    )
     actions: list[Action] = []
     for index in range(3):
         actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 100 + index)])
-        actions += job.on_rank_hello(cluster.now_ns, Hello(index, 0, 100 + index, index, job.world_size, 1, 5))
+        actions += job.on_rank_hello(
+            cluster.now_ns, Hello(index, 0, 100 + index, index, job.membership.world_size, 1, 5)
+        )
     assert of(Fence, actions) == of(Adopt, actions) == []
-    assert job.generation == 1
+    assert job.membership.generation == 1
     assert state_told(actions).number > state_told(cluster.formed).number
 
 
@@ -752,7 +760,7 @@ def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() 
     actions = cluster.join({0: 5, 1: 5, 2: -1})
     job = successor(cluster, actions)
     assert job.quorum.standing == ({0: 0, 1: 1, 2: 0},)
-    assert [placement.number for placement in job._placements] == [1, 2]
+    assert [placement.number for placement in job.parity.recent] == [1, 2]
     assert [slot.incarnation for slot in job.ranks.values()] == [0, 0, 1]
     assert job.book.all[2].lost
     assert job.book.dead() == {2}

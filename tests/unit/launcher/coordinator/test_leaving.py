@@ -28,7 +28,7 @@ def test_a_rank_leaves_only_once_its_last_step_is_in_a_snapshot_which_the_next_c
     assert of(Retire, cluster.join(dict.fromkeys(range(4), 7))) == []
     cluster.held = {index: {index: frozenset({5, 7})} for index in range(4)}
     for rank in range(4):
-        job.on_restored(rank, Restored(job.generation, 7))
+        job.on_restored(rank, Restored(job.membership.generation, 7))
     left = cluster.join(dict.fromkeys(range(4), 7))
     assert of(Retire, left) == [Retire(3, 3, 0)]
     assert Job.from_cluster(4, state_told(left), S).book.all[3].held[0].held == {3: {5, 7}}

@@ -99,7 +99,7 @@ def test_a_standby_takes_over_when_a_majority_asks_it() -> None:
         assert not welcome.fenced
         assert stage.heard(stream, ClusterState)[-1].number > stage.cluster.number
     assert stage.protocol.job is not None
-    assert stage.protocol.job.generation == 2
+    assert stage.protocol.job.membership.generation == 2
 
 
 def test_a_majority_that_does_not_promise_puts_nobody_in_charge_and_hears_no_beat() -> None:
@@ -209,7 +209,7 @@ def test_the_newest_of_the_cluster_states_that_are_brought_counts() -> None:
     stage.call(1)
     stage.call(2, cluster=replace(stage.cluster, number=9, generation=4))
     assert stage.protocol.job is not None
-    assert stage.protocol.job.generation == 4
+    assert stage.protocol.job.membership.generation == 4
 
 
 def test_ports_of_missing_hosts_are_tried_one_at_a_time_however_long_it_takes() -> None:

@@ -164,12 +164,12 @@ def test_starting_all_ranks_of_a_script_anew_costs_the_same_for_each() -> None:
 
 def test_a_placement_is_encoded_once_however_often_it_is_told() -> None:
     job = Cluster(64).start().job
-    first, second = job.tell(), job.tell()
+    first, second = job.publisher.publish(), job.publisher.publish()
     assert first.cluster.placements[0] is second.cluster.placements[0] is second.topology.placement
 
 
 def test_parity_is_not_counted_for_stripes_that_lack_nothing() -> None:
-    placement = placement_of(Cluster(64).start().job.tell().cluster.placements[0])
+    placement = placement_of(Cluster(64).start().job.publisher.publish().cluster.placements[0])
     held = dict.fromkeys(range(64), frozenset({STEP}))
     lines, found = counted(decodable, placement, held, {})
     assert found == held

@@ -28,14 +28,16 @@ class Script:
         actions: list[Action] = []
         for rank, slot in self.job.ranks.items():
             self.job.on_rank_hello(
-                S, Hello(rank, slot.incarnation, 1, slot.host, self.job.world_size, 0, live, together=True)
+                S, Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, 0, live, together=True)
             )
         for rank, slot in self.job.ranks.items():
             held = {rank: self.held.get(rank, frozenset[int]())}
-            joined = Join(rank, live, (rank,), held, incarnation=slot.incarnation, generation=self.job.generation)
-            actions = self.job.on_join(S, rank, self.job.generation, joined)
+            joined = Join(
+                rank, live, (rank,), held, incarnation=slot.incarnation, generation=self.job.membership.generation
+            )
+            actions = self.job.on_join(S, rank, self.job.membership.generation, joined)
         for told in self.job.book.all.values():  # those who count have learnt of it
-            actions += self.job.on_agent_learnt(S, told.index, self.job.term, self.job._number)
+            actions += self.job.on_agent_learnt(told.index, self.job.term, self.job.publisher.number)
         return actions
 
     def exited(self, rank: int) -> list[Action]:
@@ -99,14 +101,14 @@ def test_without_any_committed_step_the_script_begins_again_and_after_one_it_doe
     (form,) = of(Form, script.join())
     assert isinstance(form, Form)
     assert form.fresh
-    script.job.step = 4
+    script.job.membership.step = 4
     script.exited(2)
     assert of(Form, script.join()) == []
 
 
 def test_ranks_of_a_host_that_is_lost_with_its_coordinator_start_with_all_others() -> None:
     script = Script()
-    job = Job.from_cluster(3, state_told([script.job.tell()]), 2 * S, lease_ns=6 * S)
+    job = Job.from_cluster(3, state_told([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     for index in (1, 2):
         job.on_agent_hello(2 * S, host(index, capacity=2), [(index, 0, 100 + index)])
     lost = job.on_probe(2 * S, 0, refused=True)
@@ -127,8 +129,8 @@ def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_w
 
 def test_a_coordinator_that_takes_over_goes_on_deciding_which_snapshots_are_needed() -> None:
     script = Script()
-    job = Job.from_cluster(3, state_told([script.job.tell()]), 2 * S, lease_ns=6 * S)
-    holds = Holds(job.generation, 7, frozenset({6, 7}))
+    job = Job.from_cluster(3, state_told([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
+    holds = Holds(job.membership.generation, 7, frozenset({6, 7}))
     assert [len(job.on_holds(rank, holds)) for rank in range(3)] == [0, 0, 1]
 
 
@@ -152,9 +154,11 @@ def test_an_elastic_script_starts_anew_with_fewer_ranks_and_no_gap_and_with_all_
     assert [(one.rank, one.host, one.world_size) for one in adopts] == [(0, 0, 2), (1, 2, 2)]
     held = {slot: frozenset({6, 7} if slot < 2 else {6}) for slot in range(3)}
     for rank in range(2):
-        job.on_join(S, rank, job.generation, Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation))
-    assert (job.step, len(job.members)) == (6, 2), "the share of rank 2 is needed too"
+        job.on_join(
+            S, rank, job.membership.generation, Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation)
+        )
+    assert (job.membership.step, len(job.membership.members)) == (6, 2), "the share of rank 2 is needed too"
     assert orders(job.on_agent_hello(S, host(3), [])) == [], "not before the two have kept a step"
-    job.on_committed(0, job.generation, 7, S, 1.0, True)
-    grown = job.on_committed(0, job.generation, 8, S, 1.0, False)
+    job.on_committed(0, job.membership.generation, 7, S, 1.0, True)
+    grown = job.on_committed(0, job.membership.generation, 8, S, 1.0, False)
     assert [one.world_size for one in grown if isinstance(one, Adopt)] == [3]

@@ -37,21 +37,21 @@ class Paced(Cluster):
 
     def train(self) -> None:
         for step in (6, 7):
-            self.job.on_committed(0, self.job.generation, step, self.now_ns, 1.0, step == 6)
+            self.job.on_committed(0, self.job.membership.generation, step, self.now_ns, 1.0, step == 6)
 
     def report(self, seconds: Sequence[float], times: int = 1) -> list[Action]:
         """Every rank reports so many times, and follows each fence."""
         job, actions = self.job, list[Action]()
         for _ in range(times):
-            begin, generation = 0, job.generation
+            begin, generation = 0, job.membership.generation
             for stage in job.partitioner.stages(job.partitioner.now):
                 units, begin = range(begin, begin + stage.units), begin + stage.units
                 for rank in stage.ranks:
                     actions += job.on_pace(
                         self.now_ns, rank, Pace(generation, dict.fromkeys(units, seconds[rank]), 0.9)
                     )
-            while job.generation > generation:
-                generation = job.generation
+            while job.membership.generation > generation:
+                generation = job.membership.generation
                 self.join(dict.fromkeys(range(4), 5))
                 self.train()
         return actions

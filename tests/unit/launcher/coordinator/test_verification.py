@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from holdfast.launcher.coordinator.actions import Record
-from holdfast.launcher.coordinator.membership import Membership
+from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.fingerprints import Fingerprinter, sample
@@ -15,38 +15,40 @@ from holdfast.runtime.state.owner import Entry
 RANKS = (0, 1)
 
 
-class Job:
+class Script:
     """Two ranks of a script, played against the coordinator."""
 
     def __init__(self, every=1):
         self.every = every
-        self.membership, self.actions, self.first = Membership(2), [], set()
+        self.coordinator, self.actions, self.first = Job(2), [], set()
         self.join({}, live=0)
 
     def join(self, steps, live=-1, disk=()):
         """Returns the step that the ranks resume from."""
-        job, incarnation = self.membership, self.membership.generation
+        job, incarnation = self.coordinator, self.coordinator.membership.generation
         for rank in RANKS:
             self.actions += job.on_rank_hello(1, Hello(rank, incarnation, 1, 0, 2, together=True))
         for rank in RANKS:
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
-            self.actions += job.on_join(1, rank, job.generation, replace(joined, snapshot_every=self.every))
+            self.actions += job.on_join(1, rank, job.membership.generation, replace(joined, snapshot_every=self.every))
         self.first = set(RANKS)
         return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
 
     def restart(self, *steps, disk=()):
-        lost = RankExited(1, self.membership.ranks[1].incarnation, "SIGKILL")
-        self.actions += self.membership.on_rank_exited(1, lost)
+        lost = RankExited(1, self.coordinator.ranks[1].incarnation, "SIGKILL")
+        self.actions += self.coordinator.on_rank_exited(1, lost)
         return self.join(steps, disk=disk)
 
     def step(self, step, ranks=RANKS, peers=False, **parts):
-        job = self.membership
+        job = self.coordinator
         for rank in ranks:
-            self.actions += job.on_committed(rank, job.generation, step, 1, 0.0, rank in self.first)
+            self.actions += job.on_committed(rank, job.membership.generation, step, 1, 0.0, rank in self.first)
             self.first.discard(rank)
             digests = {"weights": step, "batch": step, **parts}
             neighbours = (1 - rank,) if peers else ()
-            self.actions += job.on_fingerprint(1, rank, Fingerprint(job.generation, step, digests, neighbours))
+            self.actions += job.on_fingerprint(
+                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours)
+            )
 
     def train(self, *steps):
         for step in steps:
@@ -54,8 +56,8 @@ class Job:
 
     def keep(self, step):
         """The answer when all ranks hold `step`."""
-        holds = Holds(self.membership.generation, step, frozenset({step - 1, step}))
-        (keep,) = [keep for rank in RANKS for keep in self.membership.on_holds(rank, holds)]
+        holds = Holds(self.coordinator.membership.generation, step, frozenset({step - 1, step}))
+        (keep,) = [keep for rank in RANKS for keep in self.coordinator.on_holds(rank, holds)]
         return keep
 
     def events(self, kind="recovery"):
@@ -67,7 +69,7 @@ class Job:
 
 
 def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_recomputed_the_step():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     assert job.restart(5, 6) == 5
     job.step(6, ranks=[0])
@@ -76,17 +78,17 @@ def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_re
     (event,) = job.events()
     assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
     assert job.line.endswith("verified: step 6 was recomputed with the same result")
-    assert job.membership.status()["exactness"]["verified_recoveries"] == 1
+    assert job.coordinator.status()["exactness"]["verified_recoveries"] == 1
 
 
 def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     assert job.restart(4, 5) == 5
 
 
 def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6, 7)
     job.restart(4)
     job.step(5)
@@ -101,19 +103,19 @@ def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part(
 
 
 def test_reproducing_a_wrong_step_does_not_make_the_run_exact_again():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     job.restart(5, 6)
     job.step(6, weights=0)
     assert job.restart(5) == 5
     job.step(6, weights=0)
-    assert job.membership.status()["exactness"]["inexact_since"] == 6
+    assert job.coordinator.status()["exactness"]["inexact_since"] == 6
     assert [event["outcome"] for event in job.events()] == ["differs", "differs"]
     assert job.line.endswith("NOT exact: an earlier recovery of this script differed in step 6")
 
 
 def test_a_difference_after_the_report_is_reported_by_itself():
-    job = Job()
+    job = Script()
     job.train(*range(4, 12))
     job.restart(4)
     job.train(5, 6, 7, 8, 9)
@@ -125,7 +127,7 @@ def test_a_difference_after_the_report_is_reported_by_itself():
 
 @pytest.mark.parametrize("why", ["one snapshot", "the older step is on disk", "safe_step was promised"])
 def test_without_a_comparison_the_outcome_is_restored_and_the_line_does_not_say_exact(why):
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     if why == "safe_step was promised":
         job.keep(6)
@@ -138,7 +140,7 @@ def test_without_a_comparison_the_outcome_is_restored_and_the_line_does_not_say_
 
 
 def test_a_recovery_from_an_old_checkpoint_is_reported_at_once():
-    job = Job()
+    job = Script()
     job.train(*range(100, 150))
     assert job.restart(disk=[100]) == 100
     job.step(101)
@@ -146,7 +148,7 @@ def test_a_recovery_from_an_old_checkpoint_is_reported_at_once():
 
 
 def test_a_step_is_given_up_only_once():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     assert job.restart(5, 6) == 5
     job.step(6)
@@ -157,7 +159,7 @@ def test_a_step_is_given_up_only_once():
     ("every", "reached", "restarts"), [(1, 1, True), (50, 48, True), (1, 8, False), (50, 56, False)]
 )
 def test_a_job_starts_again_from_step_0_only_if_it_had_not_passed_its_first_snapshot(every, reached, restarts):
-    job = Job(every)
+    job = Script(every)
     job.step(reached)
     job.restart()
     assert any(isinstance(action, StopJob) for action in job.actions) != restarts
@@ -165,7 +167,7 @@ def test_a_job_starts_again_from_step_0_only_if_it_had_not_passed_its_first_snap
 
 
 def test_samples_that_missed_the_update_verify_nothing():
-    job = Job()
+    job = Script()
     job.step(5, weights=1)
     job.step(6, weights=1)
     job.restart(5, 6)
@@ -174,7 +176,7 @@ def test_samples_that_missed_the_update_verify_nothing():
 
 
 def test_a_failure_during_the_comparison_loses_no_report():
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     job.restart(5, 6)
     job.step(6, ranks=[0])
@@ -185,17 +187,17 @@ def test_a_failure_during_the_comparison_loses_no_report():
 
 @pytest.mark.parametrize(("held", "outcome"), [((5, 6), "verified"), ((6,), "differs")])
 def test_a_doubt_about_the_data_stands_unless_a_step_is_verified(held, outcome):
-    job = Job()
+    job = Script()
     job.train(4, 5, 6)
     step = job.restart(*held)
-    job.membership.on_restored(0, Restored(job.membership.generation, step, doubt="other data may come"))
+    job.coordinator.on_restored(0, Restored(job.coordinator.membership.generation, step, doubt="other data may come"))
     job.step(step + 1)
     assert job.events()[0]["outcome"] == outcome
-    assert job.membership.exactness.since == (0 if outcome == "verified" else 7)
+    assert job.coordinator.recoveries.exactness.since == (0 if outcome == "verified" else 7)
 
 
 def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():
-    job = Job()
+    job = Script()
     job.step(5, peers=True)
     assert not job.keep(4).replicas_differ
     job.step(6, ranks=[0], peers=True)

@@ -1,0 +1,56 @@
+"""Ends the current generation and begins the next one. Every failure and planned change comes through here. No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from .actions import Action
+from .cluster_publisher import ClusterPublisher
+from .host_wait import HostWait
+from .membership import Membership, State
+from .planned_change import PlannedChange
+from .rank_assignment import RankAssignment
+from .recovery_tracker import RecoveryTracker
+from .script_restart import ScriptRestart
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationStarter:
+    """Resets every component that has state for one generation, and fences the ranks."""
+
+    _membership: Membership
+    _assignment: RankAssignment
+    _planned: PlannedChange
+    _recoveries: RecoveryTracker
+    _publisher: ClusterPublisher
+    _restart: ScriptRestart
+    _host_wait: HostWait
+
+    def begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
+        """Begin the next generation. `cause` describes the failure or planned change for the recovery's record."""
+        membership = self._membership
+        self._host_wait.awaits_return = False
+        self._publisher.withdraw()
+        self._planned.on_fence()
+        self._assignment.admit_ready()
+        restarts = membership.together and (cause is not None or bool(membership.members))
+        actions = [*self._recoveries.on_fence(now_ns, cause), *membership.fence(now_ns, reason)]
+        return [*actions, *self._restart.restart_all(now_ns)] if restarts else actions
+
+    def begin_planned(self, now_ns: int) -> list[Action]:
+        """Begin the generation of a planned change, if one is due and no recovery is in progress."""
+        if not self._planned.is_due or self._membership.state is not State.RUNNING or self._recoveries.in_progress:
+            return []
+        reason = self._planned.reason
+        return self.begin(now_ns, reason, {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns})
+
+    def place_waiting(self, now_ns: int) -> list[Action]:
+        """Assign waiting ranks to hosts, and carry out a restart of all ranks that was waiting for that."""
+        if not self._assignment.waiting:
+            return []
+        actions = self._assignment.assign_waiting(now_ns)
+        if not self._restart.is_due():
+            return actions
+        if self._membership.members:  # taken over from the previous coordinator, under which the generation ended
+            return [*actions, *self.begin(now_ns, "all ranks start")]
+        return [*actions, *self._restart.restart_all(now_ns)]
