@@ -1,4 +1,4 @@
-"""The memory that protection needs on one host, checked as a whole before any of it is allocated."""
+"""The total memory that snapshots and parity need on one host, checked before any of it is allocated."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from holdfast.proto.errors import SnapshotError
 from .memfd import RESERVE_BYTES, Room
 
 PARITY_SLOT: Final = (1 << 20) - 1
-"""The pseudo-slot of the snapshot manager in which a host's parity lies."""
+"""The snapshot manager's pseudo-slot that stores a host's parity."""
 NO_ROOM_ADVICE: Final = "give the host more memory, run fewer ranks on it, or lower --redundancy or use --snapshots off"
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """Sizes are those of both halves together."""
+    """A host's memory requirement. Sizes cover both buffers of each slot."""
 
     ranks: int
     snapshot_bytes: int
     parity_bytes: int
     held_bytes: int
-    """How much of it is allocated already."""
+    """The part of the requirement that is already allocated."""
     room: Room
 
     @property
     def needed_bytes(self) -> int:
-        """Snapshots and parity."""
+        """The total for snapshots and parity."""
         return self.snapshot_bytes + self.parity_bytes
 
     @property
     def available_bytes(self) -> int:
-        """What protection can have in total."""
+        """The total memory available to snapshots and parity, including what they already hold."""
         return max(0, self.room.available_bytes - RESERVE_BYTES) + self.held_bytes
 
     def describe(self) -> str:
-        """One line for the user."""
+        """Return a one-line summary for the user."""
         parts = f"2 snapshots of {self.ranks} rank{'s' * (self.ranks != 1)}"
         if self.parity_bytes:
             parts += f" {_size(self.snapshot_bytes)}, parity {_size(self.parity_bytes)}"
@@ -44,7 +44,7 @@ class Budget:
         return f"protection needs {needed} of this host's memory ({parts}); {available} is available"
 
     def check(self) -> None:
-        """Raise SnapshotError unless it fits."""
+        """Raise SnapshotError if the host does not have enough memory."""
         if self.needed_bytes > self.available_bytes:
             numbers = {"needed_bytes": self.needed_bytes, "available_bytes": self.available_bytes}
             raise SnapshotError(f"not enough memory: {self.describe()}", **numbers, limit=self.room.limit)

@@ -1,14 +1,13 @@
-"""The client of the snapshot manager: blocking calls with a deadline, from any thread.
+"""The snapshot manager's client. Calls block, have a deadline, and may be made from any thread.
 
-    SmpClient(...) ── hello ──▶ manager            one request at a time, one connection = one lease
-      .arena(slot, half, nbytes)  ▸ MappedHalf, writable: half.begin() ▸ bytes ▸ half.finish()
-      .copied(slot, half, step)   ▸ returns when the manager has seen COPIED in the memory that it holds
-      .list() .open(slot, half)   ▸ MappedHalf, a private view of a SEALED half: half.read() ▸ half.verify()
+    SmpClient(...) ── hello ──▶ manager            one request at a time; each connection is one lease
+      .arena(slot, half, nbytes)  ▸ writable MappedHalf: half.begin() ▸ bytes ▸ half.finish()
+      .copied(slot, half, step)   ▸ returns when the manager has seen COPIED in its own mapping
+      .list() .open(slot, half)   ▸ private MappedHalf of a SEALED buffer: half.read() ▸ half.verify()
 
-Does not retry and does not reconnect: whoever uses it knows what a lost manager means for it. After PeerLost
-the client is closed, and the arenas that were handed out are still mapped: offer them to the next manager
-with adopt(). Tables and tensors never travel here: they lie in the arenas. Invariant: a descriptor that arrives is
-owned by the MappedHalf returned.
+The client neither retries nor reconnects, because only the caller can decide how to handle a lost manager. After
+PeerLost the client is closed, but its buffers remain mapped and can be offered to the next manager with adopt(). Tables
+and tensors stay in shared memory and never cross the socket. A returned MappedHalf owns the received descriptor.
 """
 
 from __future__ import annotations
@@ -26,33 +25,60 @@ __all__ = ["HalfInfo", "MappedHalf", "SmpClient"]
 
 LIMITS: Final = FrameLimits(64 << 10)
 QUICK_S: Final = 3.0
-"""Deadline of what the manager answers without working: it is stopped, or its host is, if this passes."""
+"""The deadline of requests that need no real work. If it expires, the manager or its host is stopped."""
 
 
 @dataclass(frozen=True, slots=True)
 class HalfInfo:
-    """One half that the manager holds."""
+    """A description of one snapshot buffer that the manager holds.
+
+    Attributes:
+        slot: The slot that the buffer belongs to.
+        half: The buffer's index within the slot.
+        step: The step in the buffer's header.
+        state: EMPTY, FILLING, COPIED, SEALED or CORRUPT. COPIED and SEALED buffers can be opened.
+        nbytes: The buffer's size.
+        fill: The number of snapshots that have been started in this memory.
+        partition: The number of the layer partition that the snapshot was taken under (proto/plan.py).
+        memory: Identifies the underlying memory, so that a replaced buffer can be detected.
+    """
 
     slot: int
     half: int
     step: int
     state: str
-    """EMPTY, FILLING, COPIED, SEALED or CORRUPT; COPIED and SEALED ones can be opened."""
     nbytes: int
     fill: int = 0
     partition: int = 0
-    """Number of the partition of the job under which its state was made (proto/plan.py)."""
     memory: int = field(default=0, compare=False)
-    """Tells memory that was replaced by other memory."""
 
     @property
     def whole(self) -> bool:
-        """Whether it can be opened."""
+        """Whether the buffer holds a complete snapshot and can be opened."""
         return self.state in ("COPIED", "SEALED")
 
 
 class SmpClient(Client):
-    """A connection to the host's snapshot manager. Raises PeerLost when there is none."""
+    """A connection to the host's snapshot manager.
+
+    Methods identify a buffer by `slot`, the rank whose state it holds, and `half`, its index within the slot. Every
+    method
+    raises PeerLost if the manager is gone or misses the deadline.
+
+    Args:
+        socket_name: The name of the manager's abstract Unix socket.
+        job: The job's id.
+        token: The job's secret token.
+        role: "rank", "standby", "agent", "saver", "admin" or "protector". It determines the permitted calls.
+        rank: The caller's rank, or -1.
+        incarnation: The incarnation of the calling rank.
+        trainer: The number, within the script, of the trainer whose buffers are accessed. 0 selects the newest trainer
+            that has a snapshot.
+        timeout_s: The base deadline of a call. Calls that process data add time in proportion to its size.
+
+    Raises:
+        PeerLost: No manager is running.
+    """
 
     def __init__(
         self,
@@ -66,7 +92,6 @@ class SmpClient(Client):
         trainer: int = 0,
         timeout_s: float = 10.0,
     ) -> None:
-        """`trainer`: number of the one in the script whose halves are meant; 0: the newest that has any."""
         self._job = job
         self._quick_s = min(timeout_s, QUICK_S)
         who = {"job": job, "token": token, "role": role, "rank": rank, "incarnation": incarnation, "trainer": trainer}
@@ -77,94 +102,162 @@ class SmpClient(Client):
     # ---- ranks ------------------------------------------------------------------------------------------
 
     def expect(self, slot: int, nbytes: int) -> None:
-        """Declare that each half of `slot` will need `nbytes`. Allocates nothing."""
+        """Declare that each buffer of `slot` will need `nbytes`. This allocates nothing."""
         self._call("expect", self._quick_s, slot=slot, nbytes=nbytes)
 
     def admit(self, *, parity: bool = False, report: bool = False) -> str:
-        """Raise SnapshotError unless all memory that was declared on this host fits.
+        """Check that all memory declared on this host fits.
 
-        `parity`: wait a moment for the protector's declaration. `report`: return a line for the user, if no other
-        caller has got it.
+        Args:
+            parity: Wait briefly for the parity service to declare its memory.
+            report: Request the summary line for the user.
+
+        Returns:
+            The summary line for the first caller that requests it, otherwise "".
+
+        Raises:
+            SnapshotError: The host does not have enough memory.
         """
         wait_ms = int(QUICK_S * 1000) if parity else 0
         return str(self._call("admit", self._timeout_s + QUICK_S, wait_ms=wait_ms, report=report)["line"])
 
     def arena(self, slot: int, half: int, nbytes: int) -> MappedHalf:
-        """Memory of at least `nbytes` for this half. Raises SnapshotError when the host has no room."""
+        """Map a buffer for writing, allocating it if it is missing or too small.
+
+        Args:
+            slot: The buffer's slot.
+            half: The buffer's index within the slot.
+            nbytes: The minimum size.
+
+        Returns:
+            The writable mapping.
+
+        Raises:
+            SnapshotError: The host does not have enough memory.
+        """
         reply = self._call("arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes)
         return MappedHalf(reply["fd"], self._job, slot=slot, index=half)
 
     def copied(self, slot: int, half: int, step: int) -> None:
-        """Tell that `step` is COPIED. SnapshotIncomplete if the memory that it holds says otherwise."""
+        """Report that `step` has been copied into a buffer.
+
+        Raises:
+            SnapshotIncomplete: The manager's mapping of the buffer does not hold a complete snapshot of that step.
+        """
         self._call("copied", self._quick_s, slot=slot, half=half, step=step)
 
     def adopt(self, slot: int, half: int, mapped: MappedHalf) -> bool:
-        """Offer memory to a manager that may be new. False: it has something newer; ask for its arena()."""
+        """Offer a buffer that is still mapped to a manager that may have been restarted.
+
+        Args:
+            slot: The buffer's slot.
+            half: The buffer's index within the slot.
+            mapped: The caller's mapping.
+
+        Returns:
+            True if the manager now holds this memory. False if it has a newer snapshot, which arena() returns.
+
+        Raises:
+            SnapshotError: `mapped` is closed.
+            SnapshotCorrupt: The memory is not a valid buffer of this job.
+        """
         if mapped.fd < 0:
-            raise SnapshotError("a closed arena cannot be offered", slot=slot, half=half)
+            raise SnapshotError("cannot offer a closed snapshot buffer to the manager", slot=slot, half=half)
         return bool(self._call("adopt", self._quick_s, fd=mapped.fd, slot=slot, half=half)["adopted"])
 
     def drop(self, slot: int, half: int) -> None:
-        """Give a half's memory back."""
+        """Free a buffer's memory."""
         self._call("drop", self._quick_s + allowance_s(self.held_bytes()), slot=slot, half=half)
 
-    # ---- everybody --------------------------------------------------------------------------------------
+    # ---- all processes----------------------------------------------------------------------------------
 
     def list(self) -> tuple[HalfInfo, ...]:
-        """Every half that it holds, by slot and half."""
+        """Return every buffer that the manager holds, sorted by slot and index."""
         return tuple(HalfInfo(**row) for row in self._call("list", self._quick_s)["halves"])
 
     def watch(self, since: int, wait_s: float) -> tuple[int, tuple[HalfInfo, ...]]:
-        """(version, list) as soon as the version is not `since`, or after `wait_s`. Occupies this client."""
+        """Wait for the list of buffers to change. Other calls on this client block in the meantime.
+
+        Args:
+            since: The last version that the caller has seen.
+            wait_s: The maximum time to wait for another version.
+
+        Returns:
+            The current version and the list of buffers.
+        """
         reply = self._call("watch", wait_s + QUICK_S, since=since, wait_ms=int(wait_s * 1000))
         return int(reply["version"]), tuple(HalfInfo(**row) for row in reply["halves"])
 
     def open(self, slot: int, half: int) -> MappedHalf:
-        """A private view of a half that is whole. The reader still has to read() and verify() it."""
+        """Map a complete snapshot for reading.
+
+        Returns:
+            A private mapping. The caller must still read() and verify() it.
+
+        Raises:
+            SnapshotIncomplete: The buffer does not exist or holds no complete snapshot.
+            SnapshotCorrupt: The snapshot is marked corrupt.
+        """
         reply = self._call("open", self._working_s(), want_fd=True, slot=slot, half=half)
         return MappedHalf(reply["fd"], self._job, slot=slot, index=half, writable=False)
 
     def corrupt(self, slot: int, half: int, step: int) -> bool:
-        """Report a digest mismatch. False: the manager, looking itself, finds that step intact, or gone."""
+        """Report a digest mismatch in the snapshot of `step`, which the manager then checks itself.
+
+        Returns:
+            True if the snapshot is marked corrupt. False if the manager finds it intact or overwritten.
+        """
         return bool(self._call("corrupt", self._working_s(), slot=slot, half=half, step=step)["marked"])
 
     def verified(self, slot: int, half: int, fill: int) -> None:
-        """Report that all data of this fill was just read and has its sealed digest."""
+        """Report that all data of this fill was just read and matches its sealed digest."""
         self._call("verified", self._quick_s, slot=slot, half=half, fill=fill)
 
     def verify(self, slot: int, half: int, fill: int, since_ns: int) -> None:
         """Return once some process of this host has verified this fill after `since_ns` (time.monotonic_ns).
 
         Raises:
-            SnapshotCorrupt: The data does not have its sealed digest. The half is then marked corrupt.
-            SnapshotIncomplete: The half was overwritten.
+            SnapshotCorrupt: The data does not match its sealed digest. The buffer is then marked corrupt.
+            SnapshotIncomplete: The buffer was overwritten.
         """
         self._call("verify", self._working_s(), slot=slot, half=half, fill=fill, since_ns=since_ns)
 
     def held_bytes(self) -> int:
-        """The size of all halves that the manager holds or has been told to expect."""
+        """Return the total size of the buffers that the manager holds, or their declared size if that is larger."""
         return int(self._call("size")["nbytes"])
 
     def _working_s(self, nbytes: int = 0) -> float:
-        """The deadline of a request that may share the manager's CPUs with work on every half of the host."""
+        """Return the deadline of a request that may compete for the manager's CPUs with work on every buffer."""
         return self._timeout_s + allowance_s(nbytes + self.held_bytes())
 
     def stats(self) -> dict[str, Any]:
+        """Return the manager's counters, memory use, connections by role, and pid."""
         stats = self._call("stats", self._quick_s)["stats"]
         assert isinstance(stats, dict)
         return stats
 
-    # ---- protectors, agents -----------------------------------------------------------------------------
+    # ---- parity service and agent -----------------------------------------------------------------------
 
     def seal(self, slot: int, half: int, memory: int, fill: int, digest: bytes) -> bool:
-        """Protectors: all data of that fill have this digest, as they lie there. Whether the half is SEALED with it.
+        """Seal a fill with a digest that the parity service computed. Only that service may call this.
 
-        SnapshotIncomplete: other memory than the one of that number is there.
+        Args:
+            slot: The buffer's slot.
+            half: The buffer's index within the slot.
+            memory: The `HalfInfo.memory` of the buffer that was digested.
+            fill: The fill that was digested.
+            digest: The digest of all of its data.
+
+        Returns:
+            Whether the buffer is now SEALED with this digest.
+
+        Raises:
+            SnapshotIncomplete: The buffer's memory was replaced.
         """
         values: dict[str, Any] = {"slot": slot, "half": half, "memory": memory, "fill": fill, "digest": digest.hex()}
         reply = self._call("seal", self._quick_s, **values)
         return bool(reply["sealed"])
 
     def bye(self) -> None:
-        """The job is over: the manager ends and frees everything (agents only)."""
+        """End the job: the manager frees all memory and exits. Only an agent or an admin may call this."""
         self._call("bye", self._quick_s)

@@ -1,11 +1,11 @@
-"""How much longer to wait for work that grows with the size of the state."""
+"""Extends deadlines for work that grows with the size of the state."""
 
 from __future__ import annotations
 
 from typing import Final
 
 SLOWEST_BYTES_PER_S: Final = 100_000_000
-"""A quarter of the rate at which a small, busy virtual machine allocates memory, the slowest of our operations."""
+"""A quarter of the rate at which a small, busy virtual machine allocates memory, which is the slowest operation."""
 
 
 def allowance_s(nbytes: int) -> float:

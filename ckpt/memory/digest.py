@@ -1,10 +1,10 @@
-"""Digests of arena memory, and the snapshot manager's threads that compute them.
+"""Digests of snapshot buffers, and the snapshot manager's threads that compute them.
 
-The digest of an arena's data is the sum, modulo 2**128, of the xxh3-128 of its 1 MiB blocks, each seeded with its
+The digest of a buffer's data is the sum, modulo 2**128, of the xxh3-128 of its 1 MiB blocks, each seeded with its
 index. Blocks can therefore be digested in parallel and in any order, and the sum of unchanged blocks can be reused.
 
-Invariant: a job that fails in a way its author did not foresee is a `fault`, which ends the process: a manager that can
-no longer digest must not look alive.
+Invariant: an unexpected exception in a job is recorded as a `fault`, which terminates the process, because a manager
+that can no longer compute digests must not appear healthy.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _Result = TypeVar("_Result")
 
 
 def digest_of(data: memoryview | bytes, *more: memoryview | bytes) -> bytes:
-    """xxh3-128 of `data`, and of what follows it."""
+    """Return the xxh3-128 of the concatenated arguments."""
     if not more:
         return xxhash.xxh3_128_digest(data)
     state = xxhash.xxh3_128(data)
@@ -39,7 +39,7 @@ def digest_of(data: memoryview | bytes, *more: memoryview | bytes) -> bytes:
 
 
 def from_hex(value: object) -> bytes:
-    """What another process wrote in hexadecimal; nothing for anything else."""
+    """Decode a hexadecimal string from another process. Returns b"" for any other value."""
     try:
         return bytes.fromhex(value) if isinstance(value, str) else b""
     except ValueError:
@@ -52,19 +52,19 @@ def block_count(nbytes: int) -> int:
 
 
 def block_sum(data: memoryview, blocks: Iterable[int]) -> int:
-    """What these blocks contribute to the digest of `data`."""
+    """Return the contribution of these blocks to the digest of `data`."""
     size = DIGEST_BLOCK_BYTES
     return sum(xxhash.xxh3_128_intdigest(data[block * size : (block + 1) * size], block) for block in blocks)
 
 
 def digest_from(total: int) -> bytes:
-    """The digest that a sum of blocks stands for."""
+    """Convert a sum of block digests to a digest."""
     return (total % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES, "little")
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The first `blocks` blocks of some data, and their sum."""
+    """The digest of the first `blocks` blocks of some data."""
 
     blocks: int = 0
     digest: bytes = bytes(DIGEST_BYTES)
@@ -79,9 +79,9 @@ NO_PREFIX: Final = Prefix()
 
 
 def digest_while(data: memoryview, wanted: Callable[[], bool], known: Prefix = NO_PREFIX) -> bytes | None:
-    """The digest of `data`, computed in parallel; None if `wanted()`, called before each block, turns false.
+    """Digest `data` in parallel. Returns None as soon as `wanted()`, which is called before each block, is false.
 
-    The blocks of `known` are not read.
+    The blocks that `known` covers are not read.
     """
 
     def add(span: range) -> int | None:
@@ -128,7 +128,7 @@ class DigestWorker:
             threading.Thread(target=self._run, name="smp-worker", daemon=True).start()
 
     def submit(self, job: Callable[[], _Result], *, urgent: bool = False) -> Future[_Result]:
-        """Run `job` when its turn comes. Urgent ones go first."""
+        """Queue `job`. Urgent jobs run before all others."""
         future: Future[_Result] = Future()
         self._jobs.put((not urgent, next(self._order), job, future))
         return future

@@ -1,25 +1,26 @@
-"""The snapshot manager process: it owns the memory, so that state outlives the ranks and the agent.
+"""The snapshot manager process. It owns the snapshot memory, so that state outlives the ranks and the agent.
 
     python -m holdfast.ckpt.memory.manager --socket NAME --job ID --ttl SECONDS --token-env VARIABLE
                                            [--life-fd N] [--cleanup PATH ...] [--news-fd N] [--nice N]
 
-    agent ─┐ leases
-    ranks ─┼─▶ abstract unix socket ─▶ Manager ─▶ ArenaStore of the trainer (store.py)
-    saver ─┤
-    admin ─┤                   agent ── "PID\\n" for each rank that it starts ──▶ standard input ──▶ watch_ranks()
-protector ─┘ no lease: it lives by us, not we by it
+    agent, ranks, saver (hold a lease) ─┬─▶ abstract Unix socket ─▶ Manager ─▶ the trainer's ArenaStore (store.py)
+    admin, parity service (no lease) ───┘
 
-Starts in less than 0.1 s (no torch), leads a session of its own, ignores Ctrl-C. Exit 0: goodbye of the agent, SIGTERM
-(to which an agent makes it deaf), nobody with a lease for `ttl`, or the end of the process of --life-fd, which ranks
-without an agent name; 2: bad arguments; 3: another manager has the socket. If its agent is killed, which ends its
-standard input, it ends the ranks that are left, of scripts that would never notice. Decides nothing about arenas: the
-store does. Invariants:
+    agent ── one line with the pid of each rank that it starts ──▶ standard input ──▶ watch_ranks()
 
-* one manager per socket name: the name is bound before anything else is touched;
-* while an agent, rank, standby or saver is connected, it ends for bye and SIGTERM only;
-* --cleanup paths are removed when the job is over, never while an agent lives that may use them, and never
-  by a second manager that finds the first one running;
-* a rank is known by its pidfd, so that a process which got the number of one that has ended is never taken for it.
+The process does not import torch and starts in under 0.1 s. It leads its own session and ignores Ctrl-C. The parity
+service holds no lease, because its lifetime depends on the manager's. If the agent is killed, standard input closes and
+the manager kills the remaining ranks, whose scripts might never notice. All decisions about buffers are in store.py.
+
+The exit code is 0 after the agent's `bye`, on SIGTERM (which an agent disables), after `ttl` seconds without a lease,
+or when the --life-fd process exits (ranks without an agent pass that option). It is 2 for bad arguments, and 3 if
+another manager owns the socket. Invariants:
+
+* there is one manager per socket name, because the name is bound before anything else is touched;
+* while an agent, rank, standby or saver is connected, the manager exits only on `bye` or SIGTERM;
+* --cleanup paths are removed when the job is over, never while a live agent may use them, and never by a second manager
+  that finds the first one running;
+* ranks are tracked by pidfd, so a process that reuses a dead rank's pid is never mistaken for it.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ _SLOTS_MAX: Final = 1 << 20
 _BYTES_MAX: Final = 1 << 50
 _WATCH_MS_MAX: Final = 60_000
 _KILL_ROUNDS: Final = 10
-"""A session that forks while it is killed is looked through again, so often at most."""
+"""The maximum number of passes over a session, which may fork while it is being killed."""
 _EXEC_S: Final = 1.0
 _EXEC_POLL_S: Final = 0.001
 
@@ -63,7 +64,7 @@ log = logging.getLogger("holdfast.smp")
 
 
 class Manager:
-    """Answers the processes of this host, and ends when nobody is left to live for."""
+    """Serves the processes of this host, and exits when no lease has been held for the ttl."""
 
     def __init__(self, listener: socket.socket, *, job: str, token: str, ttl_s: float) -> None:
         self._ttl_s = ttl_s
@@ -80,26 +81,27 @@ class Manager:
         return any(caller["role"] == "agent" for caller in self._server.callers())
 
     def stop(self, reason: str) -> None:
-        """End run(); safe in a signal handler."""
+        """Make run() return. Safe to call from a signal handler."""
         self.ended = self.ended or reason
         self._server.wake()
 
     def orphan(self) -> None:
-        """The launcher has ended: end run() once no saver reads the last state any more."""
+        """Record that the launcher has exited. run() returns once no saver is reading the final state."""
         self._orphaned = True
         self._server.wake()
 
     def run(self) -> None:
-        """Serve until bye, a signal, or until nobody has held a lease for the ttl."""
+        """Serve requests until `bye`, a signal, or the ttl passes without a lease."""
         unleased_since = time.monotonic()
         while not self.ended:
             self._server.accept(max(0.0, unleased_since + self._ttl_s - time.monotonic()))
             if self._worker.fault is not None:
                 raise self._worker.fault
             if self._orphaned and all(caller["role"] != "saver" for caller in self._server.callers()):
-                self.stop("its launcher has ended")
+                self.stop("its launcher has exited")
             now = time.monotonic()
-            # A stranger counts until its hello is due: after a pause of ours it may well be the agent.
+            # An unidentified connection counts as a lease until its hello is due. If this process was paused, it may be
+            # the agent.
             if any(caller["role"] in LEASES or not caller["role"] for caller in self._server.callers()):
                 unleased_since = math.inf
             elif unleased_since == math.inf:
@@ -138,7 +140,7 @@ class Manager:
         return self._stores.of(call.caller["trainer"])
 
     def _alone(self, call: Call) -> bool:
-        """Whether no protector will digest what is copied there."""
+        """Whether no parity service is connected to digest the caller's snapshots."""
         store = self._store(call)
         protectors = [caller for caller in self._server.callers() if caller["role"] == "protector"]
         return all(self._stores.of(caller["trainer"]) is not store for caller in protectors)
@@ -160,7 +162,7 @@ class Manager:
         return {}
 
     def _watch(self, call: Call) -> dict[str, Any]:
-        """The list, once it is not the one of version `since` any more, or after `wait_ms`."""
+        """Return the list of buffers once its version differs from `since`, or after `wait_ms`."""
         since, wait_ms = call.integer("since"), call.integer("wait_ms", _WATCH_MS_MAX)
         store = self._stores.watch(call.caller["trainer"], since, wait_ms / 1000)
         return {"version": store.version, "halves": store.listing()}
@@ -168,7 +170,9 @@ class Manager:
     def _seal(self, call: Call) -> dict[str, Any]:
         digest = from_hex(call.header.get("digest"))
         if len(digest) != DIGEST_BYTES:
-            raise ProtocolViolation("a digest is hexadecimal", digest=repr(call.header.get("digest"))[:40])
+            raise ProtocolViolation(
+                "the digest must be 16 bytes in hexadecimal", digest=repr(call.header.get("digest"))[:40]
+            )
         fill = call.integer("memory"), call.integer("fill")
         return {"sealed": self._store(call).seal(*_place(call), *fill, digest)}
 
@@ -179,7 +183,9 @@ class Manager:
         (slot, half), step = _place(call), call.integer("step")
         marked = self._store(call).corrupt(slot, half, step)
         role = call.caller["role"]
-        log.warning("corrupt? said a %s: slot=%d half=%d step=%d marked=%s", role, slot, half, step, marked)
+        log.warning(
+            "a %s reported a corrupt snapshot: slot=%d half=%d step=%d marked=%s", role, slot, half, step, marked
+        )
         return {"marked": marked}
 
     def _verified(self, call: Call) -> dict[str, Any]:
@@ -223,11 +229,12 @@ def _place(call: Call) -> tuple[int, int]:
 
 
 def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
-    """Read pids to the end of the pipe, which is the agent's, and then end what is left of them.
+    """Read rank pids from the agent's pipe until it closes, then kill the ranks that are still running.
 
-    Any program may be a rank, so nothing is asked of it. 0 announces one whose pid comes when it has started; if the
-    agent ends before it can tell, the environment shows whose it is: `name` is our socket's, `agent` the agent's own
-    environment. A job that ends in order has no ranks any more by then.
+    Any program can be a rank, so this needs no cooperation from it. A line with 0 announces a rank whose pid will
+    follow
+    once it has started. If the agent dies before sending that pid, the rank is found by its environment: `name` is this
+    manager's socket name, and `agent` is the agent's own environment. After an orderly shutdown no ranks remain.
     """
     ranks: dict[int, int] = {}
     announced = False
@@ -246,8 +253,10 @@ def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
 
 
 def _started_with(variable: bytes, agent: bytes) -> set[int]:
-    """Leaders of sessions that have this variable. One that is not its program yet shows the agent's environment,
-    then none."""
+    """Return the session leaders whose environment contains `variable`.
+
+    A process that has not finished its exec shows the agent's environment and then an empty one, so it is polled.
+    """
     found, deadline = set(), time.monotonic() + _EXEC_S
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         if _session(pid) != pid:
@@ -255,7 +264,7 @@ def _started_with(variable: bytes, agent: bytes) -> set[int]:
         with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
             stack.callback(os.close, pidfd := os.pidfd_open(pid))
             while (began := _environment(pid)) in (agent, b"") and time.monotonic() < deadline:
-                if readable(pidfd, _EXEC_POLL_S):  # its end can be awaited; the kernel has no event for an exec
+                if readable(pidfd, _EXEC_POLL_S):  # wait for its exit with a timeout; the kernel has no exec event
                     break
             if variable in began.split(b"\0"):
                 found.add(pid)
@@ -263,16 +272,16 @@ def _started_with(variable: bytes, agent: bytes) -> set[int]:
 
 
 def _environment(pid: int) -> bytes:
-    """What the process was started with, as the kernel keeps it."""
+    """Return the environment that the process was started with, as recorded by the kernel."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return file.read()
     except OSError as error:
-        return str(error).encode()  # it has ended, or is not ours to end
+        return str(error).encode()  # the process has exited or belongs to another user
 
 
 def _end_sessions(leaders: set[int]) -> None:
-    """SIGKILL for every process in the sessions of these leaders, which must be alive."""
+    """Send SIGKILL to every process in the sessions of these leaders, which must be alive."""
     for _ in range(_KILL_ROUNDS if leaders else 0):
         found = [pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if _session(pid) in leaders]
         for pid in found:
@@ -293,8 +302,8 @@ def _session(pid: int) -> int:
 
 
 def _remove(paths: Sequence[str]) -> None:
-    """Delete files and directories; a link is deleted, not followed."""
-    import shutil  # here, because it costs a tenth of the start and is needed at the end
+    """Delete files and directories. Symbolic links are deleted, not followed."""
+    import shutil  # imported late, because it would add a tenth to the startup time
 
     for path in paths:
         try:
@@ -318,9 +327,16 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = process.parser("holdfast.ckpt.memory.manager")
     add = parser.add_argument
     add("--socket", required=True, metavar="NAME", help="abstract socket name, without the NUL")
-    add("--ttl", required=True, type=float, metavar="SECONDS", help="live so long without a lease")
-    add("--life-fd", type=int, metavar="N", help="pidfd of a process that we do not outlive")
-    add("--cleanup", nargs="*", type=os.path.abspath, default=[], metavar="PATH", help="removed at the end")
+    add("--ttl", required=True, type=float, metavar="SECONDS", help="exit after this long without a lease")
+    add("--life-fd", type=int, metavar="N", help="pidfd of a process; exit when it exits")
+    add(
+        "--cleanup",
+        nargs="*",
+        type=os.path.abspath,
+        default=[],
+        metavar="PATH",
+        help="paths to remove when the job ends",
+    )
     return parser.parse_args(argv)
 
 
@@ -329,11 +345,11 @@ def main(argv: Sequence[str]) -> int:
     arguments = _arguments(argv)
     token = process.begin(arguments, "smp")
     if not 0 < arguments.ttl < math.inf:
-        process.fail(2, f"--ttl {arguments.ttl:g} is not a number of seconds above 0")
+        process.fail(2, f"--ttl must be a number of seconds above 0, not {arguments.ttl:g}")
     listener = process.own_socket(arguments.socket, "snapshot manager")
     manager = Manager(listener, job=arguments.job, token=token, ttl_s=arguments.ttl)
     signal.signal(signal.SIGTERM, lambda number, frame: manager.stop("SIGTERM"))
-    ranks = os.fdopen(0, "rb", closefd=False)  # not sys.stdin, which the interpreter would close beside its reader
+    ranks = os.fdopen(0, "rb", closefd=False)  # the interpreter would close sys.stdin while the thread reads it
     threading.Thread(
         target=watch_ranks, args=(ranks, arguments.socket, _environment(os.getppid())), name="smp-ranks", daemon=True
     ).start()
@@ -344,7 +360,7 @@ def main(argv: Sequence[str]) -> int:
         manager.run()
         log.info("ended: %s", manager.ended)
     finally:
-        # After a fault of ours an agent that lives starts the next manager, and still uses its files.
+        # If the manager crashed and the agent is alive, the agent starts a new manager and still needs these files.
         if manager.ended or not manager.agent_connected:
             _remove(arguments.cleanup)
     return 0

@@ -1,15 +1,14 @@
-"""Anonymous shared memory: made, sized, filled with pages, and mapped. Nothing of it has a name to leak.
+"""Allocates and maps anonymous shared memory. It has no name in the file system, so it cannot be leaked.
 
-    manager  create(nbytes) ──▶ memfd, its pages there, its size sealed ─┬─ fd ──▶ rank maps it writable
-                                                                         └─ read-only fd ──▶ reader maps
-                                                                                             a private view
+    manager  create(nbytes) ──▶ memfd, populated, size sealed ─┬─ fd ──▶ a rank maps it writable
+                                                               └─ read-only fd ──▶ a reader maps a private view
 
-Memory lives as long as one process holds a descriptor or a mapping. Does not know what is in it (but for
-MappedHalf, which joins descriptor, mapping and Half). Invariants:
+The memory exists as long as any process holds a descriptor or a mapping. Only MappedHalf, which combines a descriptor,
+its mapping and a Half, depends on the contents. Invariants:
 
-* the size of what create() returns never changes (F_SEAL_SHRINK): nobody can make another process that
-  maps it die of SIGBUS, and is_sealed() refuses memory for which that is not so;
-* create() either returns memory whose pages are all there, or raises and leaves nothing;
+* the size of memory from create() never changes (F_SEAL_SHRINK), so no process can cause a SIGBUS in another that maps
+  it; is_sealed() detects memory without this guarantee;
+* create() either returns fully populated memory, or raises and leaves nothing behind;
 * a mapping outlives close() while a view of it is alive.
 """
 
@@ -27,7 +26,7 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from .arena import Half
 
 RESERVE_BYTES: Final = 128 << 20
-"""Left to the workers, whose own memory grows while ours is being taken."""
+"""Memory left free for the workers, whose own usage grows while snapshot buffers are being allocated."""
 _CHUNK_BYTES: Final = 4 << 20
 _SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _UNLIMITED: Final = 1 << 62
@@ -36,14 +35,14 @@ _UNLIMITED: Final = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """How much memory can be taken now, and who says so."""
+    """The memory that can be allocated now, and the name of the limit that determines it."""
 
     available_bytes: int
     limit: str
 
 
 def room(root: str = "/") -> Room:
-    """The tightest of the host's available memory and the limits of every cgroup that we are in."""
+    """Return the tightest of the host's available memory and the limits of this process's cgroups."""
     found = [Room(available, "host") for available in _host_available(root)]
     for path in _cgroups(root):
         for limit_name, used_name in (
@@ -52,16 +51,16 @@ def room(root: str = "/") -> Room:
         ):
             limit, used = _number(f"{path}/{limit_name}"), _number(f"{path}/{used_name}")
             if limit is not None and used is not None and limit < _UNLIMITED:
-                # Inactive page cache is given back before anybody is killed.
+                # The kernel reclaims inactive page cache before it kills a process.
                 cache = _field(f"{path}/memory.stat", "inactive_file") or 0
                 found.append(Room(max(0, limit - used + min(cache, used)), f"cgroup {limit_name}"))
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
 
 
 def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) -> int:
-    """A memfd of `nbytes` zero bytes, its pages there and its size sealed.
+    """Create a zero-filled memfd of `nbytes` with all pages allocated and its size sealed.
 
-    Raises SnapshotError if less than `reserve_bytes` would stay available.
+    Raises SnapshotError if less than `reserve_bytes` would remain available.
     """
     have = room(root)
     if nbytes > have.available_bytes - reserve_bytes:
@@ -75,8 +74,8 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) 
     fd = os.memfd_create("holdfast-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, nbytes)
-        # Takes the memory, or says that it is not there; then each page is written once, here, because a
-        # first touch costs a rank many times its copy. write() drops the GIL, madvise() would hold it.
+        # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
+        # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
         os.posix_fallocate(fd, 0, nbytes)
         zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
         done = 0
@@ -98,14 +97,22 @@ def is_sealed(fd: int) -> bool:
 
 
 def read_only(fd: int) -> int:
-    """A new descriptor of the same memory that cannot be mapped writable."""
+    """Return a new descriptor of the same memory that cannot be mapped writable."""
     return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
 
 
 class MappedHalf:
-    """A descriptor, its mapping, and the Half in it. Owns the descriptor from the first line on.
+    """A mapped snapshot buffer: a descriptor, its mapping, and the `Half` in it.
 
-    Not writable means a private view: writes stay in this process and never reach the arena.
+    Args:
+        fd: The memory's descriptor. This object owns it, and closes it even if the constructor fails.
+        job: The job's id.
+        slot: The buffer's slot.
+        index: The buffer's index within the slot.
+        writable: If false, the mapping is private: writes stay in this process and never reach the shared buffer.
+
+    Raises:
+        SnapshotCorrupt: The memory cannot be mapped or is smaller than a header.
     """
 
     def __init__(self, fd: int, job: str, *, slot: int, index: int, writable: bool = True) -> None:
@@ -120,28 +127,28 @@ class MappedHalf:
             self.half: Final = Half(self._map, job, writable=writable)
         except (OSError, ValueError) as error:
             self._unmap()
-            raise SnapshotCorrupt("cannot map an arena", slot=slot, half=index, reason=str(error)) from error
+            raise SnapshotCorrupt("cannot map a snapshot buffer", slot=slot, half=index, reason=str(error)) from error
         except BaseException:
             self._unmap()
             raise
 
     @property
     def fd(self) -> int:
-        """The descriptor, to be offered to the next manager; -1 once closed."""
+        """The descriptor, which can be offered to a restarted manager, or -1 after close()."""
         return self._fd
 
     @property
     def memory_number(self) -> int:
-        """The same for every descriptor of this memory, and for no other memory while this one is held."""
+        """An id shared by all descriptors of this memory. No other memory has it while this one exists."""
         return os.fstat(self._fd).st_ino
 
     def same_memory(self, fd: int) -> bool:
-        """Whether `fd` is this very memory."""
+        """Whether `fd` refers to the same memory."""
         ours, theirs = os.fstat(self._fd), os.fstat(fd)
         return (ours.st_dev, ours.st_ino) == (theirs.st_dev, theirs.st_ino)
 
     def close(self) -> None:
-        """Let go of it. Views that are still held keep the mapping, until the last of them goes."""
+        """Close the descriptor and the mapping. Outstanding views keep the mapping alive until they are released."""
         if self._fd < 0:
             return
         self.half.release()
@@ -152,7 +159,7 @@ class MappedHalf:
         os.close(fd)
         mapping, self._map = self._map, None
         if mapping is not None:
-            with contextlib.suppress(BufferError):  # a view is alive: it owns the mapping now
+            with contextlib.suppress(BufferError):  # a live view keeps the mapping open
                 mapping.close()
 
     def __enter__(self) -> MappedHalf:
@@ -168,7 +175,7 @@ def _host_available(root: str) -> list[int]:
 
 
 def _cgroups(root: str) -> list[str]:
-    """Directories of our memory cgroups, from our own up to the root, in v1 and v2."""
+    """Return the directories of this process's memory cgroups (v1 and v2), from its own up to the root."""
     found = []
     for line in _lines(os.path.join(root, "proc/self/cgroup")):
         _, _, rest = line.partition(":")
@@ -190,7 +197,7 @@ def _lines(path: str) -> list[str]:
 
 
 def _number(path: str) -> int | None:
-    """The number in a file; None for no such file and for "max"."""
+    """Return the number in a file, or None if the file is missing or contains "max"."""
     lines = _lines(path)
     return int(lines[0]) if lines and lines[0].isdigit() else None
 

@@ -1,17 +1,16 @@
-"""The metadata blob: everything of a snapshot that is not a tensor, as JSON that comes back exactly.
+"""Encodes the non-tensor state of a snapshot as JSON that round-trips exactly.
 
     {"lr": 0.1, "betas": (0.9, 0.95), "seen": tensor}
-    encode ──▶ ["d", "lr", ["f", "0x1.99...p-4"], "betas", ["t", ...], "seen", ["T", 0]] + [("seen", tensor)]
-    decode ◀── the same types, the same bits
+      encode ──▶ ["d", "lr", ["f", "0x1.99...p-4"], "betas", ["t", ...], "seen", ["T", 0]] + [("seen", tensor)]
+      decode ◀── the same types and the same bits
 
-None, bool, int and str are JSON's own; everything else is a list that opens with a tag. A type that is not
-in the list below is refused by its path, when the job starts and not when it recovers. No pickle: nothing
-in a blob can name code. What a tensor is, only the caller knows: they come back as references by index.
-Invariants:
+None, bool, int and str are plain JSON, and every other value is a list that starts with a tag. An unsupported type is
+rejected with its path when the job starts, instead of during a recovery. Pickle is not used, so a blob cannot refer to
+code. The caller decides what counts as a tensor, and tensors are encoded as references by index. Invariants:
 
-* decode(encode(x)) has x's types and bits: a nan's payload, -0.0, tuple or list, the order of keys;
-* exact types only: a subclass would come back as something else, so it is refused;
-* one tensor met twice is one tensor again after decoding. (Other shared objects come back as equal copies.)
+* decode(encode(x)) has the types and bits of x, including NaN payloads, -0.0, tuple versus list, and key order;
+* only exact types are accepted, because a subclass would be decoded as a different type;
+* a tensor that appears twice is decoded as one tensor. Other shared objects are decoded as equal copies.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 DEPTH_MAX: Final = 100
 _INT_BITS_MAX: Final = 63
 _NUMPY: Final = frozenset({"|b1", "|i1", "|u1", *(f"<{kind}{size}" for kind in "iuf" for size in (2, 4, 8))})
-"""Types of numpy's numbers: a rate out of np.cos(), a loss out of np.mean()."""
+"""The supported numpy scalar types, such as a learning rate from np.cos() or a loss from np.mean()."""
 _DICTS: Final = {dict: "d", OrderedDict: "o", Counter: "c"}
 _DICT_TYPES: Final[dict[str, Callable[[], dict[Any, Any]]]] = {"d": dict, "o": OrderedDict, "c": Counter}
 
@@ -36,35 +35,35 @@ _DICT_TYPES: Final[dict[str, Callable[[], dict[Any, Any]]]] = {"d": dict, "o": O
 def encode(
     value: object, path: str = "", *, is_tensor: Callable[[object], bool] = lambda value: False
 ) -> tuple[Any, list[tuple[str, Any]]]:
-    """`value` as JSON, and the tensors in it as (path, tensor) in the order of their index.
+    """Return `value` as JSON, and its tensors as (path, tensor) in index order.
 
-    Raises ConfigError with the path and type of the first thing that cannot be captured.
+    Raises ConfigError with the path and type of the first value that cannot be captured.
     """
     encoder = _Encoder(is_tensor)
     return encoder.encode(value, path, 0), encoder.tensors
 
 
 def is_numpys(value: Any) -> bool:
-    """Whether it is one of numpy's numbers or truth values; not an array."""
+    """Whether the value is a supported numpy scalar (a number or a bool), as opposed to an array."""
     dtype = getattr(value, "dtype", None) if type(value).__module__ == "numpy" else None
     return dtype is not None and type(value) is dtype.type and dtype.str in _NUMPY
 
 
 def unmarked(metadata: Any) -> Any:
-    """The blob in a table's metadata, which replicated state wraps once more (runtime/snapshot/replica_shards.py)."""
+    """Return the blob in a table's metadata, unwrapping replicated state (runtime/snapshot/replica_shards.py)."""
     return metadata["blob"] if isinstance(metadata, dict) and metadata.get("replicated") is True else metadata
 
 
 def decode(json_value: Any, tensors: Sequence[Any] = ()) -> Any:
-    """The value that encode() was given; `tensors` in the order that it returned them.
+    """Return the value that was passed to encode(). `tensors` must be in the order that encode() returned.
 
-    Raises SnapshotCorrupt for anything that encode() does not write.
+    Raises SnapshotCorrupt for input that encode() cannot have produced.
     """
     return _decode(json_value, tensors, "", 0)
 
 
 class _Encoder:
-    """One call of encode()."""
+    """The state of one call to encode()."""
 
     def __init__(self, is_tensor: Callable[[object], bool]) -> None:
         self._is_tensor = is_tensor
@@ -73,7 +72,7 @@ class _Encoder:
 
     def encode(self, value: object, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
-            raise ConfigError(f"nested deeper than {DEPTH_MAX} levels, or contains itself", path=path)
+            raise ConfigError(f"the value is nested deeper than {DEPTH_MAX} levels or contains itself", path=path)
         if value is None or type(value) in (bool, str):
             return value
         if type(value) is int:
@@ -123,7 +122,7 @@ class _Encoder:
 
 
 def _float_text(value: float) -> str:
-    """float.hex(), or the bits of a nan, whose sign and payload float.hex() drops."""
+    """Return float.hex(), or the raw bits of a NaN, because float.hex() drops its sign and payload."""
     return f"nan:{struct.pack('>d', value).hex()}" if math.isnan(value) else value.hex()
 
 
@@ -138,7 +137,7 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
     if coded is None or type(coded) in (bool, int, str):
         return coded
     if type(coded) is not list or not coded or type(coded[0]) is not str or depth > DEPTH_MAX:
-        raise SnapshotCorrupt("not a metadata blob", path=path, found=type(coded).__name__)
+        raise SnapshotCorrupt("the snapshot's metadata is malformed", path=path, found=type(coded).__name__)
     tag, items = coded[0], coded[1:]
     try:
         if tag in ("l", "t"):
@@ -152,7 +151,7 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
         if tag == "i":
             return int(item, 16)
         if tag == "n" and item[:3] in _NUMPY:
-            import numpy  # a saver starts without it
+            import numpy  # imported late, so that the checkpoint saver starts without it
 
             (number,) = numpy.frombuffer(bytes.fromhex(item[3:]), item[:3])
             return number
@@ -161,8 +160,8 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
         if tag == "T" and type(item) is int and 0 <= item < len(tensors):
             return tensors[item]
     except (ValueError, TypeError, AttributeError, OverflowError, struct.error) as error:
-        raise SnapshotCorrupt("not a metadata blob", path=path, tag=tag, reason=str(error)) from error
-    raise SnapshotCorrupt("not a metadata blob", path=path, tag=tag, tensors=len(tensors))
+        raise SnapshotCorrupt("the snapshot's metadata is malformed", path=path, tag=tag, reason=str(error)) from error
+    raise SnapshotCorrupt("the snapshot's metadata is malformed", path=path, tag=tag, tensors=len(tensors))
 
 
 def _decode_dict(tag: str, items: list[Any], tensors: Sequence[Any], path: str, depth: int) -> dict[Any, Any]:
@@ -170,9 +169,9 @@ def _decode_dict(tag: str, items: list[Any], tensors: Sequence[Any], path: str, 
     for coded_key, coded_item in zip(items[::2], items[1::2], strict=True):
         key = _decode(coded_key, tensors, path, depth + 1)
         if type(key) not in (str, int):
-            raise SnapshotCorrupt("a key that is neither text nor a number", path=path)
+            raise SnapshotCorrupt("a key in the snapshot's metadata is neither a string nor an integer", path=path)
         inner = f"{path}[{key}]" if type(key) is int else f"{path}.{key}" if path else key
         decoded[key] = _decode(coded_item, tensors, inner, depth + 1)
     if 2 * len(decoded) != len(items):
-        raise SnapshotCorrupt("a key twice", path=path)
+        raise SnapshotCorrupt("the snapshot's metadata has a duplicate key", path=path)
     return decoded

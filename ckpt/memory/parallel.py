@@ -36,7 +36,7 @@ def usable_cpus(cgroup: Path = Path("/sys/fs/cgroup")) -> int:
 
 @cache
 def _threads() -> tuple[int, threading.Semaphore]:
-    """How many threads one call uses at most, and the permits for the extra threads of all calls."""
+    """Return the maximum number of threads per call, and the permits for extra threads that all calls share."""
     count = usable_cpus()
     return count, threading.Semaphore(count - 1)
 

@@ -1,17 +1,18 @@
-"""The arenas that a snapshot manager holds, and what it may do with them. No sockets.
+"""The snapshot buffers that a manager holds, and the operations on them. This module uses no sockets.
 
-    (slot, half) ──▶ MappedHalf        slot: whose state (a rank's number); half: 0 or 1, used in turn, or a spare
+    (slot, half) ──▶ MappedHalf        slot: the rank whose state it is; half: buffer 0 or 1 (alternating), or a spare
 
-    create ──▶ EMPTY ── rank: begin ▸ FILLING ▸ finish ▸ COPIED ─┬─ protector: digest ▸ seal() ─▶ SEALED
+    create ──▶ EMPTY ── rank: begin ▸ FILLING ▸ finish ▸ COPIED ─┬─ parity service: digest ▸ seal() ─▶ SEALED
                                                                  └─ worker: digest ─▶ SEALED or CORRUPT
 
-All bytes of a half are digested once. The protector does it where there is one, for it needs digests of their blocks;
-the worker does it for a host alone, and for a reader who would have to wait. Any thread may call: `changed` guards
-everything, and is free while the worker does what takes time. Changes no tensor, parses no metadata. Invariants:
+Each snapshot is digested once. The parity service does this if there is one, because it needs the block digests anyway.
+The worker does it on a host without parity, and when a reader would otherwise have to wait. Any thread may call the
+store: `changed` guards all state and is not held during the worker's slow operations. The store neither modifies
+tensors nor interprets metadata. Invariants:
 
-* a half is handed to a reader only when it is SEALED, and FILLING or CORRUPT ones are refused;
-* memory is replaced only by memory whose pages are there, and never by an older step than it holds;
-* memory that somebody looks at stays mapped until he is done, whatever takes its place meanwhile.
+* a reader receives a buffer only when it is SEALED; FILLING and CORRUPT buffers are rejected;
+* a buffer is replaced only by fully allocated memory, and never by one that holds an older step;
+* memory that is in use stays mapped until its last user is done, even if it is replaced in the meantime.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from .memfd import RESERVE_BYTES, MappedHalf, create, is_sealed, read_only, room
 
 @dataclass(slots=True)
 class _Held:
-    """One half, and how many look at it."""
+    """One buffer and the number of its current users."""
 
     mapped: MappedHalf
     users: int = 0
@@ -55,39 +56,40 @@ class Counters:
     corrupt: int = 0
     digested_bytes: int = 0
     verified: int = 0
-    """Passes over a half that the manager made for readers."""
+    """The number of verification passes that the manager made for readers."""
 
 
 @dataclass(slots=True)
 class ArenaStore:
-    """All halves of one host, job and trainer."""
+    """All snapshot buffers of one trainer of a job on this host."""
 
     job: str
     worker: DigestWorker
     counters: Counters
     changed: threading.Condition
     version: int = 1
-    """Rises with each change that the manager sees: what watch() waits for."""
+    """Incremented on every change that the manager observes. watch() waits for it to change."""
     _held: dict[tuple[int, int], _Held] = field(default_factory=dict)
     _expected: dict[int, int] = field(default_factory=dict)
-    """Slot -> the size that its owner has declared for each half."""
+    """The declared size of each buffer, by slot."""
     _budget: Budget | None = None
-    """Set once it was found to fit."""
+    """Set once the declared memory was found to fit."""
     _reported: bool = False
     _creating: threading.Lock = field(default_factory=threading.Lock)
 
     # ---- ranks --------------------------------------------------------------------------------------------
 
     def expect(self, slot: int, nbytes: int) -> None:
-        """Declare that each half of `slot` will need `nbytes`."""
+        """Declare that each buffer of `slot` will need `nbytes`."""
         with self.changed:
             self._expected[slot] = nbytes
             self.changed.notify_all()
 
     def admit(self, parity_wait_s: float, *, report: bool) -> str:
-        """Raise SnapshotError unless all declared memory fits. Once it has, it is not checked again.
+        """Raise SnapshotError unless all declared memory fits. After one success, the check is not repeated.
 
-        Waits up to `parity_wait_s` for the protector to declare its part. Returns a line for the user to the first
+        Waits up to `parity_wait_s` for the parity service to declare its memory. Returns a line for the user to the
+        first
         caller that passes `report`, and an empty string to all others.
         """
         with self.changed:
@@ -103,7 +105,7 @@ class ArenaStore:
             return self._budget.describe() if first else ""
 
     def expected_bytes(self) -> int:
-        """What is held, or what was declared if that is more."""
+        """Return the allocated size, or the declared size if that is larger."""
         with self.changed:
             return max(self.nbytes(), len(HALVES) * sum(self._expected.values()))
 
@@ -112,9 +114,9 @@ class ArenaStore:
             return sum(held.mapped.nbytes for (_, half), held in self._held.items() if half in HALVES)
 
     def arena(self, slot: int, half: int, nbytes: int) -> int:
-        """A descriptor of memory of at least `nbytes` for this half: what is there, or new, empty memory in its place.
+        """Return a descriptor of the buffer, replacing it with new, empty memory if it is smaller than `nbytes`.
 
-        SnapshotError: there is no room.
+        Raises SnapshotError if there is not enough memory.
         """
         try:
             fd = self._existing(slot, half, nbytes)
@@ -124,7 +126,9 @@ class ArenaStore:
                 return self._create(slot, half, nbytes)
         except OSError as error:
             self.counters.refused += 1
-            raise SnapshotError("no memory for a snapshot", needed_bytes=nbytes, reason=str(error)) from error
+            raise SnapshotError(
+                "cannot allocate memory for a snapshot", needed_bytes=nbytes, reason=str(error)
+            ) from error
         except SnapshotError:
             self.counters.refused += 1
             raise
@@ -135,7 +139,7 @@ class ArenaStore:
             return os.dup(held.mapped.fd) if held is not None and held.mapped.nbytes >= nbytes else -1
 
     def _create(self, slot: int, half: int, nbytes: int) -> int:
-        if (fd := self._existing(slot, half, nbytes)) >= 0:  # somebody else asked for it, too
+        if (fd := self._existing(slot, half, nbytes)) >= 0:  # another thread has just created it
             return fd
         size = -(-max(nbytes, 2 * HEADER_BYTES) // HEADER_BYTES) * HEADER_BYTES
         # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
@@ -148,23 +152,25 @@ class ArenaStore:
             return os.dup(mapped.fd)
 
     def copied(self, slot: int, half: int, step: int, *, digest: bool) -> None:
-        """A rank finished a copy: believe the header, and raise if that says no. `digest`: nobody else will do it."""
+        """Record a rank's finished copy, or raise if the header disagrees. With `digest`, the worker seals it."""
         with self._use(slot, half) as held:
             state, found, *_ = held.mapped.half.peek()
             if state not in RESTORABLE or found != step:
                 named = {"slot": slot, "half": half, "step": step, "found": found, "state": state.name}
-                raise SnapshotIncomplete("not copied into this arena", **named)
+                raise SnapshotIncomplete("the snapshot buffer does not hold the reported step", **named)
             self.counters.copied += 1
             self._change()
             if digest and state is HalfState.COPIED:
                 self.worker.submit(lambda: self._judge(slot, half))
 
     def adopt(self, slot: int, half: int, fd: int, *, digest: bool) -> bool:
-        """Take memory that a rank still maps; owns `fd` from here on.
+        """Take over memory that a rank still maps. The store owns `fd` from this call on.
 
-        True: the store holds this very memory now. False: it holds a newer step (or a whole one where the
-        offer has none) in other memory; the rank must ask for that. What is not an arena of this job, or
-        could shrink under us, is refused with SnapshotCorrupt.
+        Returns True if the store now holds this memory. Returns False if it holds a newer step in other memory, or a
+        complete
+        snapshot while the offer has none; the rank must then request that memory. Raises SnapshotCorrupt if the memory
+        is not a
+        buffer of this job or its size is not sealed.
         """
         with self.changed:
             held = self._held.get((slot, half))
@@ -173,7 +179,9 @@ class ArenaStore:
                 return True
             if not is_sealed(fd):
                 os.close(fd)
-                raise SnapshotCorrupt("an offered arena could shrink under its readers", slot=slot, half=half)
+                raise SnapshotCorrupt(
+                    "the offered snapshot buffer is not sealed against shrinking", slot=slot, half=half
+                )
             mapped = MappedHalf(fd, self.job, slot=slot, index=half)
             try:
                 mapped.half.check()
@@ -195,7 +203,7 @@ class ArenaStore:
         return True
 
     def drop(self, slot: int, half: int) -> None:
-        """Nobody needs this half any more: its memory is free once nobody looks at it."""
+        """Remove a buffer. Its memory is freed when its last user is done."""
         with self.changed:
             held = self._held.pop((slot, half), None)
             if held is not None:
@@ -204,7 +212,7 @@ class ArenaStore:
     # ---- readers ------------------------------------------------------------------------------------------
 
     def listing(self) -> list[dict[str, Any]]:
-        """Every half with its state, in order."""
+        """Describe every buffer, sorted by slot and index."""
         rows = []
         with self.changed:
             for (slot, half), held in sorted(self._held.items()):
@@ -214,31 +222,33 @@ class ArenaStore:
         return rows
 
     def open(self, slot: int, half: int) -> int:
-        """A read-only descriptor of a SEALED half; a COPIED one is digested first."""
+        """Return a read-only descriptor of a SEALED buffer. A COPIED buffer is digested first."""
         with self._use(slot, half) as held:
             if held.mapped.half.state is HalfState.COPIED:
                 self.worker.submit(lambda: self._judge(slot, half), urgent=True).result()
             state, step, *_ = held.mapped.half.peek()
             named = {"slot": slot, "half": half, "step": step}
             if held.retired:
-                raise SnapshotIncomplete("the half was replaced", **named)
+                raise SnapshotIncomplete("the snapshot buffer was replaced", **named)
             if state is HalfState.CORRUPT:
-                raise SnapshotCorrupt("the half is marked corrupt", **named)
+                raise SnapshotCorrupt("the snapshot is marked corrupt", **named)
             if state is not HalfState.SEALED:
-                raise SnapshotIncomplete(f"the half is {state.name}", **named)
+                raise SnapshotIncomplete(f"the snapshot buffer is {state.name}", **named)
             try:
                 return read_only(held.mapped.fd)
             except OSError as error:
-                raise SnapshotError("no descriptor for a reader", **named, reason=str(error)) from error
+                raise SnapshotError(
+                    "cannot open the snapshot buffer for reading", **named, reason=str(error)
+                ) from error
 
     def corrupt(self, slot: int, half: int, step: int) -> bool:
-        """A reader says that `step` is not what was sealed. It may be the reader that is broken, so look.
+        """Check a reader's report that the snapshot of `step` is corrupt, because the reader itself may be faulty.
 
-        True: the half is CORRUPT. False: it is intact, or holds something else by now.
+        Returns True if the buffer is CORRUPT, and False if it is intact or already holds another snapshot.
         """
         with self._use(slot, half) as held:
             mine = held.mapped.half
-            if mine.state is HalfState.COPIED:  # nobody has looked yet
+            if mine.state is HalfState.COPIED:  # not digested yet
                 self.worker.submit(lambda: self._judge(slot, half), urgent=True).result()
             state, found, fill, _ = mine.peek()
             if state is not HalfState.SEALED or found != step:
@@ -258,7 +268,7 @@ class ArenaStore:
             return True
 
     def verified(self, slot: int, half: int, fill: int) -> None:
-        """A reader has found all data of `fill` intact."""
+        """Record that a reader has found all data of `fill` intact."""
         with self._use(slot, half) as held:
             held.verified = fill, time.monotonic_ns()
 
@@ -278,7 +288,7 @@ class ArenaStore:
                 return found if needed() else mine.sealed_digest()  # a reader finished first
 
             if not mine.holds(fill):
-                raise SnapshotIncomplete("the half was overwritten while it was read", slot=slot, half=half)
+                raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, half=half)
             try:
                 mine.verify(digest)
             except SnapshotCorrupt:
@@ -294,28 +304,29 @@ class ArenaStore:
             held.mapped.half.condemn(fill)
             self._change()
 
-    # ---- the protector ------------------------------------------------------------------------------------
+    # ---- parity service-----------------------------------------------------------------------------------
 
     def seal(self, slot: int, half: int, memory: int, fill: int, digest: bytes) -> bool:
-        """The protector digested all data of `fill` as it lies in that memory: seal it with that, without another look.
+        """Seal `fill` with the digest that the parity service computed over `memory`, without reading it again.
 
-        False: it was overwritten, or sealed before with another digest. SnapshotIncomplete: other memory took its
-        place, whose fills are counted anew.
+        Returns False if the fill was overwritten or already sealed with another digest. Raises SnapshotIncomplete if
+        the memory
+        was replaced, because fill numbers restart in new memory.
         """
         with self._use(slot, half) as held, self.changed:
             mine = held.mapped.half
             if held.mapped.memory_number != memory:
-                raise SnapshotIncomplete("the half was replaced", slot=slot, half=half)
+                raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, half=half)
             if mine.holds(fill) and mine.state is HalfState.COPIED:
                 mine.seal(fill, digest)
                 self.counters.sealed += 1
                 self._change()
             return mine.holds(fill) and mine.state is HalfState.SEALED and mine.sealed_digest() == digest
 
-    # ---- what there is ------------------------------------------------------------------------------------
+    # ---- queries ----- ------------------------------------------------------------------------------------
 
     def holds(self) -> bool:
-        """Whether any state is here."""
+        """Whether any buffer holds a restorable snapshot."""
         with self.changed:
             return any(held.mapped.half.state in RESTORABLE for held in self._held.values())
 
@@ -323,15 +334,15 @@ class ArenaStore:
         with self.changed:
             return sum(held.mapped.nbytes for held in self._held.values())
 
-    # ---- inside -------------------------------------------------------------------------------------------
+    # ---- internals----------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _use(self, slot: int, half: int) -> Iterator[_Held]:
-        """A half whose memory stays mapped during the block. SnapshotIncomplete: there is none."""
+        """Yield a buffer and keep it mapped during the block. Raises SnapshotIncomplete if it does not exist."""
         with self.changed:
             held = self._held.get((slot, half))
             if held is None:
-                raise SnapshotIncomplete("no such half", slot=slot, half=half)
+                raise SnapshotIncomplete("no such snapshot buffer", slot=slot, half=half)
             held.users += 1
         try:
             yield held
@@ -360,7 +371,7 @@ class ArenaStore:
             self.changed.notify_all()
 
     def _judge(self, slot: int, half: int) -> None:
-        """Digest what is COPIED there, and store the verdict. In the worker."""
+        """Digest a COPIED buffer and store the verdict. Runs in a worker thread."""
         with self._use(slot, half) as held, held.digesting:
             mine = held.mapped.half
             judged = mine.judge()
@@ -379,7 +390,7 @@ class ArenaStore:
 
 
 class ArenaStores:
-    """A store for each trainer of the job's script. One that is over keeps what processes need that come too late."""
+    """One store for each trainer in the job's script. A finished trainer's store is kept for late processes."""
 
     def __init__(self, job: str, worker: DigestWorker) -> None:
         self.counters = Counters()
@@ -388,17 +399,17 @@ class ArenaStores:
         self._stores: dict[int, ArenaStore] = {}
 
     def of(self, trainer: int) -> ArenaStore:
-        """The store of that trainer, by its number in the script; 0: the newest that holds any state."""
+        """Return the store of a trainer by its number in the script. 0 selects the newest one with a snapshot."""
         with self.changed:
             trainer = trainer or max((number for number, store in self._stores.items() if store.holds()), default=1)
             if trainer not in self._stores:
-                # Versions of their own, so that who watches the newest store hears of a newer one.
+                # Each store has its own range of versions, so that a watcher of the newest store notices a newer one.
                 first = (trainer << 40) + 1
                 self._stores[trainer] = ArenaStore(self._job, self._worker, self.counters, self.changed, first)
             return self._stores[trainer]
 
     def watch(self, trainer: int, since: int, wait_s: float) -> ArenaStore:
-        """The store, as soon as it is not of version `since`, or after `wait_s`."""
+        """Return the store as soon as its version differs from `since`, or after `wait_s`."""
         with self.changed:
             self.changed.wait_for(lambda: self.of(trainer).version != since, wait_s)
             return self.of(trainer)

@@ -1,11 +1,11 @@
-"""The table of a half: which pieces lie where in it, and the metadata beside them. Pure.
+"""The table of a snapshot buffer: the offset of each tensor piece, and the metadata. No I/O.
 
     layout(pieces) ──▶ offsets      place(pieces) ──▶ ArenaEntry      Table.encoded() ◀──▶ Table.decoded()
 
-Does not touch memory: the arena stores and digests what is encoded here. Invariants:
+arena.py stores and digests what this module encodes. Invariants:
 
 * every entry starts at a multiple of 64 bytes, and no two overlap;
-* decoded() returns no entry that reaches beyond the bounds it was given.
+* decoded() never returns an entry outside the given bounds.
 """
 
 from __future__ import annotations
@@ -21,25 +21,34 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from ..pieces import Piece
 
 HEADER_BYTES: Final = 4096
-"""The header page of an arena: the data begins behind it."""
+"""The size of a buffer's header page. The data follows it."""
 ALIGN_BYTES: Final = 64
 _TABLE_STEP_BYTES: Final = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class ArenaEntry(Piece):
-    """A piece with its place in an arena. Writers leave `offset` alone: begin() gives it."""
+    """A tensor piece with its byte `offset` in a snapshot buffer. Half.begin() assigns the offset."""
 
     offset: int = -1
 
 
 entry_of = lru_cache(1 << 14, typed=True)(ArenaEntry)
-"""A job has the same entries at every step: each is made and checked once."""
+"""Caches entries, because a job has the same ones at every step. Each is constructed and validated once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """What a half holds, checked against its digest."""
+    """The description of the snapshot in a buffer.
+
+    Attributes:
+        step: The step of the snapshot.
+        fill: The number of snapshots that have been started in this buffer, including this one.
+        plan_digest: The digest of the job's plan.
+        incarnation: The incarnation of the rank that wrote the snapshot.
+        entries: The tensor pieces and their offsets.
+        metadata: The non-tensor state as a JSON value.
+    """
 
     step: int
     fill: int
@@ -49,7 +58,7 @@ class Table:
     metadata: Any
 
     def encoded(self) -> bytes:
-        """As JSON."""
+        """Return the table as JSON."""
         value = {
             "step": self.step,
             "fill": self.fill,
@@ -62,7 +71,20 @@ class Table:
 
     @classmethod
     def decoded(cls, raw: bytes, data_start: int, data_stop: int) -> Table:
-        """From JSON; raises one of the errors of bad JSON, or SnapshotCorrupt for an entry beyond data."""
+        """Parse a table.
+
+        Args:
+            raw: The result of encoded().
+            data_start: The offset of the buffer's data region.
+            data_stop: The end of the data region.
+
+        Returns:
+            The table.
+
+        Raises:
+            SnapshotCorrupt: An entry is outside the data region.
+            ValueError: `raw` is not JSON. JSON of the wrong structure may also raise KeyError or TypeError.
+        """
         value = json.loads(raw)
         entries = tuple(
             entry_of(name, state, dtype, tuple(shape), start, stop, offset)
@@ -70,13 +92,20 @@ class Table:
         )
         for entry in entries:
             if entry.offset < data_start or entry.offset + entry.nbytes > data_stop:
-                raise SnapshotCorrupt("an entry outside of the data", name=entry.name, state=entry.state)
+                raise SnapshotCorrupt("an entry is outside the snapshot's data", name=entry.name, state=entry.state)
         plan = bytes.fromhex(value["plan"])
         return cls(value["step"], value["fill"], plan, value["incarnation"], entries, value["metadata"])
 
 
 def layout(entries: Iterable[Piece]) -> tuple[tuple[int, ...], int]:
-    """Offset of each piece in the arena, and the first byte after the last one."""
+    """Compute the position of each piece in a snapshot buffer.
+
+    Args:
+        entries: The pieces, in storage order.
+
+    Returns:
+        The offset of each piece, and the end of the last one.
+    """
     end = HEADER_BYTES
     offsets = []
     for entry in entries:
@@ -87,10 +116,18 @@ def layout(entries: Iterable[Piece]) -> tuple[tuple[int, ...], int]:
 
 
 def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
-    """Size of an arena that takes these pieces and metadata, in pages.
+    """Compute the size that a snapshot buffer needs.
 
-    The table's part is a bound in steps of 64 KiB, so that a step number or a scheduler's state that
-    grows by a digit does not ask for a new arena.
+    The table's share is an upper bound rounded to 64 KiB, so that a step number or a scheduler state that grows by a
+    digit
+    does not require a new buffer.
+
+    Args:
+        entries: The tensor pieces.
+        metadata: The non-tensor state as a JSON value.
+
+    Returns:
+        The size in bytes, a multiple of the page size.
     """
     bound = 512 + len(_dumps(metadata))
     for entry in entries:
@@ -100,9 +137,9 @@ def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
 
 
 def place(entries: Sequence[Piece]) -> tuple[tuple[ArenaEntry, ...], int]:
-    """Entries with their offsets, and the first byte after the last one."""
+    """Return the entries with their offsets, and the end of the last one."""
     if len({(e.name, e.state, e.start) for e in entries}) != len(entries):
-        raise SnapshotError("two entries for one piece")
+        raise SnapshotError("the snapshot lists the same piece twice")
     offsets, end = layout(entries)
     placed = (
         ArenaEntry(e.name, e.state, e.dtype, e.shape, e.start, e.stop, offset)

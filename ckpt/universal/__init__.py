@@ -1,9 +1,10 @@
-"""The universal checkpoint: a data format and the library that writes, reads and verifies it. Imports no torch.
+"""The universal checkpoint format, and the library that writes, reads and verifies it. Does not import torch.
 
-    model     what a checkpoint is: values            geometry  boxes and flat ranges: intersections
-    read      any region of any tensor, verified      open      our own folders; refuses the rest
-    latest    which one is newest; which may go       write/    streaming, resumable, all or nothing
-    mapping/  another layout of the same model        tools/    verify, diff, merge, adopt
+    model      the data model of a checkpoint       geometry  intersections of boxes and flat ranges
+    read       verified reads of any region         open      opens folders in Holdfast's format
+    retention  the `latest` pointer and pruning     write/    streaming, resumable, atomic writes
+    mapping/   other layouts of the same model      tools/    verify, diff, merge, adopt
 
-docs/reference/checkpoint-format.md specifies the bytes. Nothing is imported here: a reader of headers needs no digests.
+docs/reference/checkpoint-format.md specifies the format. This file imports nothing, so that code which only reads
+headers does not load the digest library.
 """

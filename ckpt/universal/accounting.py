@@ -1,14 +1,14 @@
-"""The one account of every conversion: all that a checkpoint holds is in the target, or on the list. Pure.
+"""Decides what a conversion writes to its target and lists everything that it leaves out. No I/O.
 
-    Checkpoint ─▶ every tensor, group, step, value and file ─▶ Keeps(target) ─▶ kept | "N ... are left out: ..."
+    Checkpoint ─▶ every tensor, group, step, value and file ─▶ Keeps(target) ─▶ written | "... are left out: ..."
 
-A target says by Keeps what it has room for, and its writer writes exactly that. What no word of Keeps speaks of is
-left out, and listed: a new kind of thing can be forgotten by a writer, but not in silence. Invariants:
+Each target format declares what it can store in a `Keeps`, and its writer writes exactly that. Anything that `Keeps`
+does not cover is left out and listed, so a writer cannot drop a new kind of state silently. Invariants:
 
-* each tensor is kept, made again from one that is kept (a weight from its master copy), or counted in one line;
-* values of the job go along as they are, or are named;
-* each file of the source that is not converted is copied, or named;
-* a tensor has its type and bits in the target, or is said to have a wider type there.
+* each tensor is written, can be derived from one that is written (a weight from its master copy), or is listed;
+* each of the job's values is written unchanged or is listed;
+* each source file that is not converted is copied or listed;
+* a tensor has the same dtype and bits in the target, or is listed as having a wider dtype there.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from .model import Checkpoint, Role, TensorState
 from .view import is_optimizer
 
 ABOUT: Final = ("source", "merge")
-"""Topics of the metadata that tell of files and how they were made: not the job's, and new for each checkpoint."""
+"""Metadata topics that describe the files and their origin instead of the job. Each checkpoint has its own."""
 SLOTS: Final = "slots"
-"""What each rank of ours kept for itself; of no use without its generators."""
+"""Metadata topic for the private state of each Holdfast rank. It is useless without the rank's RNG states."""
 SHOWN: Final = 6
-"""Names in one line."""
+"""The maximum number of names shown in one line."""
 FRAMEWORK: Final = "framework"
 """Topic of the metadata: the framework that saved the checkpoint, and how it lays out its models and optimizers."""
 CONFIGS: Final = ("model_config", "adapter_config")
 UNNAMED: Final = "$optimizer"
-"""Prefix of the placeholder name of a parameter that an optimizer knows only by its number."""
+"""Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""
 _RNG_FILES: Final = {"trainer": "rng_state", "accelerate": "random_states"}
 _ANY_FORMAT: Final = r"MANIFEST\.json|COMMIT|latest(_universal)?|\.metadata|[^/]*_(model|optim)_states\.pt"
 """Names by which a folder's format is detected. A copy of such a file would make the target unreadable."""
@@ -43,25 +43,25 @@ _ANY_FORMAT: Final = r"MANIFEST\.json|COMMIT|latest(_universal)?|\.metadata|[^/]
 
 @dataclass(frozen=True, slots=True)
 class Keeps:
-    """What a target has room for."""
+    """The kinds of state that a target format can store."""
 
     optimizer: bool = True
-    """States, steps and groups."""
+    """Optimizer states, steps and parameter groups."""
     ungrouped: bool = True
-    """Also the states of parameters that are in no group."""
+    """Optimizer states of parameters that are in no group."""
     apart: bool = True
-    """Each parameter's states by themselves; else those of a group together, as evened() has them."""
+    """Separate states for each parameter. If false, a group's states are stored together, as evened() describes."""
     masters: bool = True
     weights: bool = True
-    """The rounded ones, beside their masters."""
+    """The rounded weights in addition to their master copies."""
     values: bool = True
-    """The job's own, with the tensors in them; the scheduler's, the scaler's."""
+    """The job's own values including the tensors in them, and the state of the scheduler and the loss scaler."""
     texts: bool = True
-    """Of the job's own values those that are text."""
+    """Those of the job's own values that are strings."""
     objects: bool = True
-    """Values of classes that are not plain data, as what they were; else they become text."""
+    """Objects that are not plain data. If false, they are converted to text."""
     rest: bool = True
-    """Each rank's own: generators, position in the data, tensors that no value speaks of."""
+    """Per-rank state: RNG states, the data position, and tensors that no value refers to."""
     files: frozenset[FileKind] = ALL_KINDS
     """The kinds of files that are copied."""
     reserved: str = ""
@@ -69,7 +69,7 @@ class Keeps:
     unnamed: bool = True
     """Optimizer states whose parameter is not known."""
     framework: str = ""
-    """The framework whose files these are. They have places for its own values even without `values`."""
+    """The framework that the target belongs to. Its own values are stored even if `values` is false."""
     about: str = ""
 
 
@@ -108,7 +108,7 @@ TARGETS: Final[Mapping[str, Keeps]] = {
 
 
 def keeps_of(kind: str, masters: bool | None = None) -> Keeps:
-    """What a target has room for; `masters`: its option, to have the master copies as the parameters or not."""
+    """Return what target `kind` can store. `masters` overrides whether master copies replace the parameters."""
     found = TARGETS.get(kind, Keeps())
     if masters is None:
         return found
@@ -116,7 +116,7 @@ def keeps_of(kind: str, masters: bool | None = None) -> Keeps:
 
 
 def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
-    """The tensors that are written, as they are written."""
+    """Return the tensors that are written, in the form in which they are written."""
     checkpoint = checkpoint if keeps.apart else evened(checkpoint)
     spoken = {name for _, name in tensors_in(_stored_values(checkpoint, keeps))}
     grouped = {name for group in checkpoint.groups for name in group.params}
@@ -133,7 +133,7 @@ def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set
     if is_optimizer(tensor):
         return keeps.optimizer and (keeps.ungrouped or tensor.name in grouped)
     if tensor.state == "fp32" and not keeps.masters:
-        # Where there is no other value, the master is the value.
+        # A master copy is written if the parameter has no other value.
         return not ({(tensor.name, "weight"), (tensor.name, "buffer")} & checkpoint.states.keys())
     if tensor.state == "weight" and not keeps.weights:
         return (tensor.name, "fp32") not in checkpoint.states
@@ -141,16 +141,19 @@ def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set
 
 
 def _lost_an_optimizer(checkpoint: Checkpoint) -> bool:
-    """Whether an earlier conversion left out one of a framework's optimizers, which it loads only as a whole list."""
+    """Whether an earlier conversion left out one of a framework's optimizers, which it loads only all together."""
     return any(not {"groups", "numbered"} & entry.keys() for entry in framework_parts(checkpoint, "optimizers"))
 
 
 def evened(checkpoint: Checkpoint) -> Checkpoint:
-    """As formats have it that put the parameters of a group into one tensor for each state, and keep one step.
+    """Return the checkpoint as stored by formats that use one flat tensor per state, and one step, for each group.
 
-    Each has all of the group's states (zeros, where it had none) and a master copy, in a type that has every value, at
-    the group's last step. States of other shapes than their parameter, or of types that do not go together, are not in
-    it, and master copies of what no group has only where there is no weight. New tensors have no slabs.
+    Every parameter of a group gets all of the group's states (zeros where it had none) and a master copy, in a dtype
+    that
+    represents every value, and the group's latest step. States are omitted if their shape differs from their
+    parameter's
+    or their dtypes have no common dtype. An ungrouped parameter keeps its master copy only if it has no weight. The new
+    tensors have no slabs.
     """
     grouped = {name for group in checkpoint.groups for name in group.params}
     own: dict[str, dict[str, TensorState]] = {name: {} for name in grouped}
@@ -172,9 +175,7 @@ def evened(checkpoint: Checkpoint) -> Checkpoint:
                 if is_optimizer(tensor) and tensor.shape == value.shape:
                     types.setdefault(state, set()).add(tensor.dtype)
         if values and not common(types["fp32"]):
-            raise MappingError(
-                "parameters of one group with types that do not go together", types=sorted(types["fp32"])
-            )
+            raise MappingError("the parameters of one group have incompatible dtypes", types=sorted(types["fp32"]))
         for state, dtype in ((state, common(found)) for state, found in types.items()):
             role: Role = "param" if state == "fp32" else "optim"
             made = (TensorState(name, state, dtype, value.shape, (), role) for name, value in values.items() if dtype)
@@ -185,12 +186,12 @@ def evened(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def is_private(tensor: TensorState) -> bool:
-    """Whether it is no parameter's: a generator's state, or a tensor among the job's values."""
+    """Whether the tensor belongs to no parameter: it is an RNG state or is part of the job's values."""
     return tensor.state == "rng" or tensor.role == "opaque"
 
 
 def is_unnamed(name: str) -> bool:
-    """Whether `name` is the placeholder of a parameter that an optimizer knows only by its number."""
+    """Whether `name` is the placeholder of a parameter that an optimizer identifies only by its index."""
     return name.startswith(UNNAMED)
 
 
@@ -231,7 +232,7 @@ def _stored_values(checkpoint: Checkpoint, keeps: Keeps) -> dict[str, Any]:
 
 
 def values_of(checkpoint: Checkpoint) -> dict[str, Any]:
-    """The job's own values by their places: what it gave to its framework, and the topics that ours keeps."""
+    """Return the job's values by key: those that it passed to its framework, and Holdfast's metadata topics."""
     client = checkpoint.metadata.get("client")
     own = client if isinstance(client, dict) else {}
     found = {**own, **topics_of(checkpoint), "scheduler": checkpoint.metadata.get("scheduler")}
@@ -239,27 +240,27 @@ def values_of(checkpoint: Checkpoint) -> dict[str, Any]:
 
 
 def texts_of(checkpoint: Checkpoint) -> dict[str, str]:
-    """Those of the job's own values that a safetensors header can hold, as it came from one."""
+    """Return the job's values that can be stored in a safetensors header: its printable strings."""
     client = checkpoint.metadata.get("client")
     own = client if isinstance(client, dict) else {}
     return {key: value for key, value in own.items() if isinstance(value, str) and (key + value).isprintable()}
 
 
 def topics_of(checkpoint: Checkpoint) -> dict[str, Any]:
-    """What the metadata says of the job beside its own values and the scheduler, for which formats have places."""
+    """Return the metadata topics about the job, except its own values and the scheduler, which formats store apart."""
     known = (*ABOUT, "client", "scheduler", SLOTS)
     return {key: value for key, value in checkpoint.metadata.items() if key not in known}
 
 
 def tensors_in(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
-    """(place, name) of each tensor that a value speaks of."""
+    """Yield (path, name) for each tensor that a value refers to."""
     for at, item in _parts(value, path):
         if item.keys() == {"$tensor"} and isinstance(item["$tensor"], str):
             yield at, item["$tensor"]
 
 
 def objects_in(value: Any, path: str = "", *, deep: bool = False) -> Iterator[tuple[str, str]]:
-    """(place, class) of each object in a value that is not plain data.
+    """Yield (path, class) for each object in a value that is not plain data.
 
     With `deep`, objects inside other objects are included, and those that is_data_object() accepts are not.
     """
@@ -279,7 +280,7 @@ def is_data_object(item: Mapping[str, Any]) -> bool:
 
 
 PLAIN_OBJECTS: Final = frozenset(("collections.Counter",))
-"""What every reader of plain data takes."""
+"""Classes that every reader of plain data accepts."""
 _DATA_OBJECTS: Final = (
     r"argparse\.Namespace|types\.SimpleNamespace|datetime\.(timedelta|date|datetime)"
     r"|numpy\.(ndarray|_?core\.multiarray\.(scalar|_reconstruct))"
@@ -288,11 +289,11 @@ _DATA_OBJECTS: Final = (
 )
 TENSORS: Final = "torch._utils._rebuild"
 UNREAD: Final = "unread"
-"""In the topic `source`, until it is written: lines on what a reader had no place for."""
+"""Key in the topic `source` that lists what the reader could not represent. It is removed before writing."""
 
 
 def _parts(value: Any, path: str, *, deep: bool = True) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Every dictionary in a value, and its place; `deep`: also those inside of objects."""
+    """Yield every dictionary in a value with its path. With `deep`, include those inside objects."""
     waiting = [(path, value)] if isinstance(value, (dict, list)) else []
     while waiting:
         at, item = waiting.pop()
@@ -307,17 +308,17 @@ def _parts(value: Any, path: str, *, deep: bool = True) -> Iterator[tuple[str, d
 
 
 def notes_of(checkpoint: Checkpoint) -> list[str]:
-    """What a reader wants people to know of the source: what it guessed, or did not read."""
+    """Return the reader's notes for the user: what it guessed about the source or did not read."""
     source = checkpoint.metadata.get("source")
     notes = source.get("notes") if isinstance(source, dict) else None
     return [str(note) for note in notes] if isinstance(notes, list) else []
 
 
-# ---- the list -------------------------------------------------------------------------------------------------
+# ---- losses - -------------------------------------------------------------------------------------------------
 
 
 def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
-    """All that the target has no room for, a line for each kind of thing; empty if nothing is lost."""
+    """Return one line for each kind of state that the target cannot store. The list is empty if nothing is lost."""
     written = {tensor.key for tensor in kept(checkpoint, keeps)}
     gone = [tensor for tensor in checkpoint.states.values() if tensor.key not in written]
     uneven = () if keeps.apart else unevenness(checkpoint)
@@ -326,20 +327,20 @@ def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
 
 
 def lost_files(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
-    """Files whose loss needs consent even if only the weights were asked for: unread weights, unreadable files."""
+    """List unread weight files and unreadable files. Losing them needs consent even in a weights-only conversion."""
     skipped = [f"{name} ({why})" for name, why in checkpoint.skipped.items() if why not in NO_LOSS]
     lines = [f"files that cannot be copied are left out: {', '.join(skipped)}"] if skipped else []
     return [*_left_files(checkpoint, keeps, unread=True), *lines]
 
 
 def ignored_files(checkpoint: Checkpoint) -> list[str]:
-    """What lies under the source and is no part of the checkpoint; reported, but no loss."""
+    """List files under the source that are not part of the checkpoint. They are reported but are not a loss."""
     by_reason = {why: [name for name, its in checkpoint.skipped.items() if its == why] for why in NO_LOSS}
     return [f"{why}: {some(names)}" for why, names in by_reason.items() if names]
 
 
 def _left_files(checkpoint: Checkpoint, keeps: Keeps, *, unread: bool) -> list[str]:
-    """A line on the files that are not copied: those that are no training state (`unread`), or those that are."""
+    """Describe the files that are not copied: weights and companion files if `unread`, otherwise training state."""
     taken = set(copied(checkpoint, keeps))
     kinds = kinds_of(checkpoint.opaque)
     gone = [name for name, kind in kinds.items() if name not in taken and (kind in ("tensors", "companion")) == unread]
@@ -350,20 +351,20 @@ def _left_files(checkpoint: Checkpoint, keeps: Keeps, *, unread: bool) -> list[s
 
 
 def unevenness(checkpoint: Checkpoint) -> Iterator[str]:
-    """What parameters of one group have that evened() makes equal: their steps, and states that only some have."""
+    """Describe what evened() changes within a group: differing steps, and states that only some parameters have."""
     even = evened(checkpoint)
     states = checkpoint.states.keys()
     made = dict.fromkeys(t.name for key, t in even.states.items() if is_optimizer(t) and key not in states)
     steps = {name: checkpoint.steps.get(name, "none") for name in even.steps}
     moved = [f"{name} ({step})" for name, step in steps.items() if step != even.steps[name]]
     if made:
-        yield f"parameters without states that others of their group have count as trained, with zeros: {some(made)}"
+        yield f"parameters that lack their group's optimizer states get zeros and count as trained: {some(made)}"
     if moved:
-        yield f"parameters of one group at different steps are all put at the last: {some(moved)}"
+        yield f"parameters of one group are at different steps and are all set to the latest: {some(moved)}"
 
 
 def widened(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
-    """What has another type in the target, which has all of its values: no loss to agree to."""
+    """List the tensors that get a wider dtype in the target. No value changes, so this needs no consent."""
     written = {} if keeps.apart else {tensor.key: tensor for tensor in kept(checkpoint, keeps)}
     states: Counter[str] = Counter()
     values = []
@@ -377,11 +378,11 @@ def widened(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
             else:
                 values.append(tensor.name)
     names = [*([some(values)] if values else []), *(f"{state} ({count})" for state, count in sorted(states.items()))]
-    return [f"the narrower types of {', '.join(names)}: their values are in a wider one"] if names else []
+    return [f"the narrower dtypes of {', '.join(names)}: their values are stored in a wider dtype"] if names else []
 
 
 def _tensors(gone: list[TensorState], keeps: Keeps) -> Iterator[str]:
-    """All of them but rounded weights: these go only where their master copies stay, from which they are made again."""
+    """Describe the omitted tensors. Rounded weights are not listed, because they follow from their master copies."""
     rng = [tensor for tensor in gone if tensor.state == "rng"]
     private = [tensor.name for tensor in gone if is_private(tensor) and tensor.state != "rng"]
     masters = [tensor.name for tensor in gone if tensor.state == "fp32" and not is_private(tensor)]
@@ -394,13 +395,13 @@ def _tensors(gone: list[TensorState], keeps: Keeps) -> Iterator[str]:
     if masters:
         yield f"float32 master copies are left out: {len(masters)}"
     if rng:
-        yield "the states of the random generators are left out"
+        yield "the RNG states are left out"
     if private:
         yield f"tensors that belong to no parameter are left out: {some(private)}"
 
 
 def _optimizer(checkpoint: Checkpoint, keeps: Keeps, gone: list[TensorState]) -> Iterator[str]:
-    """Groups and steps, where no line on states speaks for them."""
+    """Describe omitted groups and steps, unless a line about omitted optimizer states already covers them."""
     if any(is_optimizer(tensor) for tensor in gone):
         return
     if checkpoint.groups and not keeps.optimizer:
@@ -435,9 +436,9 @@ def _values(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
         yield f"the RNG states are in another framework's files, which {keeps.framework} does not load"
     if not keeps.rest:
         if checkpoint.completeness.get("data", "absent") != "absent":
-            yield "the position in the data is left out"
+            yield "the data position is left out"
         if SLOTS in checkpoint.metadata:
-            yield "what each rank kept for itself is left out"
+            yield "the private state of each rank is left out"
 
 
 def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
@@ -450,22 +451,22 @@ def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
         objects = objects_in(checkpoint.metadata.get("client") if keeps.values else None)
     odd = [f"{place} ({name})" for place, name in objects if not name.startswith(TENSORS)]
     if odd:
-        yield f"objects become text: {some(odd)}"
+        yield f"objects are converted to text: {some(odd)}"
 
 
 def strange(checkpoint: Checkpoint) -> list[str]:
-    """What no target has, nor ours: what the reader left, and tensors whose bytes go along but mean nothing."""
+    """List what no target can store: data that the reader skipped, and tensors that are copied but not understood."""
     source = checkpoint.metadata.get("source")
     unread = source.get(UNREAD) if isinstance(source, dict) else None
     lines = [f"not read: {line}" for line in unread] if isinstance(unread, list) else []
     odd = [place for place, name in objects_in(checkpoint.metadata.get("client")) if name.startswith(TENSORS)]
     if odd:
-        lines.append(f"tensors of a kind that is not understood here (sparse, quantized, conjugated): {some(odd)}")
+        lines.append(f"tensors of an unsupported kind (sparse, quantized, conjugated): {some(odd)}")
     return lines
 
 
 def some(names: Iterable[str]) -> str:
-    """The first names, and how many more there are."""
+    """Format the first few names and the number of remaining ones."""
     found = list(names)
     more = f" and {len(found) - SHOWN} more" if len(found) > SHOWN else ""
     return ", ".join(found[:SHOWN]) + more

@@ -1,12 +1,10 @@
-"""Every call that changes the disk, in one place; and errors of the file system as one clear line.
+"""All calls that modify the disk, and the translation of file system errors into one-line messages.
 
-    writer ──▶ Disk ──▶ the system            a test hands in a Disk that fails, or dies, at the n-th call
+Writers go through a `Disk`, so a test can substitute one that fails or crashes at the n-th call. This module does not
+depend on the checkpoint format. Invariants:
 
-Invariants:
-
-* pwrite() writes all of it or raises;
-* after fsync_directory() of a folder a rename in it survives a loss of power (but with `Unsynced`);
-* nothing here decides what a checkpoint is.
+* pwrite() writes all of its data or raises;
+* after fsync_directory(), a rename in that folder survives a power loss (except with `Unsynced`).
 """
 
 from __future__ import annotations
@@ -26,22 +24,22 @@ from holdfast.proto.inputs.values import parse_path
 from .errors import IncompleteError, StorageError, UsageError
 
 WRITE_BACK_BYTES: Final = 256 << 10
-"""Writes from this size on start on their way to the disk at once; smaller ones wait for the fsync."""
+"""Writeback starts immediately for writes of at least this size. Smaller writes wait for the fsync."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @contextlib.contextmanager
 def explained(path: Path | str, doing: str, *, part: str = "") -> Iterator[None]:
-    """OSError inside becomes StorageError: what was done to which file, and what would help.
+    """Convert an OSError in the block to a StorageError that names the operation and the file.
 
-    `part`: the name of a file without which a checkpoint is incomplete; IncompleteError if it is not there.
+    If `part` is given, it names a required file of the checkpoint, and a missing file raises IncompleteError instead.
     """
     try:
         yield
     except OSError as error:
         if part and isinstance(error, FileNotFoundError):
-            raise IncompleteError("a file of the checkpoint is not there", file=part) from error
+            raise IncompleteError("a file of the checkpoint is missing", file=part) from error
         if error.errno in _FULL:
             free = free_bytes(Path(path))
             raise StorageError(f"no space left while {doing}", file=str(path), free_bytes=free) from error
@@ -57,7 +55,7 @@ def local_path(given: Path | str) -> Path:
 
 
 def free_bytes(path: Path) -> int:
-    """Bytes free on the file system that an absolute path is on, or would be."""
+    """Return the free bytes on the file system of an absolute path, which need not exist yet."""
     for folder in (path, *path.parents):
         with contextlib.suppress(OSError):
             return shutil.disk_usage(folder).free
@@ -65,25 +63,27 @@ def free_bytes(path: Path) -> int:
 
 
 def refuse_existing(target: Path, *, parent: bool = False) -> None:
-    """UsageError if there is something of that name; with `parent`, also if there is no folder for it."""
+    """Raise UsageError if `target` exists or, with `parent`, if its parent folder does not."""
     if os.path.lexists(target):
-        raise UsageError("the target is there already: choose another name, or remove it", target=str(target))
+        raise UsageError("the target already exists: choose another name or remove it", target=str(target))
     if parent and not target.absolute().parent.is_dir():
-        raise UsageError("the folder to write to is not there", folder=str(target.absolute().parent))
+        raise UsageError(
+            "the target's parent folder does not exist: create it first", folder=str(target.absolute().parent)
+        )
 
 
 class Disk:
-    """The calls that change something. Raises OSError; callers wrap a whole operation in explained()."""
+    """The calls that modify the disk. They raise OSError, so callers wrap each complete operation in explained()."""
 
     durable: ClassVar[bool] = True
-    """Whether what fsync() was called for outlives a loss of power."""
+    """Whether data survives a power loss once fsync() has returned."""
 
     def open(self, path: Path) -> int:
         return os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_CREAT, 0o666)
 
     @contextlib.contextmanager
     def writing(self, path: Path, *, sync: bool = True) -> Iterator[int]:
-        """The file, open during the block; with `sync`, durable after a block that raised nothing."""
+        """Open the file for the duration of the block. With `sync`, fsync it if the block succeeds."""
         fd = self.open(path)
         try:
             yield fd
@@ -93,7 +93,7 @@ class Disk:
             os.close(fd)
 
     def allocate(self, fd: int, nbytes: int) -> None:
-        """Give the file its size, with its blocks where the file system can: a full disk is found here."""
+        """Set the file's size and reserve its blocks where supported, so that a full disk is detected early."""
         if nbytes:
             try:
                 os.posix_fallocate(fd, 0, nbytes)
@@ -118,7 +118,7 @@ class Disk:
         os.fsync(fd)
 
     def fsync_file(self, path: Path) -> None:
-        """Of several new files, fsync after all are written: the first then commits the names of all."""
+        """Make a file durable. Write all new files before syncing any, so that the first fsync commits all names."""
         self._fsync_path(path, os.O_NOFOLLOW)
 
     def fsync_directory(self, path: Path) -> None:
@@ -144,18 +144,18 @@ class Disk:
         shutil.rmtree(path)
 
     def replace_file(self, path: Path, data: bytes) -> None:
-        """A file with this content, durable; what had its name before has it until then."""
+        """Replace a file atomically and durably. A crash before the rename, the commit point, keeps the old file."""
         fresh = path.with_name(f".{path.name}.tmp-{os.urandom(4).hex()}")
         self.write_file(fresh, data)
         self.rename(fresh, path)
         self.fsync_directory(path.parent)
 
     def write_file(self, path: Path, data: bytes, *, sync: bool = True) -> None:
-        """A whole file at once; with `sync`, durable on return."""
+        """Write a complete file. With `sync`, it is durable on return."""
         self.write_blocks(path, (data,), sync=sync)
 
     def write_blocks(self, path: Path, blocks: Iterable[bytes], *, sync: bool = True) -> int:
-        """A file that need not fit into memory; returns its size. With `sync`, durable on return."""
+        """Write a file block by block and return its size. With `sync`, it is durable on return."""
         size = 0
         with self.writing(path, sync=sync) as fd:
             os.ftruncate(fd, 0)
@@ -166,9 +166,9 @@ class Disk:
 
 
 class Unsynced(Disk):
-    """Leaves it to the system when the disk gets what is written: for targets that can be made again.
+    """A Disk that skips fsync, for targets that can be recreated.
 
-    A disk that fails, or is full, only then is nobody's error any more.
+    If the disk fails or fills up during the kernel's later writeback, no error is reported.
     """
 
     durable: ClassVar[bool] = False
@@ -178,11 +178,13 @@ class Unsynced(Disk):
 
 
 def write_back(fd: int, offset: int, nbytes: int) -> None:
-    """Have the kernel begin to write a range out, and go on.
+    """Ask the kernel to start writing a range to disk, without waiting for it.
 
-    All of it left to one fsync at the end, the disk idles while we compute and we wait while it writes; and a
-    writer with much unwritten behind it is slowed down by the kernel, to a fifth of the disk's speed where this
-    was measured. A hint: nothing depends on it, and where it is not known it does nothing.
+    With only a final fsync, the disk is idle during the computation and the process is idle during the write. The
+    kernel
+    also throttles a writer that has many dirty pages, to a fifth of the disk's speed in one measurement. This call is
+    only
+    a hint, and does nothing where `sync_file_range` is unavailable.
     """
     call = _sync_file_range()
     if call is not None:

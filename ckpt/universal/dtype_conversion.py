@@ -1,8 +1,8 @@
-"""Numbers from one stored dtype to another, when somebody asks for it. Rounds to nearest even, as torch does.
+"""Conversion between stored dtypes. Rounds to nearest even, as torch does.
 
     BF16 ─ bits << 16 ─▶ F32 ─ numpy ─▶ F64, F16, integers        F32 ─ round to nearest even ─▶ BF16
 
-Never called by a plain read: bytes come back as they were stored. 8-bit floats are not converted.
+A plain read never converts: it returns the bytes as stored. 8-bit floats cannot be converted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NUMPY: Final[Mapping[str, str]] = {
     "BOOL": "?", "U8": "u1", "I8": "i1", "I16": "<i2", "U16": "<u2", "F16": "<f2", "BF16": "<u2", "I32": "<i4",
     "U32": "<u4", "F32": "<f4", "I64": "<i8", "U64": "<u8", "F64": "<f8", "C64": "<c8",
 }  # fmt: skip
-"""numpy's dtype for the stored one; BF16 as its bits."""
+"""The numpy dtype for each stored dtype. BF16 is represented by its bits."""
 FLOATS: Final = ("BF16", "F16", "F32", "F64")
 
 _EXACT: Final[Mapping[str, str]] = {
@@ -31,10 +31,10 @@ _EXACT: Final[Mapping[str, str]] = {
 
 
 def float_dtype(asked: str) -> str:
-    """A dtype that weights can be converted to, by any common name: bf16, bfloat16, BF16."""
+    """Parse the name of a dtype that weights can be converted to, in any common spelling: bf16, bfloat16, BF16."""
     found = {"bf16": "BF16", "fp16": "F16", "fp32": "F32", **FROM_TORCH}.get(asked.lower(), asked.upper())
     if found not in FLOATS:
-        raise UsageError("an unknown dtype for weights", dtype=asked, known=" ".join(FLOATS))
+        raise UsageError("unknown dtype for weights", dtype=asked, known=" ".join(FLOATS))
     return found
 
 
@@ -44,7 +44,7 @@ def lossless(source: str, target: str) -> bool:
 
 
 def common(dtypes: Collection[str]) -> str:
-    """The dtype that has every value of these floats; of others, and of complex numbers, only equal ones have one."""
+    """Return a dtype that represents every value of `dtypes`, or "". Only real floats can be widened."""
     if len(set(dtypes)) == 1:
         return next(iter(dtypes))
     real = all(dtype in FLOATS for dtype in dtypes)
@@ -52,12 +52,12 @@ def common(dtypes: Collection[str]) -> str:
 
 
 def convert(data: Any, source: str, target: str) -> np.ndarray[Any, Any]:
-    """The numbers in a byte buffer as an array of the target dtype (BF16: as its bits)."""
+    """Convert the numbers in a byte buffer to an array of the target dtype. BF16 is returned as its bits."""
     import numpy as np
 
     for dtype in (source, target):
         if dtype not in NUMPY:
-            raise UsageError("no conversion from or to this dtype", dtype=dtype)
+            raise UsageError("cannot convert from or to this dtype", dtype=dtype)
     values = np.frombuffer(data, NUMPY[source])
     if source == target:
         return values
@@ -82,7 +82,7 @@ def overflows(original: Callable[[], Any], source: str, result: Any, target: str
 
 
 def _to_bf16(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    """Round once: float64 first goes to float32 by rounding to odd, so that the second rounding is the only one."""
+    """Round to BF16. float64 is first rounded to odd in float32, which avoids the error of double rounding."""
     import numpy as np
 
     single = values.astype("<f4")

@@ -1,9 +1,9 @@
-"""Copies of what a checkpoint holds elsewhere: whether they agree. Tensor-parallel ranks each keep a layer norm.
+"""Checks that replicated tensors agree, such as the layer norm that every tensor-parallel rank stores.
 
-    Checkpoint.copies ──▶ differing(reader) ──▶ the copies with other bytes than the state itself
+    Checkpoint.copies ──▶ differing(reader) ──▶ the copies whose bytes differ from the tensor's
 
-Replicas that drifted apart are a fault of the run that saved them, which only a comparison shows: whoever reads one of
-them would go on without a word. Memory is a block of each side, whatever the tensor.
+Diverged replicas indicate a bug in the run that saved them. Only a comparison reveals this, because a normal read
+silently uses one replica. Memory use is one block per side, regardless of the tensor's size.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .view import View
 
 
 def differing(reader: Reader) -> Iterator[tuple[TensorState, Slab]]:
-    """Every copy, of all that `reader` stands upon, that has other bytes than its tensor."""
+    """Yield every copy that differs from its tensor, in `reader` or in the sources of a view."""
     if isinstance(reader, View):
         for source in reader.sources:
             yield from differing(source)
@@ -32,12 +32,12 @@ def differing(reader: Reader) -> Iterator[tuple[TensorState, Slab]]:
 
 
 def agree(reader: Reader, *, allow_lossy: bool = False) -> None:
-    """Raise LossyError if copies differ, unless it was agreed to take the first rank's."""
+    """Raise LossyError if any copies differ, unless `allow_lossy` permits using the first rank's."""
     found = None if allow_lossy else next(differing(reader), None)
     if found is not None:
         tensor, slab = found
         raise LossyError(
-            "ranks that should hold the same hold different values of a parameter; the first rank's would be taken",
+            "a replicated parameter differs between ranks; only the first rank's values would be used",
             name=tensor.name,
             state=tensor.state,
             file=slab.span.file,
@@ -58,7 +58,7 @@ def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
 
 
 def _of_small(ours: Reader, files: Files, tensor: TensorState, slabs: Iterable[Slab]) -> Iterator[Slab]:
-    """A norm of a hundred layers on a thousand ranks: read once, and each copy as it lies there."""
+    """Compare the copies of a small tensor, reading it only once. There may be a copy per layer on a thousand ranks."""
     import numpy
 
     item = numpy.dtype((numpy.void, ITEM_BYTES[tensor.dtype]))
@@ -76,7 +76,7 @@ def _box(slab: Slab) -> Box:
 
 
 def _others(ours: Reader, tensor: TensorState, box: Box, slabs: list[Slab]) -> list[Slab]:
-    """Those of several copies of one box that have other bytes than the tensor there."""
+    """Return those copies of one box whose bytes differ from the same box of the tensor."""
     shape = lengths_of(box)
     alone = {
         (str(at), tensor.state): TensorState(
@@ -89,7 +89,7 @@ def _others(ours: Reader, tensor: TensorState, box: Box, slabs: list[Slab]) -> l
     with Reader(Checkpoint(checkpoint.root, checkpoint.format, alone), verify=False) as theirs:
         for part in pieces_of(full_box(shape), BLOCK_BYTES // ITEM_BYTES[tensor.dtype]):
             there = tuple((a + low, a + high) for (a, _), (low, high) in zip(box, part, strict=True))
-            data = bytes(ours.read(tensor.name, tensor.state, there))  # bytes: views are compared one by one
+            data = bytes(ours.read(tensor.name, tensor.state, there))  # memoryviews compare per element
             for at, slab in enumerate(slabs):
                 if at not in found and bytes(theirs.read(str(at), tensor.state, part)) != data:
                     found[at] = slab

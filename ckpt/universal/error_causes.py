@@ -1,6 +1,6 @@
-"""Restate an error about an unreadable checkpoint with its ordinary cause, such as a Git LFS pointer.
+"""Add the likely cause, such as a Git LFS pointer, to an error about an unreadable checkpoint.
 
-Readers only know that bytes are wrong. Files are examined here after a failure, so a healthy read costs nothing.
+Readers only detect that bytes are wrong. Files are examined here after a failure, so a successful read costs nothing.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from .manifest import COMMIT, MANIFEST
 
 _PAYLOAD: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp", ".metadata", ".index.json")
 _UNRECOGNISED: Final = ("not a checkpoint", "no such file")
-"""The usage errors that are about a file, not about the request."""
+"""Prefixes of the usage errors that concern a file instead of the request."""
 _FILES_MAX: Final = 2000
 
 
 @contextlib.contextmanager
 def naming_causes(paths: Sequence[Path]) -> Iterator[None]:
-    """Name the cause in an error of the block if a file at or below `paths` has one. The error keeps its class."""
+    """Rewrite an error from the block if a file at or below `paths` explains it. The error keeps its class."""
     try:
         yield
     except (CorruptError, IncompleteError, StorageError, UnsafeError, UsageError) as error:
@@ -35,14 +35,14 @@ def naming_causes(paths: Sequence[Path]) -> Iterator[None]:
             if cause := ordinary_cause(file):
                 what, _, advice = cause.partition("; ")
                 error.message, error.fields = f"{file} is {what}", {**error.fields, "symptom": error.message}
-                error.fields["next"] = advice or "give another file"
+                error.fields["next"] = advice or "pass another file"
                 error.args = (error.message,)
                 break
         raise
 
 
 def ordinary_cause(file: Path) -> str | None:
-    """As `cause_of`, for a file of a checkpoint."""
+    """Like `cause_of`, but also recognises checkpoint metadata whose encoding or line endings were changed."""
     return cause_of(file) or _resaved(file)
 
 
@@ -58,7 +58,7 @@ def _resaved(file: Path) -> str | None:
 
 
 def _suspects(error: CheckpointError, paths: Sequence[Path]) -> Iterator[Path]:
-    """The file that the error names; if it names a folder that no reader accepts, the payload files in it."""
+    """Yield the file that the error names or, if it names an unrecognised folder, the payload files in it."""
     named = str(error.fields.get("file") or error.fields.get("path") or "")
     if not named or (isinstance(error, UsageError) and not error.message.startswith(_UNRECOGNISED)):
         return
@@ -67,9 +67,8 @@ def _suspects(error: CheckpointError, paths: Sequence[Path]) -> Iterator[Path]:
             yield from (file for file in _files(path) if file.name.endswith(_PAYLOAD))
         elif Path(named).absolute().is_relative_to(path.absolute()) and os.path.lexists(named):
             yield Path(named)
-        elif not os.path.isabs(
-            named
-        ):  # relative to the checkpoint, which may be a subfolder that a `latest` file names
+        elif not os.path.isabs(named):
+            # The name is relative to the checkpoint, which may be a subfolder that a `latest` file points to.
             found = [file for file in _files(path) if file.parts[-len(Path(named).parts) :] == Path(named).parts]
             yield from [path / named] if os.path.lexists(path / named) else found if len(found) == 1 else []
 

@@ -1,15 +1,15 @@
-"""What can go wrong with a checkpoint, by what the person at the terminal does about it.
+"""Checkpoint errors, classified by what the user has to do about them.
 
     CheckpointError              exit
-    ├─ UsageError                2    asked for something that cannot be done; nothing has started
-    ├─ CorruptError              1    bytes are not what they should be
-    ├─ IncompleteError           3    something is missing, or was never committed
-    ├─ MappingError              4    names or shapes do not fit the mapping
-    ├─ UnsafeError               5    reading it would run code
-    ├─ StorageError              6    the disk: no space, no permission, no such file
-    └─ LossyError                7    would lose something that nobody agreed to lose
+    ├─ UsageError                2    the request is invalid; nothing was started
+    ├─ CorruptError              1    the data is damaged
+    ├─ IncompleteError           3    something is missing or was never committed
+    ├─ MappingError              4    names or shapes do not match the mapping
+    ├─ UnsafeError               5    reading the file would execute code
+    ├─ StorageError              6    the file system failed: no space, no permission, no such file
+    └─ LossyError                7    state would be lost without the user's consent
 
-Exit codes are a contract with scripts. Fields say which tensor, state, file and byte range.
+Scripts rely on these exit codes. An error's fields identify the tensor, state, file and byte range.
 """
 
 from __future__ import annotations
@@ -24,48 +24,48 @@ CUT_SHORT: Final = "the file looks like an incomplete download or copy: fetch it
 
 
 class CheckpointError(HoldfastError):
-    """Base: something about a checkpoint on disk."""
+    """Base class of all errors about a checkpoint on disk."""
 
     effect: ClassVar[Effect] = "none"
 
 
 class UsageError(CheckpointError):
-    """What was asked for cannot be done; nothing has started."""
+    """The request cannot be carried out. Nothing was started."""
 
     exit_code: ClassVar[int] = exits.USAGE
 
 
 class CorruptError(CheckpointError):
-    """Bytes, or a structure, that no correct writer leaves behind."""
+    """The checkpoint contains bytes or a structure that no correct writer produces."""
 
     exit_code: ClassVar[int] = exits.FAILED
 
 
 class IncompleteError(CheckpointError):
-    """Something that belongs to the checkpoint is not there."""
+    """A part of the checkpoint is missing."""
 
     exit_code: ClassVar[int] = 3
 
 
 class MappingError(CheckpointError):
-    """Names, shapes or layouts that do not fit together."""
+    """Names, shapes or layouts do not match."""
 
     exit_code: ClassVar[int] = 4
 
 
 class UnsafeError(CheckpointError):
-    """Reading on would mean to execute what the file says; names the global."""
+    """Reading the file would execute code from it. The error names the offending global."""
 
     exit_code: ClassVar[int] = 5
 
 
 class StorageError(CheckpointError):
-    """The file system said no."""
+    """A file system operation failed."""
 
     exit_code: ClassVar[int] = 6
 
 
 class LossyError(CheckpointError):
-    """A step would lose something, and nobody allowed it."""
+    """An operation would lose state, and the caller did not allow that."""
 
     exit_code: ClassVar[int] = 7

@@ -1,4 +1,4 @@
-"""What a file beside the weights is for, judged by its name. Pure.
+"""Classifies the files that accompany the weights by their names. No I/O.
 
 The kind decides which targets receive a copy: an export takes the tokenizer but not the RNG state, and must not take
 weights that Holdfast did not read, because they would contradict the exported ones.

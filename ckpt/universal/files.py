@@ -1,10 +1,10 @@
-"""Open files of a checkpoint: a bounded number of descriptors, and no way out of the root.
+"""Read access to a checkpoint's files with a bounded number of open descriptors.
 
-    lease(path) ──▶ descriptor, kept open for the next lease; the least recently used one is closed, and all of them
-                    when nobody refers to the checkpoint any more
+A descriptor stays open for the next lease. The least recently used one is closed when the limit is reached, and all are
+closed when the `Files` object is garbage collected. A read returns the complete range or raises.
 
-Reads whole ranges or raises; counts the bytes. A file of our own format that leads out of its folder by a
-link is refused; in other people's folders (Hugging Face's cache is one of links) links are followed.
+In Holdfast's own format, a symbolic link that leads out of the folder is rejected. In other formats links are followed,
+because Hugging Face's cache consists of them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from .disk import explained
 from .errors import CorruptError, IncompleteError
 
 BLOCK_BYTES: Final = 4 << 20
-"""Read, digested or written in one go: large for the disk, small enough to stay in the cache in between."""
+"""The unit of reading, digesting and writing: large enough for the disk, small enough to stay in the CPU cache."""
 OPEN_MAX: Final = 128
 PROBE_BYTES: Final = 4096
 
 
 def scratch(local: threading.local, nbytes: int, use: str = "memory") -> memoryview:
-    """Memory of this thread, kept in `local` and used again: fresh pages would cost more than to fill them.
+    """Return a per-thread buffer cached in `local`, because faulting in new pages costs more than filling them.
 
-    Private, page-aligned, and touched only where it is used.
+    The buffer is private and page-aligned, and its pages are allocated only when they are used.
     """
     held: memoryview | None = getattr(local, use, None)
     if held is None or held.nbytes < nbytes:
@@ -47,7 +47,7 @@ class _Open:
 
 
 class Files:
-    """Files below a root. Safe to use from several threads."""
+    """The files below a root folder. Thread-safe."""
 
     def __init__(self, root: Path, *, links: bool) -> None:
         self.root: Final = root
@@ -58,7 +58,7 @@ class Files:
 
     @contextlib.contextmanager
     def lease(self, path: str) -> Iterator[int]:
-        """A descriptor of root/path, valid inside the block."""
+        """Yield a descriptor of root/path that is valid inside the block."""
         with self._lock:
             found = self._open.get(path)
             if found is None:
@@ -77,9 +77,9 @@ class Files:
     def _fd(self, path: str) -> int:
         full = self.root / path
         if not self._links and not full.resolve().is_relative_to(self.root.resolve()):
-            raise CorruptError("a link that leaves the checkpoint", file=path)
+            raise CorruptError("a symbolic link points outside the checkpoint", file=path)
         with explained(full, "reading a checkpoint", part=path):
-            # A pipe in place of a file must not hang us.
+            # O_NONBLOCK prevents a hang if the path is a named pipe.
             return os.open(full, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
 
     def size(self, path: str) -> int:
@@ -90,13 +90,13 @@ class Files:
         """Fill `out`, a writable byte buffer, from byte `offset` of the file."""
         view = memoryview(out)
         done = 0
-        # Text, not a Path: to put one together takes as long as to read 100 KiB.
+        # Use a string, because building a Path takes as long as reading 100 KiB.
         with self.lease(path) as fd, explained(f"{self.root}/{path}", "reading a checkpoint"):
             while done < view.nbytes:
                 got = os.preadv(fd, [view[done:]], offset + done)
                 if not got:
                     raise IncompleteError(
-                        "the file ends too early", file=path, bytes=offset + done, wanted=offset + view.nbytes
+                        "the file is truncated", file=path, bytes=offset + done, wanted=offset + view.nbytes
                     )
                 done += got
         with self._lock:
@@ -112,7 +112,7 @@ class Files:
 
 
 def probe(files: Files, path: str, size: int) -> str:
-    """xxh3-128 of the first and last 4 KiB: tells two files apart without reading them."""
+    """Return the xxh3-128 of the first and last 4 KiB, which distinguishes files without reading them in full."""
     head = bytearray(min(PROBE_BYTES, size))
     tail = bytearray(min(PROBE_BYTES, size))
     files.read_into(path, 0, head)

@@ -1,14 +1,14 @@
-"""Boxes and flat ranges of a tensor: intersections, cover, and what to copy where. Pure, in whole elements.
+"""Boxes and flat ranges of a tensor: intersections, coverage and copy plans. No I/O; all units are elements.
 
-    stored slab   ──▶ tiles ──┐
-                              ├── intersect ──▶ StridedCopy(source, target, dims)      dims: (count, step, step)
-    wanted region ──▶ tiles ──┘            └── one run, if both lie side by side in the tensor
+    stored slab      ──▶ tiles ──┐
+                                 ├── intersect ──▶ StridedCopy(source, target, dims)    dims: (count, step, step)
+    requested region ──▶ tiles ──┘            └── a single run, if both are contiguous in the tensor
 
-A flat range of an n-D tensor is at most 2n - 1 boxes, so everything becomes boxes with strides: nothing here
-walks elements, and nothing here knows bytes or files. Invariants:
+A flat range of an n-D tensor consists of at most 2n - 1 boxes, so every region reduces to boxes with strides. No
+function iterates over elements or deals with bytes or files. Invariants:
 
-* copies() of a region and slabs that cover it write each wanted element exactly once;
-* check_cover() accepts exactly the slabs whose elements are those of the tensor, each once.
+* for slabs that cover a region, copies() writes each requested element exactly once;
+* check_cover() accepts a set of slabs if and only if it contains each element of the tensor exactly once.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ def lengths_of(box: Box) -> tuple[int, ...]:
 
 
 def share(shape: Sequence[int], dim: int, rank: int, world: int) -> Box:
-    """What a rank has of a tensor that is cut along `dim` in parts of ceil(n / world), as DTensor's Shard(dim) cuts it.
+    """Return a rank's shard of a tensor that is split along `dim` into parts of ceil(n / world), like DTensor's Shard.
 
-    All of it where the tensor has no such dim.
+    If the tensor has no such dim, return the entire tensor.
     """
     box = list(full_box(shape))
     if dim < len(box):
@@ -61,13 +61,13 @@ def share(shape: Sequence[int], dim: int, rank: int, world: int) -> Box:
 
 
 def intersect(one: Box, other: Box) -> Box | None:
-    """What both hold; None if that is no element."""
+    """Return the intersection of two boxes, or None if it is empty."""
     shared = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
     return shared if all(start < stop for start, stop in shared) else None
 
 
 def boxes_of_flat(flat: Flat, shape: Sequence[int]) -> list[Box]:
-    """The flat range as disjoint boxes, in row-major order: rows cut at the start, whole rows, the rest."""
+    """Split a flat range into disjoint boxes in row-major order: a partial row, complete rows, and a partial row."""
     start, stop = flat
     if start >= stop:
         return []
@@ -93,7 +93,7 @@ def boxes_of_flat(flat: Flat, shape: Sequence[int]) -> list[Box]:
 
 
 def pieces_of(box: Box, elements_max: int) -> Iterator[Box]:
-    """The box cut, in row-major order, into boxes of at most `elements_max` where its last dimension allows it."""
+    """Split a box, in row-major order, into boxes of at most `elements_max` where its last dimension allows it."""
     if any(start >= stop for start, stop in box):
         return
     if not box or volume(box) <= elements_max:
@@ -112,7 +112,7 @@ def pieces_of(box: Box, elements_max: int) -> Iterator[Box]:
 
 
 def united(ranges: Iterable[Flat], gap: int = 0) -> list[Flat]:
-    """Ranges in ascending order, as one where they overlap or at most `gap` lies between."""
+    """Sort ranges and merge those that overlap or are at most `gap` apart."""
     found: list[Flat] = []
     for low, high in sorted(ranges):
         if found and low <= found[-1][1] + gap:
@@ -129,20 +129,20 @@ def is_flat(region: Region) -> TypeIs[Flat]:
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """A box of the tensor in some memory: its first element at `offset`, steps of `strides` elements."""
+    """A box of the tensor in a buffer: its first element is at `offset`, and `strides` are in elements."""
 
     box: Box
     offset: int
     strides: tuple[int, ...]
 
     def at(self, box: Box) -> int:
-        """Where the first element of a box inside of this one lies."""
+        """Return the offset of the first element of `box`, which must be inside this tile."""
         lows = zip(box, self.box, self.strides, strict=True)
         return self.offset + sum((low - first) * step for (low, _), (first, _), step in lows)
 
 
 def flat_tiles(flat: Flat, shape: Sequence[int]) -> list[Tile]:
-    """Tiles of memory that holds the flat range densely."""
+    """Return the tiles of a dense buffer that holds the flat range."""
     strides = row_major(shape)
     return [
         Tile(box, sum(low * step for (low, _), step in zip(box, strides, strict=True)) - flat[0], strides)
@@ -151,7 +151,7 @@ def flat_tiles(flat: Flat, shape: Sequence[int]) -> list[Tile]:
 
 
 def slab_tiles(slab: Slab, shape: Sequence[int]) -> list[Tile]:
-    """Where the elements of a slab lie in its span."""
+    """Return the tiles that locate a slab's elements in its span."""
     if slab.flat is not None:
         return flat_tiles(slab.flat, shape)
     assert slab.box is not None
@@ -159,21 +159,21 @@ def slab_tiles(slab: Slab, shape: Sequence[int]) -> list[Tile]:
 
 
 def region_size(region: Region | None, shape: Sequence[int], label: str = "") -> int:
-    """Elements of a wanted region; UsageError if some are outside of the tensor. None: all of it."""
+    """Count the elements of a region (None: the entire tensor). Raises UsageError if it is out of bounds."""
     if region is None:
         return math.prod(shape)
     if is_flat(region):
         start, stop = region
         if not 0 <= start <= stop <= math.prod(shape):
-            raise UsageError("a flat range outside of the tensor", tensor=label, range=region, shape=tuple(shape))
+            raise UsageError("the flat range is outside the tensor", tensor=label, range=region, shape=tuple(shape))
         return stop - start
     if len(region) != len(shape) or any(not 0 <= a <= b <= n for (a, b), n in zip(region, shape, strict=True)):
-        raise UsageError("a box outside of the tensor", tensor=label, box=region, shape=tuple(shape))
+        raise UsageError("the box is outside the tensor", tensor=label, box=region, shape=tuple(shape))
     return volume(region)
 
 
 def region_tiles(region: Region | None, shape: Sequence[int]) -> tuple[list[Tile], int]:
-    """Where the elements of a wanted region go in a dense buffer, and how many they are. None: all of it."""
+    """Return the tiles of a dense buffer that holds a region (None: the entire tensor), and its element count."""
     size = region_size(region, shape)
     if region is not None and is_flat(region):
         return flat_tiles(region, shape), size
@@ -182,7 +182,7 @@ def region_tiles(region: Region | None, shape: Sequence[int]) -> tuple[list[Tile
 
 
 def flat_of(region: Region | None, shape: Sequence[int]) -> Flat | None:
-    """The flat range that a region is; None if its elements do not lie side by side in the tensor."""
+    """Return the region as a flat range, or None if it is not contiguous in the tensor."""
     if region is None:
         return 0, math.prod(shape)
     if is_flat(region):
@@ -197,21 +197,21 @@ def flat_of(region: Region | None, shape: Sequence[int]) -> Flat | None:
 
 @dataclass(frozen=True, slots=True)
 class StridedCopy:
-    """Elements to copy: from `source`, to `target`, counted off by dims, the largest source step first."""
+    """A copy from offset `source` to offset `target` over `dims`, which are ordered by decreasing source step."""
 
     source: int
     target: int
     dims: tuple[tuple[int, int, int], ...]
-    """(count, source step, target step); dims that can be walked as one are one."""
+    """(count, source step, target step) for each dim. Dims that can be traversed as one are merged."""
 
     @property
     def extent(self) -> int:
-        """Source elements from the first to behind the last."""
+        """The number of source elements from the first to the last one copied, inclusive."""
         return sum((count - 1) * step for count, step, _ in self.dims) + 1
 
     @property
     def run(self) -> int:
-        """Elements that lie side by side on both sides; 1 if none do."""
+        """The length of the runs that are contiguous in both source and target, or 1 if there are none."""
         return self.dims[-1][0] if self.dims and self.dims[-1][1:] == (1, 1) else 1
 
     @property
@@ -233,7 +233,7 @@ def _copy(source: Tile, target: Tile, box: Box) -> StridedCopy:
 
 
 def copies(sources: Sequence[Tile], targets: Sequence[Tile]) -> Iterator[StridedCopy]:
-    """What to copy so that `targets` have all that `sources` hold of them."""
+    """Yield the copies that fill `targets` with the elements that they share with `sources`."""
     for source in sources:
         for target in targets:
             box = intersect(source.box, target.box)
@@ -242,7 +242,7 @@ def copies(sources: Sequence[Tile], targets: Sequence[Tile]) -> Iterator[Strided
 
 
 def taken(slab: Slab, region: Region | None, shape: Sequence[int]) -> list[StridedCopy]:
-    """What to copy from a slab into a dense buffer of the region."""
+    """Return the copies from a slab into a dense buffer of the region."""
     ours, theirs = _slab_flat(slab, shape), flat_of(region, shape)
     if ours is not None and theirs is not None:
         return _run(ours, theirs)
@@ -250,7 +250,7 @@ def taken(slab: Slab, region: Region | None, shape: Sequence[int]) -> list[Strid
 
 
 def given(region: Region | None, slab: Slab, shape: Sequence[int]) -> list[StridedCopy]:
-    """What to copy from a dense buffer of the region into a slab."""
+    """Return the copies from a dense buffer of the region into a slab."""
     theirs, ours = flat_of(region, shape), _slab_flat(slab, shape)
     if ours is not None and theirs is not None:
         return _run(theirs, ours)
@@ -264,7 +264,7 @@ def _slab_flat(slab: Slab, shape: Sequence[int]) -> Flat | None:
 
 
 def _run(source: Flat, target: Flat) -> list[StridedCopy]:
-    """What two flat ranges share, as the one copy that it is: as boxes it would be up to 2n - 1 of them."""
+    """Return the overlap of two flat ranges as a single copy. As boxes it would need up to 2n - 1 copies."""
     low, high = max(source[0], target[0]), min(source[1], target[1])
     if low >= high:
         return []
@@ -273,7 +273,7 @@ def _run(source: Flat, target: Flat) -> list[StridedCopy]:
 
 
 def check_cover(tensor: TensorState) -> None:
-    """Raise unless the slabs hold each element once: IncompleteError for a gap, CorruptError for the rest."""
+    """Check that the slabs hold each element once. Raises IncompleteError for a gap and CorruptError otherwise."""
     where = {"name": tensor.name, "state": tensor.state}
     boxes: list[tuple[Box, Slab]] = []
     flats: list[tuple[Flat, Slab]] = []
@@ -284,10 +284,12 @@ def check_cover(tensor: TensorState) -> None:
         )
         if outside or (slab.flat is not None and slab.flat[1] > tensor.elements):
             raise CorruptError(
-                "a slab outside of its tensor", **where, file=slab.span.file, range=slab.box or slab.flat
+                "a slab is outside its tensor", **where, file=slab.span.file, range=slab.box or slab.flat
             )
         if slab.dtype != tensor.dtype:
-            raise CorruptError("a slab of another dtype", **where, file=slab.span.file, dtype=slab.dtype)
+            raise CorruptError(
+                "a slab's dtype differs from its tensor's", **where, file=slab.span.file, dtype=slab.dtype
+            )
         if slab.flat is not None and slab.elements:
             flats.append((slab.flat, slab))
         elif slab.box is not None and slab.elements:
@@ -315,7 +317,7 @@ def _check_flats(flats: list[tuple[Flat, Slab]], elements: int, where: dict[str,
 
 
 def _check_disjoint_boxes(boxes: list[tuple[Box, Slab]], where: dict[str, str]) -> None:
-    """A sweep along the dim that tells most boxes apart; only boxes that share its range are compared."""
+    """Sweep along the dim with the most distinct ranges, and compare only boxes that overlap in that dim."""
     dims = range(len(boxes[0][0]))
     axis = max(dims, key=lambda dim: len({box[dim] for box, _ in boxes}), default=None)
     if axis is None:  # scalars: each box holds the one element
@@ -331,11 +333,11 @@ def _check_disjoint_boxes(boxes: list[tuple[Box, Slab]], where: dict[str, str]) 
 
 
 _NAMED_MAX = 64
-"""Boxes that are subtracted to name a gap: each may cut a remainder into 2n parts."""
+"""The most boxes that are subtracted to locate a gap. Each one may split a remainder into 2n parts."""
 
 
 def _uncovered(whole: Box, boxes: list[Box]) -> list[Box]:
-    """Up to four boxes that nothing holds; [] if there are too many boxes to name them cheaply."""
+    """Return up to four uncovered boxes, or [] if there are too many boxes to find them cheaply."""
     if len(boxes) > _NAMED_MAX:
         return []
     left = [whole]
@@ -360,23 +362,24 @@ def _minus(box: Box, hole: Box) -> list[Box]:
 
 
 def validate(checkpoint: Checkpoint) -> None:
-    """Raise unless every tensor is covered exactly once and every reference leads somewhere.
+    """Raise unless every tensor is covered exactly once and every alias and group refers to an existing parameter.
 
-    By volume and disjointness of the slabs: the cost grows with their number, never with that of elements.
+    The check uses the volume and disjointness of the slabs, so its cost depends on the number of slabs, not of
+    elements.
     """
     for tensor in checkpoint.states.values():
         check_cover(tensor)
     names = {name for name, _ in checkpoint.states}
     for alias, owner in checkpoint.aliases.items():
         if owner not in names:
-            raise IncompleteError("a tied parameter whose owner is not there", name=alias, owner=owner)
+            raise IncompleteError("the owner of a tied parameter is missing", name=alias, owner=owner)
         if alias in names:
-            raise CorruptError("a tied parameter that has states of its own", name=alias, owner=owner)
+            raise CorruptError("a tied parameter has states of its own", name=alias, owner=owner)
     grouped: set[str] = set()
     for group in checkpoint.groups:
         for name in group.params:
             if name in grouped:
-                raise CorruptError("a parameter in two groups", name=name, group=group.index)
+                raise CorruptError("a parameter is in two groups", name=name, group=group.index)
             grouped.add(name)
             if name not in names and name not in checkpoint.aliases:
-                raise IncompleteError("a group names a parameter that is not there", name=name, group=group.index)
+                raise IncompleteError("a group names a missing parameter", name=name, group=group.index)

@@ -1,9 +1,9 @@
-"""Hyper-parameters that are tensors, as torch wants them for compiled and captured optimizers. Pure.
+"""Encodes hyperparameters that are tensors, which torch uses for compiled and capturable optimizers. No I/O.
 
     {"lr": T(0.01), "eps": 1e-8}  ──▶  {"lr": 0.01, "eps": 1e-8, "$tensors": [[["lr"], "F32", []]]}
 
-A group of a Checkpoint holds numbers, which people read and groups are compared by; "$tensors" says which of them were
-tensors, so that a writer gives them back as such. Invariant: the numbers make the same bits again.
+A parameter group stores plain numbers, which are readable and comparable. "$tensors" records which of them were
+tensors, so that a writer can restore them. Invariant: the restored tensors are bit-identical to the originals.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FORMATS: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Small:
-    """A tensor of few elements, with its bytes: row-major, little-endian."""
+    """A small tensor with its bytes in row-major, little-endian order."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -36,7 +36,7 @@ class Small:
 def spelt(
     hyper: Mapping[str, Any], small: Callable[[Any], Small | None], plain: Callable[[Any], Any]
 ) -> dict[str, Any]:
-    """Hyper-parameters as JSON values; `small` gives the tensor that a value is, `plain` what any other becomes."""
+    """Encode hyperparameters as JSON values. `small` recognises tensors, and `plain` converts all other values."""
     tensors: list[list[Any]] = []
 
     def walk(value: Any, path: list[str | int]) -> Any:
@@ -55,7 +55,7 @@ def spelt(
 
 
 def restored(hyper: Mapping[str, Any], make: Callable[[Small], Any]) -> dict[str, Any]:
-    """As torch's optimizers have them: sequences are tuples, and `make` gives the tensors back."""
+    """Decode hyperparameters for a torch optimizer. Sequences become tuples, and `make` rebuilds the tensors."""
     tensors = {tuple(path): (dtype, tuple(shape)) for path, dtype, shape in hyper.get(TENSORS, ())}
 
     def walk(value: Any, path: tuple[str | int, ...]) -> Any:
@@ -72,11 +72,11 @@ def restored(hyper: Mapping[str, Any], make: Callable[[Small], Any]) -> dict[str
 
 
 def numbers(tensor: Small) -> Any:
-    """The elements as a number or nested lists; as hexadecimal text for dtypes that JSON has no numbers for."""
+    """Return the elements as a number or nested lists, or as hexadecimal text if JSON cannot represent the dtype."""
     count = math.prod(tensor.shape)
     if len(tensor.data) != count * ITEM_BYTES[tensor.dtype]:
-        raise CorruptError("a hyper-parameter of another size than its shape", shape=tensor.shape, dtype=tensor.dtype)
-    if tensor.dtype == "BF16":  # the upper half of a float32
+        raise CorruptError("a hyperparameter's size does not match its shape", shape=tensor.shape, dtype=tensor.dtype)
+    if tensor.dtype == "BF16":  # the upper 16 bits of a float32
         wide = b"".join(b"\0\0" + tensor.data[at : at + 2] for at in range(0, 2 * count, 2))
         flat = list(struct.unpack(f"<{count}f", wide))
     elif tensor.dtype in FORMATS:
@@ -89,7 +89,7 @@ def numbers(tensor: Small) -> Any:
 
 
 def _short(value: Any, dtype: str) -> Any:
-    """The shortest number with the same bits: 0.01 for the float32 that is nearest to it."""
+    """Return the shortest decimal with the same bits, for example 0.01 for the float32 nearest to 0.01."""
     if dtype not in ("F32", "F16") or not math.isfinite(value):
         return value
     form = "<" + FORMATS[dtype]
@@ -100,7 +100,7 @@ def _short(value: Any, dtype: str) -> Any:
 def _packs(form: str, value: float) -> bytes:
     try:
         return struct.pack(form, value)
-    except OverflowError:  # rounded up, beyond the largest
+    except OverflowError:  # rounding exceeded the largest value of the dtype
         return b""
 
 

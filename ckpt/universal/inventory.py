@@ -1,7 +1,7 @@
 """Accounts for every file under a source folder: it is converted, copied, or left out with a reason.
 
 A reader opens the files that it understands. `with_files()` then puts every other file into `Checkpoint.opaque`, from
-where writers copy it, or into `Checkpoint.skipped`. Which target takes which file is decided in account.py.
+where writers copy it, or into `Checkpoint.skipped`. accounting.py decides which target receives which file.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from .model import Checkpoint, Slab, Span, safe_path
 
 Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
-"""Files that no reader understands. A folder with more is a data set or a home folder, not a checkpoint."""
+"""The limit on files that no reader understands. A folder with more is probably a data set or a home folder."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
 _POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt"
 _DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
-"""DeepSpeed puts it beside every checkpoint, whatever the job."""
+"""DeepSpeed copies this script next to every checkpoint."""
 _INDEXES: Final[Mapping[str, str]] = {
     "holdfast": r"MANIFEST\.json|COMMIT|JOURNAL",
     "deepspeed": r"[^/]*_(model|optim)_states\.pt|layer_[^/]*-model_states\.pt|zero/.*\.pt",
     "megatron": r"metadata\.json|common\.pt",
 }
-"""By format: files that belong to it even if they hold no tensor."""
+"""For each format, the files that belong to it even if they hold no tensor."""
 _LIGHTNING: Final[Mapping[FileKind, tuple[str, ...]]] = {
     "scheduler": ("lr_schedulers",),
     "training": ("loops", "callbacks"),
@@ -70,9 +70,9 @@ def with_files(checkpoint: Checkpoint, *, ignore: Collection[str] = ()) -> Check
             opaque[name] = Span(name, 0, found)
         if len(opaque) + len(skipped) > FILES_MAX:
             raise UsageError(
-                f"more than {FILES_MAX} files lie beside the checkpoint",
+                f"the checkpoint's folder contains more than {FILES_MAX} other files",
                 folder=str(checkpoint.root),
-                next="name the weights file, or move the checkpoint into a folder of its own",
+                next="pass the weights file, or move the checkpoint into a folder of its own",
             )
     return replace(checkpoint, parsed=tuple(parsed), opaque=opaque, skipped=skipped)
 

@@ -1,12 +1,12 @@
-"""JSON as the format writes it: canonical, so that equal values are equal bytes; capped, so that it ends.
+"""Canonical JSON, in which equal values have equal bytes, and a parser with limits for untrusted input.
 
-    {"b":1,"a":[0.1]}  ──▶  {"a":[0.1],"b":1}\n        sorted keys, no blanks, UTF-8, one newline at the end
+    {"b":1,"a":[0.1]}  ──▶  {"a":[0.1],"b":1}        sorted keys, no spaces, UTF-8, one trailing newline
 
-Floats are written in the shortest form that reads back as the same bits; infinities and NaN, which JSON does
-not have, as {"$float":"inf"}, "-inf", "nan". Invariants:
+Floats are written in the shortest form that parses to the same bits. JSON has no infinities or NaN, so they are written
+as {"$float":"inf"}, "-inf" and "nan". Invariants:
 
-* canonical(parse_canonical(data)) == data, or parse_canonical raises: no duplicate keys, no odd numbers;
-* parse() of hostile bytes raises CorruptError within the caps; it never recurses beyond DEPTH_MAX.
+* canonical(parse_canonical(data)) == data, or parse_canonical raises (duplicate keys, non-canonical numbers);
+* parse() raises CorruptError for malicious input within the limits, and never recurses beyond DEPTH_MAX.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ _FLOATS: Final = {"inf": math.inf, "-inf": -math.inf, "nan": math.nan}
 
 
 def canonical(value: Any) -> bytes:
-    """`value` as canonical JSON. UsageError for what is not a JSON value."""
+    """Encode `value` as canonical JSON. Raises UsageError if it is not a JSON value."""
     try:
         text = json.dumps(_plain(value, 0), sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         return text.encode() + b"\n"
     except (TypeError, ValueError) as error:
-        raise UsageError("not a value that JSON can hold", reason=str(error)) from error
+        raise UsageError("the value cannot be stored as JSON", reason=str(error)) from error
 
 
 def _plain(value: Any, depth: int) -> Any:
     if depth > DEPTH_MAX:
-        raise UsageError("nested too deeply", depth=depth)
+        raise UsageError("the value is nested too deeply", depth=depth)
     if isinstance(value, float) and not math.isfinite(value):
         return {"$float": "nan" if math.isnan(value) else "inf" if value > 0 else "-inf"}
     if isinstance(value, dict):
         for key in value:
             if not isinstance(key, str):
-                raise UsageError("a key that is not text", key=repr(key))
+                raise UsageError("a JSON key must be a string", key=repr(key))
         if value.keys() == {"$float"}:
-            raise UsageError("a key that the format keeps for itself", key="$float")
+            raise UsageError("the key is reserved by the checkpoint format", key="$float")
         return {key: _plain(item, depth + 1) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
         return [_plain(item, depth + 1) for item in value]
@@ -52,7 +52,7 @@ def _plain(value: Any, depth: int) -> Any:
 
 
 def parse(data: bytes, label: str) -> Any:
-    """The value of some JSON, duplicate keys refused; `label` names it in errors."""
+    """Parse JSON and reject duplicate keys. `label` names the data in errors."""
     try:
         value = json.loads(data.decode(), object_pairs_hook=lambda pairs: _object(pairs, label))
     except json.JSONDecodeError as error:
@@ -60,12 +60,12 @@ def parse(data: bytes, label: str) -> Any:
     except (ValueError, RecursionError) as error:
         raise CorruptError("not JSON", file=label, reason=str(error)[:200]) from error
     if too_deep(value):
-        raise CorruptError("nested too deeply", file=label)
+        raise CorruptError("the JSON is nested too deeply", file=label)
     return value
 
 
 def parse_saved(data: bytes, label: str) -> Any:
-    """As parse(), for a file that a user may have edited and saved in any common encoding, such as config.json."""
+    """Like parse(), for a file that a user may have edited and saved in any common encoding, such as config.json."""
     try:
         return parse(decode(data).encode(), label)
     except limits.InputError as error:
@@ -73,7 +73,7 @@ def parse_saved(data: bytes, label: str) -> Any:
 
 
 def parse_canonical(data: bytes, label: str) -> Any:
-    """The value of canonical JSON; CorruptError for any other bytes."""
+    """Parse canonical JSON. Raises CorruptError for any other bytes."""
     value = parse(data, label)
     try:
         same = canonical(value) == data
@@ -87,10 +87,10 @@ def parse_canonical(data: bytes, label: str) -> Any:
 def _object(pairs: list[tuple[str, Any]], label: str) -> Any:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise CorruptError("a key twice", file=label, key=Counter(key for key, _ in pairs).most_common(1)[0][0])
+        raise CorruptError("duplicate JSON key", file=label, key=Counter(key for key, _ in pairs).most_common(1)[0][0])
     if len(found) == 1 and isinstance(found.get("$float"), str):
         number = _FLOATS.get(found["$float"])
         if number is None:
-            raise CorruptError("an unknown number", file=label, value=found["$float"])
+            raise CorruptError("unknown $float value", file=label, value=found["$float"])
         return number
     return found

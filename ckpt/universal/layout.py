@@ -1,11 +1,11 @@
-"""Which tensor lies in which file, and where: computed before the first byte is written. Pure.
+"""Assigns each tensor its file and offset before anything is written. No I/O.
 
-    weights/model-00001-of-00002.safetensors      "weight" and "buffer": what Hugging Face loads
+    weights/model-00001-of-00002.safetensors      "weight" and "buffer": loadable by Hugging Face
     optim/exp_avg-00001-of-00001.safetensors      one family of files for each other state
     state/rng.safetensors                         "rng"
 
-Within a file tensors are ordered by the size of their elements, so that all of them are aligned without
-padding. Invariants: the layout depends only on its arguments; every byte of a file is header or slab.
+Within a file, tensors are ordered by element size, so that all are aligned without padding. Invariants: the layout
+depends only on the arguments, and every byte of a file belongs to the header or to a slab.
 """
 
 from __future__ import annotations
@@ -43,24 +43,24 @@ class PlannedFile:
 class FileLayout:
     files: tuple[PlannedFile, ...]
     states: Mapping[tuple[str, str], TensorState]
-    """With slabs that have no digests yet."""
+    """The tensors, with slabs that have no digests yet."""
 
 
 def plan_digest(states: Sequence[TensorState], *, tile: bool, archive: bool, file_bytes_max: int) -> str:
-    """Tells plans apart: an interrupted write is taken up only by the same plan."""
+    """Return a digest of the write plan. An interrupted write can be resumed only with the same plan."""
     listed = [[plan.name, plan.state, plan.dtype, list(plan.shape), plan.role] for plan in states]
     return digest(canonical({"states": listed, "tile": tile, "archive": archive, "file_bytes_max": file_bytes_max}))
 
 
 def make_layout(states: Iterable[TensorState], *, tile: bool, file_bytes_max: int, checkpoint_id: str) -> FileLayout:
-    """Place the tensors. `tile`: large optimizer tensors are stored as tiles along dim 1."""
+    """Assign the tensors to files. With `tile`, large optimizer tensors are stored as tiles along dim 1."""
     families: dict[str, list[TensorState]] = {}
     seen: set[tuple[str, str]] = set()
     for plan in states:
         if not STATE_NAME.match(plan.state) or not plan.name or "\0" in plan.name:
-            raise UsageError("a name that cannot be stored", name=repr(plan.name), state=repr(plan.state))
+            raise UsageError("the tensor or state name cannot be stored", name=repr(plan.name), state=repr(plan.state))
         if plan.key in seen:
-            raise UsageError("a tensor planned twice", name=plan.name, state=plan.state)
+            raise UsageError("the plan lists a tensor twice", name=plan.name, state=plan.state)
         seen.add(plan.key)
         families.setdefault(_family(plan.state), []).append(plan)
     files: list[PlannedFile] = []
@@ -84,7 +84,7 @@ def _family(state: str) -> str:
 
 
 def binned(plans: list[TensorState], file_bytes_max: int) -> list[list[TensorState]]:
-    """In the order given, so that a layer's tensors stay together; a tensor is never split over files."""
+    """Group tensors into files in the given order, which keeps a layer together. A tensor is never split over files."""
     bins: list[list[TensorState]] = []
     size = file_bytes_max + 1
     for plan in plans:
@@ -97,7 +97,7 @@ def binned(plans: list[TensorState], file_bytes_max: int) -> list[list[TensorSta
 
 
 def _tiles(plan: TensorState, tile: bool) -> list[Box]:
-    """The boxes that a tensor is stored as: one, or 2, 4, 8, 16 along dim 1, none below 1 MiB."""
+    """Return the boxes that store a tensor: one, or 2, 4, 8 or 16 along dim 1, each of at least 1 MiB."""
     whole = full_box(plan.shape)
     count = 1
     while (
@@ -129,7 +129,7 @@ def _place(
             rows.append((name, plan.dtype, shape, math.prod(shape) * ITEM_BYTES[plan.dtype]))
             boxes.append((plan, box))
     if len({row[0] for row in rows} - {"__metadata__"}) != len(rows):
-        raise UsageError("two tensors whose names collide in a file", file=path)
+        raise UsageError("two tensor names collide in one file", file=path)
     header = build_header(rows, {"format": "pt", "holdfast_id": checkpoint_id})
     if len(header) > HEADER_BYTES_MAX:
         raise UsageError("too many tensors for one file: choose smaller files", file=path, tensors=len(rows))
@@ -144,7 +144,7 @@ def _place(
 
 
 def weight_index(layout: FileLayout) -> bytes:
-    """model.safetensors.index.json, as Hugging Face's loaders want it."""
+    """Return model.safetensors.index.json in the form that Hugging Face's loaders expect."""
     weight_map = {
         tensor.name: tensor.slabs[0].span.file.removeprefix("weights/")
         for tensor in layout.states.values()

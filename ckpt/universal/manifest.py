@@ -1,12 +1,12 @@
-"""MANIFEST.json and COMMIT: a Checkpoint as canonical JSON, and back with nothing taken on trust.
+"""Encodes a Checkpoint as MANIFEST.json and COMMIT, and decodes them as untrusted input. No I/O.
 
     COMMIT         {"format":..,"manifest_bytes":N,"manifest_sha256":".."}     written last
-       └▶ MANIFEST.json    files, tensors with their slabs and digests, aliases, groups, steps
-             └▶ files      payload, state/*.json with the metadata, one file per topic
+      └▶ MANIFEST.json    files, tensors with their slabs and digests, aliases, groups, steps
+           └▶ files      the payload, and state/*.json with one file per metadata topic
 
-encode() and decode() are inverse. The digest of the manifest is cryptographic, those of chunks are not: they
-find damage, not forgery. Decoding checks types and ranges by constructing the values of model.py, whose
-constructors refuse the impossible. Does not open files.
+decode() is the inverse of encode(). The manifest's digest is cryptographic, but the chunk digests are not: they detect
+damage, not forgery. Decoding checks types and ranges by constructing the classes of model.py, whose constructors reject
+invalid values.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _HEX32: Final = re.compile(r"[0-9a-f]{32}\Z")
 
 
 def commit_bytes(manifest: bytes) -> bytes:
-    """The content of COMMIT for a manifest: equal manifests, equal bytes. Its own digest tells which is damaged."""
+    """Return the deterministic content of COMMIT. It has its own digest, which shows which of the two is damaged."""
     said = {
         "format": FORMAT,
         "version": VERSION,
@@ -45,27 +45,30 @@ def commit_bytes(manifest: bytes) -> bytes:
 
 
 def check_commit(commit: bytes, manifest: bytes) -> None:
-    """Raise, naming the damaged one of the two, unless COMMIT commits this manifest."""
+    """Raise an error that names the damaged file unless COMMIT matches this manifest."""
     said = parse_canonical(commit, COMMIT)
     if not isinstance(said, dict) or said.get("format") != FORMAT:
-        raise CorruptError("not a COMMIT of ours", file=COMMIT)
+        raise CorruptError("not a Holdfast COMMIT file", file=COMMIT)
     if said.pop("check", None) != digest(canonical(said)):
-        raise CorruptError("a digest differs", file=COMMIT, range=(0, len(commit)))
+        raise CorruptError("digest mismatch", file=COMMIT, range=(0, len(commit)))
     if said.get("version") != VERSION:
-        raise UsageError("another version of the format: needs another holdfast", version=said.get("version"))
+        raise UsageError("unsupported format version: use another version of holdfast", version=said.get("version"))
     if said.get("manifest_bytes") != len(manifest):
         raise CorruptError(
-            "not as long as COMMIT says", file=MANIFEST, bytes=len(manifest), expected=said.get("manifest_bytes")
+            "the manifest's length differs from the length in COMMIT",
+            file=MANIFEST,
+            bytes=len(manifest),
+            expected=said.get("manifest_bytes"),
         )
     if commit_bytes(manifest) != commit:
-        raise CorruptError("a digest differs", file=MANIFEST, range=(0, len(manifest)))
+        raise CorruptError("digest mismatch", file=MANIFEST, range=(0, len(manifest)))
 
 
 def encode(checkpoint: Checkpoint, *, base: str = "", parents: tuple[str, ...] = ()) -> bytes:
-    """MANIFEST.json of a checkpoint. `base`: where the payload is, for an adopted one."""
+    """Return the content of MANIFEST.json. For an adopted checkpoint, `base` is the location of the payload."""
     for topic in checkpoint.metadata:
         if not TOPIC.match(topic):
-            raise UsageError("a topic of metadata that cannot be a file name", topic=repr(topic))
+            raise UsageError("the metadata topic is not a valid file name", topic=repr(topic))
     states = [checkpoint.states[key] for key in sorted(checkpoint.states)]
     value: dict[str, Any] = {
         "format": FORMAT,
@@ -96,7 +99,7 @@ def _facts(files: Mapping[str, FileFacts]) -> dict[str, Any]:
 
 
 def facts_of(tensor: TensorState) -> dict[str, Any]:
-    """What it is, as JSON has it."""
+    """Describe a tensor, without its slabs, as a JSON object."""
     return {
         "name": tensor.name,
         "state": tensor.state,
@@ -126,49 +129,51 @@ def _slab(slab: Slab) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _expected() -> Iterator[None]:
-    """What is not as expected inside is a fault of the manifest, not of ours."""
+    """Report type and lookup errors in the block as a corrupt manifest."""
     try:
         yield
     except (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError) as error:
         reason = f"{type(error).__name__}: {error}"[:200]
-        raise CorruptError("a manifest that is not one", file=MANIFEST, reason=reason) from error
+        raise CorruptError("the manifest is malformed", file=MANIFEST, reason=reason) from error
 
 
 def topics(value: Any) -> tuple[tuple[str, ...], str, dict[str, FileFacts]]:
-    """Before decode(): the topics of the metadata, the base ("" unless adopted), the files of the folder itself."""
+    """Return what is needed before decode(): metadata topics, base ("" unless adopted), and the folder's own files."""
     if not isinstance(value, dict) or value.get("format") != FORMAT:
-        raise CorruptError("not a manifest of ours", file=MANIFEST)
+        raise CorruptError("not a Holdfast manifest", file=MANIFEST)
     if value.get("version") != VERSION:
         raise UsageError(
-            "a manifest of another version: a newer holdfast can read it", file=MANIFEST, version=value.get("version")
+            "unsupported manifest version: upgrade holdfast to read it", file=MANIFEST, version=value.get("version")
         )
     listed, base = value.get("metadata"), value.get("base", "")
     if not isinstance(listed, list) or any(not isinstance(t, str) or not TOPIC.match(t) for t in listed):
-        raise CorruptError("topics of metadata that cannot be", file=MANIFEST)
+        raise CorruptError("the manifest's metadata topics are invalid", file=MANIFEST)
     if not isinstance(base, str) or "\0" in base:
-        raise CorruptError("a base that is no path", file=MANIFEST)
+        raise CorruptError("the manifest's base is not a path", file=MANIFEST)
     with _expected():
         return tuple(listed), base, _decode_facts(value.get("own_files" if base else "files"))
 
 
 @_expected()
 def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any]) -> Checkpoint:
-    """The checkpoint of a parsed manifest. `metadata`: the parsed state/*.json, by topic."""
+    """Build the checkpoint from a parsed manifest. `metadata` holds the parsed state/*.json files by topic."""
     if (value["layout"] == "holdfast") == ("base" in value):
-        raise CorruptError("a manifest of our own files has no base, any other has one", file=MANIFEST)
+        raise CorruptError("a manifest must have a base if and only if its layout is not holdfast", file=MANIFEST)
     tensors = [_decode_tensor(item) for item in _list(value["tensors"])]
     states = {tensor.key: tensor for tensor in tensors}
     if len(states) != len(tensors):
-        raise CorruptError("a tensor listed twice", file=MANIFEST)
+        raise CorruptError("the manifest lists a tensor twice", file=MANIFEST)
     files = _decode_facts(value["files"])
     for tensor in tensors:
         where = {"name": tensor.name, "state": tensor.state}
         for slab in tensor.slabs:
             facts = files.get(slab.span.file)
             if facts is None:
-                raise IncompleteError("a slab in a file that is not listed", **where, file=slab.span.file)
+                raise IncompleteError(
+                    "a slab is in a file that the manifest does not list", **where, file=slab.span.file
+                )
             if slab.span.stop > facts.nbytes:
-                raise CorruptError("a slab beyond the end of its file", **where, file=slab.span.file)
+                raise CorruptError("a slab extends beyond the end of its file", **where, file=slab.span.file)
     return Checkpoint(
         root=root,
         format=_text(value["layout"]),
@@ -191,14 +196,14 @@ def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any]) -
 
 def _decode_facts(value: Any) -> dict[str, FileFacts]:
     if not isinstance(value, dict):
-        raise CorruptError("a manifest without files", file=MANIFEST)
+        raise CorruptError("the manifest has no file list", file=MANIFEST)
     found = {}
     for path, facts in value.items():
         if not safe_path(path) or not isinstance(facts, dict):
-            raise CorruptError("a path that leaves the checkpoint", file=repr(path))
+            raise CorruptError("a path points outside the checkpoint", file=repr(path))
         rest, probe = facts.get("rest"), facts.get("probe", "")
         if not isinstance(rest, str) or not isinstance(probe, str) or not (rest == "" or _HEX32.match(rest)):
-            raise CorruptError("a file without its digest", file=path)
+            raise CorruptError("the manifest has no valid digest for a file", file=path)
         found[path] = FileFacts(_int(facts.get("bytes")), rest, probe)
     return found
 
@@ -217,7 +222,7 @@ def _decode_tensor(item: Any) -> TensorState:
 def _decode_slab(item: Any, dtype: str) -> Slab:
     digests = _text(item.get("digests", ""))
     if len(digests) % 32 or not re.fullmatch(r"[0-9a-f]*", digests):
-        raise CorruptError("digests that are none", file=repr(item.get("file")))
+        raise CorruptError("a slab's digests are malformed", file=repr(item.get("file")))
     box, flat, strides = item.get("box"), item.get("flat"), item.get("strides")
     return Slab(
         Span(_text(item["file"]), _int(item["offset"]), _int(item["bytes"])),
@@ -234,23 +239,23 @@ def _decode_slab(item: Any, dtype: str) -> Slab:
 
 def _list(value: Any) -> list[Any]:
     if not isinstance(value, list):
-        raise TypeError(f"{type(value).__name__} where a list belongs")
+        raise TypeError(f"expected a list, found {type(value).__name__}")
     return value
 
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise TypeError(f"{type(value).__name__} where text belongs")
+        raise TypeError(f"expected a string, found {type(value).__name__}")
     return value
 
 
 def _int(value: Any) -> int:
     if type(value) is not int or not 0 <= value <= ELEMENTS_MAX:
-        raise ValueError(f"{value!r} where a size belongs")
+        raise ValueError(f"expected a size, found {value!r}")
     return value
 
 
 def _step(value: Any) -> int | float:
     if type(value) not in (int, float):
-        raise TypeError(f"{type(value).__name__} where a step belongs")
+        raise TypeError(f"expected a step, found {type(value).__name__}")
     return value  # type: ignore[no-any-return]

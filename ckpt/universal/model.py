@@ -1,17 +1,17 @@
-"""What a checkpoint is, whoever wrote it: pure values that point at bytes and hold none.
+"""The format-independent data model of a checkpoint: immutable values that point to bytes but hold none.
 
     Checkpoint ─ states[("layers.0.w", "exp_avg")] = TensorState(F32, [4, 6], slabs)
-                                                        │
-         ┌──── Slab(box=((0, 4), (0, 3))) ──────────────┤        Span("optim/exp_avg-1.safetensors", 4096, 48)
-         └──── Slab(flat=(12, 24)) of another ──────────┘        Span("zero_pp_rank_0...pt", 812, 48)
+                                                       │
+        ┌──── Slab(box=((0, 4), (0, 3))) ──────────────┤        Span("optim/exp_avg-1.safetensors", 4096, 48)
+        └──── or Slab(flat=(12, 24)) ──────────────────┘        Span("zero_pp_rank_0...pt", 812, 48)
 
-Every reader of a format produces these, every writer consumes them: converting, slicing, comparing and
-verifying know nothing else. A value here may have come from a hostile file, so construction checks what can
-be checked locally, and geometry.validate() the rest; neither opens a file. Invariants:
+Every format reader produces these values and every writer consumes them. Converting, slicing, comparing and verifying
+depend on nothing else. The values may come from a malicious file, so the constructors check what can be checked
+locally and geometry.validate() checks the rest. Neither opens a file. Invariants:
 
-* a span's file is a relative path that stays below the root, lexically;
-* a slab's span has exactly the bytes that its geometry, dtype, strides and codec say;
-* digests, where there are any, cover all of the span's stored bytes, in order.
+* a span's file is a relative path that lexically stays below the root;
+* a slab's span has exactly the size that follows from its geometry, dtype, strides and codec;
+* if a slab has digests, they cover all stored bytes of the span, in order.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from ..dtypes import ITEM_BYTES
 from .errors import CorruptError, IncompleteError
 
 RANK_MAX: Final = 16
-"""Dimensions of a tensor: beyond what any framework stores; a cap against hostile shapes."""
+"""The maximum number of dimensions. It exceeds what any framework stores and guards against malicious shapes."""
 ELEMENTS_MAX: Final = 1 << 60
 CHUNK_BYTES_CAP: Final = 64 << 20
-"""A reader holds a chunk in memory, so nobody may ask it to hold more than this."""
+"""The largest chunk that a file may declare, because a reader holds one chunk in memory."""
 
 Box = tuple[tuple[int, int], ...]
 """For each dim [start, stop), in elements of the logical tensor."""
@@ -46,16 +46,16 @@ KEPT: Final = ("exact", "remapped", "absent")
 CODECS: Final = ("raw", "zstd-planes")
 
 
-@lru_cache(maxsize=4096)  # a checkpoint names each of its files as often as it has tensors there
+@lru_cache(maxsize=4096)  # a checkpoint repeats a file's name for every tensor in it
 def safe_path(path: str) -> bool:
-    """Whether `path` is relative, normal and stays below where it starts. Purely by its letters."""
+    """Whether `path` is relative, normalised and stays below its starting folder. The check is purely lexical."""
     if not path or len(path) > 4096 or "\0" in path or "\\" in path or path.startswith("/"):
         return False
     return all(part not in ("", ".", "..") and _storable(part) for part in path.split("/"))
 
 
 def _storable(part: str) -> bool:
-    """Whether a file system takes it; what is not refused here would be an error of the system later."""
+    """Whether a file system accepts this path component. Checking early avoids an OSError later."""
     try:
         return len(part) <= 255 and len(part.encode()) <= 255
     except UnicodeEncodeError:
@@ -72,9 +72,9 @@ class Span:
 
     def __post_init__(self) -> None:
         if not safe_path(self.file):
-            raise CorruptError("a path that leaves the checkpoint", file=repr(self.file))
+            raise CorruptError("a path points outside the checkpoint", file=repr(self.file))
         if self.offset < 0 or self.nbytes < 0:
-            raise CorruptError("a negative byte range", file=self.file, offset=self.offset, nbytes=self.nbytes)
+            raise CorruptError("a byte range is negative", file=self.file, offset=self.offset, nbytes=self.nbytes)
 
     @property
     def stop(self) -> int:
@@ -83,11 +83,12 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Slab:
-    """One stored piece of a tensor: a box or a flat range of it, and where its bytes lie.
+    """One stored piece of a tensor: a box or a flat range, and the location of its bytes.
 
-    Exactly one of `box` and `flat` is given. Elements are stored row-major, in the order of the box (or flat
-    range); or a box is stored with `strides` (in elements, one per dim, >= 0; element [0, ...] at the span's
-    start), as a transposed or sliced tensor in somebody's file is.
+    Exactly one of `box` and `flat` is set. Elements are stored in row-major order unless a box has `strides`, as a
+    transposed or sliced tensor in another framework's file does. There is one non-negative stride per dim, in elements,
+    and
+    element [0, ...] is at the start of the span.
     """
 
     span: Span
@@ -96,24 +97,24 @@ class Slab:
     flat: Flat | None = None
     codec: Codec = "raw"
     chunk_bytes: int = 0
-    """Bytes before compression in each chunk but the last; 0: no chunks, so no digests and no codec."""
+    """Uncompressed size of every chunk except the last. 0 means no chunks, and therefore no digests and no codec."""
     digests: tuple[str, ...] = ()
     """xxh3-128 of each chunk's stored bytes, as 32 lower-case hexadecimal digits."""
     strides: tuple[int, ...] | None = None
     stored: tuple[int, ...] = ()
-    """With a codec: stored bytes of each chunk. As many as before compression: that chunk is kept raw."""
+    """With a codec, the stored size of each chunk. A chunk whose size equals its uncompressed size is stored raw."""
 
     def __post_init__(self) -> None:
         if self.dtype not in ITEM_BYTES:
-            raise CorruptError("an unknown dtype", file=self.span.file, dtype=self.dtype)
+            raise CorruptError("unknown dtype", file=self.span.file, dtype=self.dtype)
         if (self.box is None) == (self.flat is None):
-            raise CorruptError("a slab is a box or a flat range, not both or neither", file=self.span.file)
+            raise CorruptError("a slab must have either a box or a flat range", file=self.span.file)
         ranges = self.box if self.box is not None else (self.flat or (0, 0),)
         possible = len(ranges) <= RANK_MAX
         for start, stop in ranges:
             possible = possible and 0 <= start <= stop
         if not possible:
-            raise CorruptError("a slab with an impossible range", file=self.span.file, range=ranges)
+            raise CorruptError("a slab has an invalid range", file=self.span.file, range=ranges)
         self._check_strides()
         self._check_chunks()
 
@@ -121,31 +122,31 @@ class Slab:
         if self.strides is None:
             return
         if self.box is None or len(self.strides) != len(self.box) or any(step < 0 for step in self.strides):
-            raise CorruptError("strides that do not fit the box", file=self.span.file, strides=self.strides)
+            raise CorruptError("a slab's strides do not match its box", file=self.span.file, strides=self.strides)
 
     def _check_chunks(self) -> None:
         expected = self.nbytes
         if not 0 <= self.chunk_bytes <= CHUNK_BYTES_CAP or self.chunk_bytes % ITEM_BYTES[self.dtype]:
-            raise CorruptError("an impossible chunk size", file=self.span.file, chunk=self.chunk_bytes)
+            raise CorruptError("invalid chunk size", file=self.span.file, chunk=self.chunk_bytes)
         if self.codec not in CODECS or (self.chunk_bytes == 0 and self.digests):
-            raise CorruptError("an unknown codec or chunk size", file=self.span.file, codec=self.codec)
+            raise CorruptError("unknown codec or invalid chunk size", file=self.span.file, codec=self.codec)
         if self.codec != "raw":
             if len(self.stored) != self.chunks or not self.chunk_bytes or self.strides is not None:
-                raise CorruptError("compressed chunks that are not all listed", file=self.span.file)
+                raise CorruptError("the list of compressed chunks is incomplete", file=self.span.file)
             if any(not 0 < n <= size for n, size in zip(self.stored, self._sizes(), strict=True)):
-                raise CorruptError("a compressed chunk of an impossible size", file=self.span.file)
+                raise CorruptError("a compressed chunk has an invalid size", file=self.span.file)
             expected = sum(self.stored)
         elif self.stored:
-            raise CorruptError("stored sizes belong to a codec", file=self.span.file)
+            raise CorruptError("a slab lists stored sizes but has no codec", file=self.span.file)
         if self.span.nbytes != expected:
             raise CorruptError(
-                "a span whose size is not that of its elements",
+                "a span's size does not match its elements",
                 file=self.span.file,
                 nbytes=self.span.nbytes,
                 expected=expected,
             )
         if self.digests and len(self.digests) != self.chunks:
-            raise CorruptError("digests that do not cover the span", file=self.span.file, digests=len(self.digests))
+            raise CorruptError("a slab's digests do not cover its span", file=self.span.file, digests=len(self.digests))
 
     def _sizes(self) -> Iterator[int]:
         whole, rest = divmod(self.nbytes, self.chunk_bytes)
@@ -178,7 +179,7 @@ class Slab:
 
     @property
     def chunks(self) -> int:
-        """How many chunks; 0 without chunks."""
+        """The number of chunks, or 0 if the slab is not chunked."""
         return -(-self.nbytes // self.chunk_bytes) if self.chunk_bytes else 0
 
 
@@ -186,8 +187,9 @@ class Slab:
 class TensorState:
     """One state of one parameter: the logical tensor and the slabs that hold it.
 
-    `state`: "weight" is the model's own value in its compute dtype, "fp32" the master copy, "buffer" a buffer;
-    anything else is the optimizer's word for it: "exp_avg", "momentum_buffer", ...
+    `state` is "weight" for the model's value in its compute dtype, "fp32" for the master copy, and "buffer" for a
+    buffer.
+    Any other value is the optimizer's name for the state, such as "exp_avg" or "momentum_buffer".
     """
 
     name: str
@@ -195,16 +197,16 @@ class TensorState:
     dtype: str
     shape: tuple[int, ...]
     slabs: tuple[Slab, ...] = ()
-    """None of a tensor that is computed, or is going to be written."""
+    """Empty for a tensor that is computed or has not been written yet."""
     role: Role = "param"
 
     def __post_init__(self) -> None:
         if self.dtype not in ITEM_BYTES:
-            raise CorruptError("an unknown dtype", name=self.name, state=self.state, dtype=self.dtype)
+            raise CorruptError("unknown dtype", name=self.name, state=self.state, dtype=self.dtype)
         if self.role not in ROLES:
-            raise CorruptError("an unknown role", name=self.name, state=self.state, role=self.role)
+            raise CorruptError("unknown tensor role", name=self.name, state=self.state, role=self.role)
         if len(self.shape) > RANK_MAX or any(n < 0 for n in self.shape) or math.prod(self.shape) > ELEMENTS_MAX:
-            raise CorruptError("an impossible shape", name=self.name, state=self.state, shape=self.shape)
+            raise CorruptError("invalid tensor shape", name=self.name, state=self.state, shape=self.shape)
 
     @property
     def key(self) -> tuple[str, str]:
@@ -216,7 +218,7 @@ class TensorState:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the logical tensor, whatever is stored."""
+        """The size of the logical tensor, regardless of how it is stored."""
         return self.elements * ITEM_BYTES[self.dtype]
 
 
@@ -224,48 +226,49 @@ class TensorState:
 class ParamGroup:
     index: int
     hyper: Mapping[str, Any]
-    """Hyper-parameters as JSON values; "params" is not among them."""
+    """Hyperparameters as JSON values, without "params"."""
     params: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class FileFacts:
-    """What a manifest says about a file, beyond the slabs in it."""
+    """What a manifest records about a file in addition to its slabs."""
 
     nbytes: int
     rest: str = ""
     """xxh3-128 of all bytes that no slab covers, in ascending order (for a file without slabs: of the file)."""
     probe: str = ""
-    """xxh3-128 of the first and the last 4 KiB: tells files apart before a full read. Adopted files only."""
+    """xxh3-128 of the first and last 4 KiB, which identifies a file without a full read. Adopted files only."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint that can be read, in whatever format its bytes are."""
+    """A readable checkpoint in any format."""
 
     root: Path
-    """Spans are relative to this."""
+    """The folder that spans are relative to."""
     format: str
-    """"holdfast", "deepspeed:zero3", "dcp", "safetensors", "torch", ... For people and for messages."""
+    """The format's display name: "holdfast", "deepspeed:zero3", "dcp", "safetensors", "torch", ..."""
     states: Mapping[tuple[str, str], TensorState]
     aliases: Mapping[str, str] = field(default_factory=dict)
-    """Tied parameters: another name of a parameter -> the name that holds its states."""
+    """Tied parameters: maps each additional name to the name that holds the states."""
     groups: tuple[ParamGroup, ...] = ()
     steps: Mapping[str, int | float] = field(default_factory=dict)
-    """The optimizer's step of each parameter: frozen or late parameters differ from the others."""
+    """The optimizer step of each parameter. Parameters that were frozen or added later have different steps."""
     metadata: Mapping[str, Any] = field(default_factory=dict)
     """JSON values: trainer, scheduler, scaler, data, rng, source {framework, version, mesh}, ..."""
     completeness: Mapping[str, Kept] = field(default_factory=dict)
-    """For "rng", "data", "scheduler", "optimizer": whether it came over exactly, remapped, or not at all."""
+    """For "rng", "data", "scheduler" and "optimizer": whether the state is exact, remapped or absent."""
     copies: Mapping[tuple[str, str], tuple[Slab, ...]] = field(default_factory=dict)
-    """Slabs beside those of `states`, of what these hold too: replicas that tensor-parallel ranks keep. Theirs is the
-    say only if they agree: copies.py compares them."""
+    """Additional slabs that duplicate data in `states`, such as the replicas stored by tensor-parallel ranks. The
+    tensor's value is well defined only if they agree, which duplicate_check.py verifies.
+    """
     opaque: Mapping[str, Span] = field(default_factory=dict)
     """Files that are copied byte for byte and never executed, by their path in the source: a tokenizer, RNG states."""
     id: str = ""
-    """Tells two saves apart, even of the same step. Ours only."""
+    """A unique id that distinguishes saves, even of the same step. Only Holdfast's manifests have one."""
     home: Path | None = None
-    """Where MANIFEST.json is, if it is not in `root` (adopted)."""
+    """For an adopted checkpoint, the folder of MANIFEST.json, which differs from `root`."""
     files: Mapping[str, FileFacts] = field(default_factory=dict)
     """Files below `root`, if the format lists them."""
     own_files: Mapping[str, FileFacts] = field(default_factory=dict)
@@ -278,16 +281,18 @@ class Checkpoint:
     def __post_init__(self) -> None:
         for key, tensor in self.states.items():
             if key != tensor.key:
-                raise CorruptError("a tensor under another's key", key=key, name=tensor.name, state=tensor.state)
+                raise CorruptError(
+                    "a tensor is stored under the wrong key", key=key, name=tensor.name, state=tensor.state
+                )
         for index, group in enumerate(self.groups):
             if group.index != index:
-                raise CorruptError("groups are not numbered in their order", group=group.index, expected=index)
+                raise CorruptError("the parameter groups are not numbered in order", group=group.index, expected=index)
         for topic, kept in self.completeness.items():
             if kept not in KEPT:
-                raise CorruptError("an unknown completeness", topic=topic, value=kept)
+                raise CorruptError("unknown completeness value", topic=topic, value=kept)
 
     def tensor(self, name: str, state: str) -> TensorState:
-        """The state of a parameter; an alias stands for its owner."""
+        """Return one state of a parameter. An alias resolves to its owner."""
         found = self.states.get((name, state)) or self.states.get((self.aliases.get(name, name), state))
         if found is None:
             raise IncompleteError("no such tensor", name=name, state=state, format=self.format)
@@ -300,7 +305,7 @@ class Checkpoint:
 
     @property
     def foreign(self) -> bool:
-        """Whether the files below `root` are somebody else's, adopted or not."""
+        """Whether the files below `root` were written by another framework, adopted or not."""
         return self.format != "holdfast" or self.home is not None
 
     def by_file(self) -> dict[str, list[tuple[TensorState, Slab]]]:
@@ -313,4 +318,4 @@ class Checkpoint:
 
 
 BoxFilter = Callable[[str, str, tuple[int, ...], Box], bool]
-"""Whether a part of a tensor is wanted, given its name, state, whole shape, and the box."""
+"""Selects parts of tensors, given the tensor's name, state and full shape, and the box."""

@@ -13,7 +13,7 @@ from .errors import CorruptError
 from .model import Checkpoint, TensorState
 
 MODEL_NAMES: Final = "model_names"
-"""Topic of the metadata. Its "aliases" map the further names of each tied tensor to its first name."""
+"""A metadata topic. Its "aliases" map the additional names of each tied tensor to its first name."""
 
 
 def under_model_names(checkpoint: Checkpoint) -> Checkpoint:

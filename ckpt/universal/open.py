@@ -1,11 +1,11 @@
-"""Opening a folder of ours: everything is checked that can be checked without reading the payload.
+"""Opens a folder in Holdfast's format and checks everything that does not require reading the payload.
 
-    COMMIT ─▶ MANIFEST.json ─▶ state/*.json ─▶ values ─▶ cover, overlaps ─▶ sizes of files ─▶ Checkpoint
+    COMMIT ─▶ MANIFEST.json ─▶ state/*.json ─▶ values ─▶ coverage, overlaps ─▶ file sizes ─▶ Checkpoint
 
-An offset, a path or a size is used only after it was checked against the file it points into. Invariants:
+An offset, path or size is used only after it has been checked against the file that it refers to. Invariants:
 
-* a folder without COMMIT is refused, whatever else is in it;
-* in our own format no two slabs share a byte, and every file is a regular one below the root.
+* a folder without COMMIT is rejected, regardless of its other contents;
+* in Holdfast's own format no two slabs share a byte, and every file is a regular file below the root.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ METADATA_BYTES_MAX: Final = 256 << 20
 
 
 def is_ours(path: Path | str) -> bool:
-    """Whether a folder claims to be of our format."""
+    """Whether a folder has a manifest or a COMMIT file of Holdfast's format."""
     return os.path.isfile(os.path.join(path, MANIFEST)) or os.path.isfile(os.path.join(path, COMMIT))
 
 
 def open_checkpoint(path: Path | str) -> Checkpoint:
-    """The checkpoint in a folder; raises a CheckpointError that says what is wrong with it."""
+    """Open the checkpoint in a folder. Raises a CheckpointError that describes the first problem found."""
 
     def refuse(error: CheckpointError) -> None:
         raise error
@@ -48,7 +48,7 @@ def open_checkpoint(path: Path | str) -> Checkpoint:
 
 @uncollected()
 def load(home: Path, problem: Callable[[CheckpointError], None]) -> Checkpoint:
-    """As open_checkpoint(), without looking at the payload. A broken metadata file goes to `problem`."""
+    """Like open_checkpoint(), but does not check the payload files. Errors in metadata files go to `problem`."""
     if not home.is_dir():
         raise IncompleteError("no such folder", path=str(home))
     if not (home / COMMIT).exists():
@@ -80,16 +80,16 @@ def _read(home: Path, name: str, bytes_max: int) -> bytes:
         if not stat.S_ISREG(facts.st_mode):
             raise CorruptError("not a regular file", file=name)
         if facts.st_size > bytes_max:
-            raise CorruptError("larger than any such file can be", file=name, bytes=facts.st_size)
+            raise CorruptError("the file exceeds the length limit for its kind", file=name, bytes=facts.st_size)
         return path.read_bytes()
 
 
 def _metadata(home: Path, path: str, facts: FileFacts | None) -> Any:
     if facts is None:
-        raise IncompleteError("metadata in a file that is not listed", file=path)
+        raise IncompleteError("the manifest does not list a metadata file", file=path)
     data = _read(home, path, METADATA_BYTES_MAX)
     if len(data) != facts.nbytes or digest(data) != facts.rest:
-        raise CorruptError("a digest differs", file=path, range=(0, len(data)))
+        raise CorruptError("digest mismatch", file=path, range=(0, len(data)))
     return parse_canonical(data, path)
 
 
@@ -106,13 +106,13 @@ def _refuse_overlaps(checkpoint: Checkpoint) -> None:
 
 
 def check_file(checkpoint: Checkpoint, name: str, facts: FileFacts) -> None:
-    """Raise unless the file is there, regular, below the root, and of its size."""
+    """Raise unless the file exists, is a regular file below the root, and has the expected size."""
     full = checkpoint.root / name
     with explained(full, "opening a checkpoint", part=name):
         found = full.stat()
     if not stat.S_ISREG(found.st_mode):
         raise CorruptError("not a regular file", file=name)
     if checkpoint.home is None and not full.resolve().is_relative_to(checkpoint.root.resolve()):
-        raise CorruptError("a link that leaves the checkpoint", file=name)
+        raise CorruptError("a symbolic link points outside the checkpoint", file=name)
     if found.st_size != facts.nbytes:
-        raise CorruptError("a file of another size", file=name, bytes=found.st_size, expected=facts.nbytes)
+        raise CorruptError("the file has the wrong size", file=name, bytes=found.st_size, expected=facts.nbytes)

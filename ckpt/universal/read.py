@@ -1,13 +1,13 @@
-"""Reading any region of any tensor, verified, without reading much else.
+"""Verified reads of any region of any tensor, with little read amplification.
 
     region ─▶ copies per slab ─▶ byte ranges ─▶ blocks <= 4 MiB ─▶ pread ─▶ digests ─▶ scatter into `out`
-                                 (of whole chunks, if verified)            straight into `out` where it lies so
+                                 (complete chunks, if verified)     directly into `out` if contiguous
 
-No mmap: a page fault at a time is the slowest way to read from a network. Memory is one block per job,
-whatever the tensor. Converts only when asked. Invariants:
+The reader avoids mmap, because one page fault at a time is the slowest way to read from a network file system. It uses
+one block of memory per job, regardless of the tensor's size, and converts dtypes only on request. Invariants:
 
-* with verify, no byte reaches the caller's buffer from a chunk whose digest differs without an error;
-* an element that no slab holds is an error, never whatever was in the buffer.
+* with `verify`, a read that touches a chunk with a wrong digest raises;
+* reading an element that no slab holds raises, instead of returning the buffer's previous contents.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from .model import Checkpoint, Region, Slab, TensorState
 from .strided import copy as strided_copy
 
 GAP_BYTES: Final = 16 << 10
-"""Bytes nobody asked for that are read along, where a second call would cost as much. Unverified reads only."""
+"""Gaps up to this size are read through, because a second call would cost as much. Unverified reads only."""
 
 Range = tuple[int, int]
 
 
 def needed(found: Iterable[StridedCopy], item: int, gap: int) -> list[Range]:
-    """Byte ranges of the span that copies read, ascending, merged where at most `gap` bytes lie between."""
+    """Return the sorted byte ranges of the span that the copies read, merging ranges at most `gap` bytes apart."""
     ranges: list[Range] = []
     for copy in found:
         ranges += [(low * item, high * item) for low, high in _ranges(copy.source, copy.dims, max(gap // item, 0))]
@@ -57,7 +57,7 @@ def _ranges(start: int, dims: tuple[tuple[int, int, int], ...], gap: int) -> Ite
 
 
 def clip(copy: StridedCopy, low: int, high: int) -> Iterator[StridedCopy]:
-    """The parts of a copy whose source elements lie in [low, high)."""
+    """Yield the parts of a copy whose source elements are in [low, high)."""
     if copy.source >= high or copy.source + copy.extent <= low:
         return
     if low <= copy.source and copy.source + copy.extent <= high:
@@ -66,7 +66,7 @@ def clip(copy: StridedCopy, low: int, high: int) -> Iterator[StridedCopy]:
     count, ours, theirs = copy.dims[0]
     rest = copy.dims[1:]
     inner = copy.extent - (count - 1) * ours
-    if not ours:  # an expanded dim: each index reads the same
+    if not ours:  # an expanded dim: every index reads the same elements
         first, last, begin, end = 0, count, 0, 0
     else:
         first = max(0, (low - copy.source - inner) // ours + 1)
@@ -81,14 +81,14 @@ def clip(copy: StridedCopy, low: int, high: int) -> Iterator[StridedCopy]:
 
 
 class Reader:
-    """Reads one checkpoint. Safe to use from several threads."""
+    """Reads tensors from one checkpoint. Thread-safe."""
 
     def __init__(self, checkpoint: Checkpoint, *, verify: bool = True, jobs: int = 1) -> None:
         if jobs < 1:
-            raise UsageError("at least one job", jobs=jobs)
+            raise UsageError("the number of jobs must be at least 1", jobs=jobs)
         self.checkpoint: Final = checkpoint
         self.bytes_wanted = 0
-        """Bytes that callers asked for."""
+        """The number of bytes that callers have requested."""
         self._count = threading.Lock()
         self._verify = verify
         self._files = Files(checkpoint.root, links=checkpoint.foreign)
@@ -97,13 +97,26 @@ class Reader:
 
     @property
     def bytes_read(self) -> int:
-        """Bytes read from files: divided by bytes_wanted, the read amplification."""
+        """The number of bytes read from files. Dividing it by `bytes_wanted` gives the read amplification."""
         return self._files.bytes_read
 
     def read(self, name: str, state: str, region: Region | None = None, out: Any = None, *, dtype: str = "") -> Any:
-        """The elements of `region` (a box, a flat range, None: all), row-major, in `out` or a new byte buffer.
+        """Read a region of a tensor in row-major order.
 
-        `dtype`: convert to it. Otherwise the bytes are as stored.
+        Args:
+            name: The parameter's name.
+            state: The state to read, such as "weight" or "exp_avg".
+            region: A box, a flat range, or None for the entire tensor.
+            out: A writable, contiguous buffer of the exact size. By default a new one is allocated.
+            dtype: The dtype to convert to. By default the bytes are returned as stored.
+
+        Returns:
+            A byte view of the filled buffer.
+
+        Raises:
+            IncompleteError: The tensor or some of its elements are missing.
+            CorruptError: A digest does not match.
+            UsageError: The region or `out` does not fit the tensor.
         """
         tensor = self.checkpoint.tensor(name, state)
         if dtype and dtype != tensor.dtype:
@@ -113,7 +126,11 @@ class Reader:
         return view
 
     def read_many(self, wanted: Iterable[tuple[str, str, Region | None, Any]]) -> None:
-        """Several reads, (name, state, region, out), spread over the jobs together."""
+        """Perform several reads, distributing them over the jobs together.
+
+        Args:
+            wanted: (name, state, region, out) for each read, as for read().
+        """
         tasks: list[Callable[[], None]] = []
         for name, state, region, out in wanted:
             tensor = self.checkpoint.tensor(name, state)
@@ -121,7 +138,16 @@ class Reader:
         self._run(tasks)
 
     def stream(self, name: str, state: str, block_bytes: int = BLOCK_BYTES) -> Iterator[tuple[int, int, memoryview]]:
-        """A whole tensor as (start, stop, bytes) of consecutive flat ranges."""
+        """Read an entire tensor in blocks.
+
+        Args:
+            name: The parameter's name.
+            state: The state to read.
+            block_bytes: The maximum size of a block.
+
+        Yields:
+            (start, stop, bytes) for consecutive flat ranges.
+        """
         tensor = self.checkpoint.tensor(name, state)
         step = max(1, block_bytes // ITEM_BYTES[tensor.dtype])
         for start in range(0, tensor.elements, step):
@@ -129,7 +155,7 @@ class Reader:
             yield start, stop, self.read(name, state, (start, stop))
 
     def opaque(self, name: str) -> bytes:
-        """The bytes of an opaque file."""
+        """Return the content of the opaque file `name`."""
         return b"".join(self.opaque_blocks(name))
 
     def opaque_blocks(self, name: str) -> Iterator[bytes]:
@@ -146,12 +172,12 @@ class Reader:
         facts = self.checkpoint.files.get(span.file)
         digested = facts is not None and facts.rest and facts.nbytes == span.nbytes
         if self._verify and facts and digested and found.hexdigest() != facts.rest:
-            raise CorruptError("a digest differs", file=span.file, range=(0, span.nbytes))
+            raise CorruptError("digest mismatch", file=span.file, range=(0, span.nbytes))
 
     # ---- from regions to tasks ----------------------------------------------------------------------------
 
     def _room(self, tensor: TensorState, region: Region | None, out: Any) -> memoryview:
-        """`out`, or new memory, for the elements of the region."""
+        """Return `out`, or a new buffer, for the elements of the region."""
         nbytes = region_size(region, tensor.shape, f"{tensor.name}:{tensor.state}") * ITEM_BYTES[tensor.dtype]
         with self._count:
             self.bytes_wanted += nbytes
@@ -173,12 +199,12 @@ class Reader:
                 inside = [c for c in found if c.source * item < high and (c.source + c.extent) * item > low]
                 tasks.append(partial(self._block, tensor, slab, inside, low, high, out))
         if held != size:
-            problem = "elements are missing" if held < size else "elements are held twice"
+            problem = "elements are missing" if held < size else "elements are stored twice"
             raise IncompleteError(problem, name=tensor.name, state=tensor.state, region=region, held=held, wanted=size)
         return tasks
 
     def _blocks(self, slab: Slab, found: list[StridedCopy], item: int, *, whole: bool) -> Iterator[Range]:
-        """What to read at once: at most BLOCK_BYTES; whole chunks if `whole`."""
+        """Yield the byte ranges to read: each at most BLOCK_BYTES, and aligned to chunks if `whole`."""
         chunk = slab.chunk_bytes if whole else item
         ranges = needed(found, item, chunk if whole else GAP_BYTES)
         step = max(BLOCK_BYTES // chunk, 1) * chunk
@@ -199,7 +225,7 @@ class Reader:
         try:
             for future in futures:
                 future.result()
-        finally:  # no thread may write into `out` after we are gone
+        finally:  # no thread may write into `out` after this method returns
             for future in futures:
                 future.cancel()
             for future in futures:
@@ -231,7 +257,7 @@ class Reader:
 
     @staticmethod
     def _direct(found: list[StridedCopy], low: int, high: int, item: int, out: memoryview) -> memoryview | None:
-        """The part of `out` that the block can be read into as it is, if it is all wanted, and side by side."""
+        """Return the part of `out` to read the block into directly, if all of it is requested and contiguous."""
         if len(found) != 1 or len(found[0].dims) > 1 or found[0].run != found[0].elements:
             return None
         copy = found[0]
@@ -242,7 +268,7 @@ class Reader:
         return out[start : start + high - low]
 
     def _decoded(self, tensor: TensorState, slab: Slab, low: int, high: int) -> memoryview:
-        """Bytes [low, high) of a compressed slab, whole chunks."""
+        """Return bytes [low, high) of a compressed slab. The range must be aligned to chunks."""
         offsets = stored_offsets(slab)
         size = slab.chunk_bytes
         first, last = low // size, -(-high // size)
@@ -264,7 +290,7 @@ class Reader:
         found = digest(data)
         if found != slab.digests[chunk]:
             raise CorruptError(
-                "a digest differs",
+                "digest mismatch",
                 name=tensor.name,
                 state=tensor.state,
                 file=slab.span.file,
@@ -274,7 +300,7 @@ class Reader:
             )
 
     def _converted(self, tensor: TensorState, region: Region | None, out: Any, dtype: str) -> memoryview:
-        """A read with conversion, by parts along the flat range or dim 0: memory of a few blocks."""
+        """Read and convert in parts along the flat range or dim 0, which needs only a few blocks of memory."""
         size = region_size(region, tensor.shape, f"{tensor.name}:{tensor.state}")
         view = buffer(out, size * ITEM_BYTES[dtype], tensor)
         done = 0
@@ -309,7 +335,7 @@ def _parts(region: Region | None, tensor: TensorState, size: int) -> Iterator[Re
 
 
 def buffer(out: Any, nbytes: int, tensor: TensorState) -> memoryview:
-    """`out` as bytes to fill, or new ones; UsageError if it is not what a read fills."""
+    """Return `out` as a byte view, or allocate a buffer. Raises UsageError if `out` is unsuitable."""
     if out is None:
         import numpy
 
@@ -317,7 +343,7 @@ def buffer(out: Any, nbytes: int, tensor: TensorState) -> memoryview:
     view = memoryview(out)
     if view.nbytes != nbytes or view.readonly or not view.c_contiguous:
         raise UsageError(
-            "not a writable, contiguous buffer of the right size",
+            "the output must be a writable, contiguous buffer of the region's size",
             name=tensor.name,
             state=tensor.state,
             bytes=view.nbytes,

@@ -1,14 +1,14 @@
-"""Which checkpoint of a folder is the newest, and which may go.
+"""The `latest` pointer of a folder of checkpoints, and the pruning of old checkpoints.
 
     runs/
       step-00000100/  step-00000200/     committed checkpoints
-      latest                             one line: the name of one of them; swapped by rename
+      latest                             one line with the name of a checkpoint; replaced by a rename
 
-What to remove is decided by a pure function over what is there; removing makes a checkpoint unreadable in one
-rename before the first file goes, so that a crash leaves it whole or hidden. Invariants:
+A pure function decides what to remove. The commit point of a removal is a rename to a hidden name, which precedes the
+deletion of any file, so a crash leaves the checkpoint either complete or hidden. Invariants:
 
-* "latest" never names something that was not committed when it was written;
-* plan_prune() never names the newest committed checkpoint, nor one that is protected.
+* "latest" is only ever set to a checkpoint that is committed at that time;
+* plan_prune() never selects the newest committed checkpoint or a protected one.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from .manifest import COMMIT
 
 POINTER: Final = "latest"
 ITERATION: Final = "latest_checkpointed_iteration.txt"
-"""The same in the folder of a Megatron run, which has a number in it (formats/dcp/megatron.py)."""
+"""The equivalent of "latest" in a Megatron run. It contains a number (formats/dcp/megatron.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A checkpoint, as pruning sees it."""
+    """The properties of a checkpoint that pruning depends on."""
 
     name: str
     step: int
@@ -43,16 +43,16 @@ class Candidate:
 
 
 def committed(folder: Path) -> bool:
-    """Whether a folder has a COMMIT. Says nothing about what the bytes are worth."""
+    """Whether a folder has a COMMIT file. This does not verify the data."""
     return (folder / COMMIT).is_file()
 
 
 def write_latest(folder: Path | str, name: str, disk: Disk | None = None) -> None:
-    """Point "latest" to a committed checkpoint in the folder."""
+    """Point "latest" to a committed checkpoint in the folder. A crash before the rename keeps the old pointer."""
     base, disk = local_path(folder), disk or Disk()
     if "/" in name or name.startswith(".") or not committed(base / name):
-        raise UsageError("latest can only point to a committed checkpoint of its folder", name=name, folder=str(base))
-    with explained(base / POINTER, "pointing to the latest checkpoint"):
+        raise UsageError("latest must point to a committed checkpoint in its own folder", name=name, folder=str(base))
+    with explained(base / POINTER, "updating the latest pointer"):
         disk.replace_file(base / POINTER, name.encode() + b"\n")
 
 
@@ -64,14 +64,14 @@ def read_pointer(file: Path) -> str:
 
 
 def read_latest(folder: Path | str) -> Path:
-    """The checkpoint that "latest" points to. IncompleteError if there is none."""
+    """Return the checkpoint that "latest" points to. Raises IncompleteError if there is none."""
     base = local_path(folder)
     try:
         name = read_pointer(base / POINTER)
     except FileNotFoundError:
         raise IncompleteError("no checkpoint here yet", folder=str(base), file=POINTER) from None
     if not name or "/" in name or name.startswith(".") or not committed(base / name):
-        raise IncompleteError("latest points to nothing that was committed", folder=str(base), name=repr(name))
+        raise IncompleteError("latest does not point to a committed checkpoint", folder=str(base), name=repr(name))
     return base / name
 
 
@@ -83,12 +83,14 @@ def plan_prune(
     best: Literal["min", "max"] = "min",
     protected: Collection[str] = (),
 ) -> list[str]:
-    """Names to remove, oldest first: neither among the newest, nor among the best, nor protected."""
+    """Return the names to remove, oldest first: those that are not among the newest, the best or the protected."""
     if keep_last < 0 or keep_best < 0:
-        raise UsageError("a negative number of checkpoints to keep", keep_last=keep_last, keep_best=keep_best)
+        raise UsageError(
+            "the number of checkpoints to keep must not be negative", keep_last=keep_last, keep_best=keep_best
+        )
     newest = sorted(found, key=lambda one: (one.step, one.name), reverse=True)
     sign = 1 if best == "min" else -1
-    # A NaN is no best; of two equal ones the newer is kept.
+    # A NaN metric never counts as best. On a tie, the newer checkpoint is kept.
     rated = [one for one in newest if one.metric is not None and not math.isnan(one.metric)]
     rated.sort(key=lambda one: sign * (one.metric or 0.0))
     kept = {one.name for one in [*newest[: max(keep_last, 1)], *rated[:keep_best]]} | set(protected)
@@ -96,11 +98,11 @@ def plan_prune(
 
 
 def prune(folder: Path | str, names: Iterable[str], disk: Disk | None = None) -> None:
-    """Remove checkpoints: hidden by one rename, then deleted."""
+    """Remove checkpoints. Each is first hidden by a rename, so a crash never leaves a partial one visible."""
     base, disk = local_path(folder), disk or Disk()
     for name in names:
         if "/" in name or name.startswith(".") or not name:
-            raise UsageError("not the name of a checkpoint of this folder", name=repr(name))
+            raise UsageError("the name does not refer to a checkpoint in this folder", name=repr(name))
         hidden = base / f".{name}.removed-{os.urandom(4).hex()}"
         with explained(base / name, "removing a checkpoint"):
             disk.rename(base / name, hidden)
@@ -109,7 +111,7 @@ def prune(folder: Path | str, names: Iterable[str], disk: Disk | None = None) ->
 
 
 def remove_hidden(folder: Path, disk: Disk) -> None:
-    """Take a folder away whose writer may still live: from then on it cannot get its name any more."""
+    """Remove a staging folder whose writer may still be running. Renaming it first makes that writer's commit fail."""
     hidden = folder.parent / f".{folder.name.lstrip('.').partition('.')[0]}.removed-{os.urandom(4).hex()}"
     with explained(folder, "removing an unfinished write"):
         try:
@@ -120,6 +122,6 @@ def remove_hidden(folder: Path, disk: Disk) -> None:
 
 
 def leftovers(folder: Path | str) -> list[Path]:
-    """Hidden folders that interrupted writes and removals left. A write in progress is among them."""
+    """List the hidden folders left by interrupted writes and removals. This includes any write in progress."""
     marks = (".tmp-", ".removed-")
     return sorted(p for p in local_path(folder).iterdir() if p.name.startswith(".") and any(m in p.name for m in marks))

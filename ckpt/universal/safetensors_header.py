@@ -1,11 +1,11 @@
-"""The header of a safetensors file: read with caps, written with the bytes that the reference reader wants.
+"""Parses safetensors headers within limits, and builds headers that the reference reader accepts.
 
     | 8 bytes: n, little-endian | n bytes of JSON {name: {dtype, shape, data_offsets}} | data, no holes |
 
-Knows nothing of what the tensors mean, and reads no data. Invariants of a parsed header:
+This module reads no tensor data. Invariants of a parsed header:
 
-* entries lie side by side, in the order of their offsets, from the start of the data to the end of the file;
-* each entry has exactly the bytes of its dtype and shape.
+* the entries are contiguous and sorted by offset, from the start of the data to the end of the file;
+* each entry has exactly the size that follows from its dtype and shape.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class HeaderEntry:
 @dataclass(frozen=True, slots=True)
 class Header:
     entries: tuple[HeaderEntry, ...]
-    """In the order of their bytes."""
+    """Sorted by offset."""
     metadata: Mapping[str, str]
 
 
@@ -57,30 +57,33 @@ def read_header(path: Path) -> Header:
         if size < 8 or length > min(size - 8, HEADER_BYTES_MAX):
             advice = {"next": CUT_SHORT} if length <= HEADER_BYTES_MAX else {}
             raise CorruptError(
-                "a header longer than its file or the limit", file=str(path), header_bytes=length, **advice
+                "the safetensors header is longer than its file or the limit",
+                file=str(path),
+                header_bytes=length,
+                **advice,
             )
         return parse_header(file.read(length), size, str(path))
 
 
 def parse_header(data: bytes, file_bytes: int, label: str) -> Header:
-    """The header from its JSON bytes; CorruptError naming `label` for anything out of order."""
+    """Parse a header from its JSON bytes. Raises a CorruptError that names `label` if it is invalid."""
     value = parse(data, label)
     if not isinstance(value, dict) or len(value) > ENTRIES_MAX:
         raise CorruptError("not a safetensors header", file=label)
     metadata = value.pop("__metadata__", {})
     if not isinstance(metadata, dict) or any(not isinstance(text, str) for text in metadata.values()):
-        raise CorruptError("metadata that is not text", file=label)
+        raise CorruptError("the safetensors metadata must contain only strings", file=label)
     start = 8 + len(data)
     entries = sorted((_entry(name, facts, start, label) for name, facts in value.items()), key=_ORDER)
     reached = start
     for entry in entries:
         if entry.offset != reached:
-            raise CorruptError("tensors that overlap or leave a hole", file=label, tensor=entry.name)
+            raise CorruptError("tensors overlap or leave a hole", file=label, tensor=entry.name)
         reached += entry.nbytes
     if reached != file_bytes:
         advice = {"next": CUT_SHORT} if file_bytes < reached else {}
         raise CorruptError(
-            "a file whose size is not that of its tensors", file=label, bytes=file_bytes, expected=reached, **advice
+            "the file's size does not match its tensors", file=label, bytes=file_bytes, expected=reached, **advice
         )
     return Header(tuple(entries), metadata)
 
@@ -91,24 +94,24 @@ def _count(value: Any) -> bool:
 
 def _entry(name: str, facts: Any, start: int, label: str) -> HeaderEntry:
     if not isinstance(facts, dict) or facts.keys() != {"dtype", "shape", "data_offsets"}:
-        raise CorruptError("an entry that is no tensor", file=label, tensor=name)
+        raise CorruptError("a header entry does not describe a tensor", file=label, tensor=name)
     dtype, shape, offsets = facts["dtype"], facts["shape"], facts["data_offsets"]
     if not isinstance(dtype, str) or dtype not in ITEM_BYTES:
-        raise CorruptError("an unknown dtype", file=label, tensor=name, dtype=str(dtype)[:20])
+        raise CorruptError("unknown dtype", file=label, tensor=name, dtype=str(dtype)[:20])
     if not isinstance(shape, list) or len(shape) > RANK_MAX or not all(map(_count, shape)):
-        raise CorruptError("an impossible shape", file=label, tensor=name)
+        raise CorruptError("invalid tensor shape", file=label, tensor=name)
     if not isinstance(offsets, list) or len(offsets) != 2 or not all(map(_count, offsets)):
-        raise CorruptError("impossible offsets", file=label, tensor=name)
+        raise CorruptError("invalid tensor offsets", file=label, tensor=name)
     nbytes = math.prod(shape) * ITEM_BYTES[dtype]
     if offsets[1] - offsets[0] != nbytes:
-        raise CorruptError("offsets that do not fit the shape", file=label, tensor=name, shape=tuple(shape))
+        raise CorruptError("a tensor's offsets do not match its shape", file=label, tensor=name, shape=tuple(shape))
     return HeaderEntry(name, dtype, tuple(shape), start + offsets[0], nbytes)
 
 
 def build_header(tensors: Sequence[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str]) -> bytes:
-    """The first bytes of a file whose data is `tensors`, (name, dtype, shape, bytes), side by side in this order.
+    """Build the header of a file that stores `tensors`, each (name, dtype, shape, bytes), contiguously in this order.
 
-    Padded with blanks, as the format allows, so that data begins at a multiple of 64 bytes.
+    The header is padded with spaces, as the format allows, so that the data begins at a multiple of 64 bytes.
     """
     listed: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
     reached = 0

@@ -1,11 +1,11 @@
-"""A checkpoint that is computed while it is read: what mapping and merging are, for whoever writes it.
+"""A checkpoint that is computed as it is read. Mapping and merging are views, so any writer can store them.
 
-    Reader of files ──▶ View: other names, shapes, values ──▶ any writer, which cannot tell the difference
+    Reader of files ──▶ View: other names, shapes, values ──▶ any writer
 
-A view has tensors without slabs; its read() computes the region that was asked for, and no more. Invariants:
+A view's tensors have no slabs, and read() computes only the requested region. Invariants:
 
-* equal regions give equal bytes, whatever was read before, and in whatever pieces;
-* memory is a few regions, so whoever reads in blocks stays within a few blocks.
+* the same region always yields the same bytes, regardless of earlier reads and of how it is split;
+* memory use is a few times the region's size, so a caller that reads in blocks needs only a few blocks.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class View(Reader):
         self.sources: tuple[Reader, ...] = tuple(sources)
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
-        """Put the elements of the region, row-major, into `out`. Here: as the first source has them."""
+        """Write the elements of `region` into `out` in row-major order. By default, read them from the first source."""
         self.sources[0].read(*tensor.key, region, out)
 
     @property
@@ -40,7 +40,7 @@ class View(Reader):
         return [partial(self.fill, tensor, part, out)] if out else []
 
     def opaque_blocks(self, name: str) -> Iterator[bytes]:
-        """The bytes of an opaque file: those of the first source that has it."""
+        """Yield the blocks of an opaque file from the first source that has it."""
         for source in self.sources:
             if name in source.checkpoint.opaque:
                 return source.opaque_blocks(name)
@@ -53,7 +53,7 @@ class View(Reader):
 
 
 def is_optimizer(tensor: TensorState) -> bool:
-    """Whether a state is the optimizer's memory: not a value of the model, not the master copy of one."""
+    """Whether the tensor is optimizer state, as opposed to a model value or its master copy."""
     model = tensor.role == "opaque" or tensor.state in ("weight", "buffer", "fp32", "rng")
     return tensor.role == "optim" or not model
 
@@ -61,7 +61,7 @@ def is_optimizer(tensor: TensorState) -> bool:
 def blocks(
     tensor: TensorState, low: int = 0, high: int | None = None, nbytes: int = BLOCK_BYTES
 ) -> Iterator[tuple[int, int]]:
-    """Flat ranges of at most `nbytes`, whose edges are the same whatever range is asked for."""
+    """Yield flat ranges of at most `nbytes`. The block boundaries do not depend on `low` and `high`."""
     step = max(1, nbytes // ITEM_BYTES[tensor.dtype])
     high = tensor.elements if high is None else high
     for start in range(low // step * step, high, step):

@@ -1,1 +1,1 @@
-"""Deprecated: the protector is in `holdfast.ckpt.parity`."""
+"""Deprecated: the parity service is in `holdfast.ckpt.parity`."""

@@ -1,4 +1,4 @@
-"""Deprecated: the client of a protector is in `holdfast.ckpt.parity.client`."""
+"""Deprecated: the parity service's client is in `holdfast.ckpt.parity.client`."""
 
 from ...deprecated import install_aliases
 

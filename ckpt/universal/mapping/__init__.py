@@ -1,11 +1,12 @@
-"""Mapping files: how one party's names and shapes become another's, declared, checked, and invertible.
+"""Mapping files: declarative, checked and invertible translations between two layouts of names and shapes.
 
-    map.toml ─▶ language: rules ─▶ matching: rules x names of a checkpoint ─▶ operations ─▶ nodes: regions on demand
-                                                                                      Mapped: a View of the result
+    map.toml ─▶ language: rules ─▶ matching: rules x tensor names ─▶ operations ─▶ nodes: regions on demand
+                                                                                   Mapped: a View of the result
 
     expression  arithmetic over $variables      pattern  names with {placeholders}
 
-A rule holds for every state of a parameter, so moments follow their weights. Nothing here evaluates code.
+A rule applies to every state of a parameter, so optimizer state is transformed together with its weight. A mapping file
+cannot execute code.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Whole-number arithmetic over $variables: what sizes in a mapping file are written in. No eval, no calls.
+"""Integer arithmetic over $variables, used for sizes in mapping files. It uses no eval and has no function calls.
 
-    sum   = product  (("+" | "-") product)*          "$heads * $head_dim / 2"  with heads=8, head_dim=64  ──▶ 256
-    product = unary  (("*" | "/" | "//" | "%") unary)*
-    unary = "-" unary | number | "$" name | "(" sum ")"
+    sum     = product (("+" | "-") product)*         "$heads * $head_dim / 2"  with heads=8, head_dim=64  ──▶ 256
+    product = unary (("*" | "/" | "//" | "%") unary)*
+    unary   = "-" unary | number | "$" name | "(" sum ")"
 
-Invariants: "/" is exact, or an error; results and depth are bounded; a name that is not known is an error that
-says how to give it.
+Invariants: "/" raises unless the division is exact, results and nesting depth are bounded, and the error for an unknown
+variable explains how to set it.
 """
 
 from __future__ import annotations
@@ -25,20 +25,22 @@ Expression = int | str
 
 
 def evaluate(expression: Expression, values: Mapping[str, int]) -> int:
-    """The value of an expression; a plain number is its own."""
+    """Evaluate an expression or a plain integer."""
     if isinstance(expression, bool) or not isinstance(expression, (int, str)):
-        raise MappingError("not an expression", expression=repr(expression)[:60])
+        raise MappingError("expected an integer or an expression", expression=repr(expression)[:60])
     if isinstance(expression, int):
         return _bounded(expression, str(expression))
     parser = _Parser(expression, values)
     value = parser.sum(0)
     if parser.tokens:
-        raise MappingError("an expression that goes on after its end", expression=expression, at=parser.tokens[0][1])
+        raise MappingError(
+            "unexpected text after the end of the expression", expression=expression, at=parser.tokens[0][1]
+        )
     return value
 
 
 def names(expression: Expression) -> set[str]:
-    """The variables that an expression needs; MappingError if it is none."""
+    """Return the variables that an expression uses. Raises MappingError if it cannot be tokenised."""
     if not isinstance(expression, str):
         return set()
     return {text for kind, text in _tokens(expression) if kind == "name"}
@@ -46,13 +48,13 @@ def names(expression: Expression) -> set[str]:
 
 def _tokens(text: str) -> list[tuple[str, str]]:
     if len(text) > LENGTH_MAX:
-        raise MappingError("an expression too long to be meant", expression=text[:60])
+        raise MappingError("the expression is too long", expression=text[:60])
     found: list[tuple[str, str]] = []
     at = 0
     while text[at:].strip():
         match = _TOKEN.match(text, at)
         if match is None:
-            raise MappingError("an expression that cannot be read", expression=text, at=text[at:].strip()[:20])
+            raise MappingError("cannot parse the expression", expression=text, at=text[at:].strip()[:20])
         number, name, sign = match.groups()
         found.append(("number", number) if number else ("name", name) if name else ("sign", sign))
         at = match.end()
@@ -72,7 +74,7 @@ class _Parser:
 
     def sum(self, depth: int) -> int:
         if depth > DEPTH_MAX:
-            raise MappingError("an expression nested too deeply", expression=self._text)
+            raise MappingError("the expression is nested too deeply", expression=self._text)
         value = self._product(depth)
         while sign := self._take("+", "-"):
             other = self._product(depth)
@@ -87,9 +89,13 @@ class _Parser:
                 value = _bounded(value * other, self._text)
                 continue
             if other == 0:
-                raise MappingError("a division by zero", expression=self._text)
+                raise MappingError("division by zero", expression=self._text)
             if sign == "/" and value % other:
-                raise MappingError("a division that leaves a rest", expression=self._text, value=f"{value}/{other}")
+                raise MappingError(
+                    "the division has a remainder; use // to round down",
+                    expression=self._text,
+                    value=f"{value}/{other}",
+                )
             value = value % other if sign == "%" else value // other
         return value
 
@@ -99,20 +105,20 @@ class _Parser:
         if self._take("("):
             value = self.sum(depth + 1)
             if not self._take(")"):
-                raise MappingError("a bracket that is not closed", expression=self._text)
+                raise MappingError("a parenthesis is not closed", expression=self._text)
             return value
         if not self.tokens or self.tokens[0][0] == "sign":
-            raise MappingError("an expression that ends too early", expression=self._text)
+            raise MappingError("the expression ends too early", expression=self._text)
         kind, text = self.tokens.pop(0)
         if kind == "number":
             return _bounded(int(text), self._text)
         if text not in self._values:
             hint = f"--set {text}=N"
-            raise MappingError("a variable without a value", variable=text, expression=self._text, next=hint)
+            raise MappingError("a variable has no value", variable=text, expression=self._text, next=hint)
         return self._values[text]
 
 
 def _bounded(value: int, text: str) -> int:
     if abs(value) > VALUE_MAX:
-        raise MappingError("a number beyond every size", expression=text[:60])
+        raise MappingError("a number in the expression is too large", expression=text[:60])
     return value

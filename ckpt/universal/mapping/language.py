@@ -1,11 +1,11 @@
-"""Mapping files as values: TOML in, checked rules out; nothing of a checkpoint is needed for that.
+"""Parses and validates mapping files. No checkpoint is needed for this.
 
     [layout]     name, about, otherwise = "error" | "keep" | "drop", stacked = another mapping
     [variables]  heads = { config = "num_attention_heads" }    head_dim = "$hidden / $heads"    vocab = 32000
-    [[rule]]     match, to, op and what it is told; over, optional, lossy, about
+    [[rule]]     match, to, op and its arguments; over, optional, lossy, about
 
-Invariants of a MappingFile: every operation is known and has been told what it needs, and nothing else; names on
-both sides have the same gaps; every variable is declared; a rule is invertible, or says lossy = true.
+Invariants of a MappingFile: every operation is known and has its required arguments and no unknown ones, both sides of
+a rule have the same placeholders, every variable is declared, and every rule is invertible or sets lossy = true.
 """
 
 from __future__ import annotations
@@ -39,55 +39,79 @@ _RULE_KEYS: Final = ("match", "to", "op", "over", "optional", "lossy", "about")
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """What becomes of the tensors that `sources` match."""
+    """Describes how the tensors that match `sources` are transformed into `targets`."""
 
     label: str
     sources: tuple[Pattern, ...]
     targets: tuple[Pattern, ...]
     op: Op
     over: str = ""
-    """The placeholder that runs over the several sides of a join or a split."""
+    """The placeholder that enumerates the parts of a join or a split."""
     optional: bool = False
     lossy: bool = False
 
     def inverted(self) -> Rule | None:
-        """The rule backwards; None for one that makes nothing."""
+        """Return the inverse rule, or None for a rule that drops tensors."""
         if self.op.kind == "drop":
             return None
-        if self.op.kind == "tie":  # the tied name comes back by the pattern it was matched by
+        if self.op.kind == "tie":  # the pattern that matched the tied name also restores it
             return replace(self, sources=self.targets, targets=self.sources, optional=True)
         return replace(self, sources=self.targets, targets=self.sources, op=inverse(self.op))
 
 
 @dataclass(frozen=True, slots=True)
 class MappingFile:
+    """A parsed and validated mapping file.
+
+    Attributes:
+        name: The mapping's name, used in messages.
+        rules: The rules, in file order.
+        variables: The declared variables. Each is an integer, an expression or a lookup table.
+        otherwise: What to do with tensors that match no rule: "error", "keep" or "drop".
+        about: A description for users.
+        stacked: A built-in mapping that may have stacked this mapping's output. If it has, a reverse mapping undoes
+            it first.
+    """
+
     name: str
     rules: tuple[Rule, ...]
     variables: Mapping[str, Any] = field(default_factory=dict)
     otherwise: Otherwise = "error"
     about: str = ""
     stacked: str = ""
-    """A shipped mapping that may have stacked what this one makes: the way back undoes it first where it has."""
 
     def inverted(self) -> MappingFile:
+        """Return the mapping that undoes this one. Rules that drop tensors have no inverse and are omitted."""
         rules = [rule.inverted() for rule in self.rules]
         return replace(self, name=f"{self.name} backwards", rules=tuple(rule for rule in rules if rule is not None))
 
 
 def shipped() -> list[str]:
-    """Names of the mapping files that come with us."""
+    """Return the names of the built-in mapping files."""
     folder = resources.files("holdfast.ckpt") / "maps"
     return sorted(entry.name.removesuffix(".toml") for entry in folder.iterdir() if entry.name.endswith(".toml"))
 
 
 def load_layout(text: str) -> MappingFile:
-    """A mapping file by its path, or a shipped one by its name."""
+    """Load a mapping file.
+
+    Args:
+        text: The path of a TOML file, or the name of a built-in mapping.
+
+    Returns:
+        The validated mapping.
+
+    Raises:
+        UsageError: `text` is neither a file nor a built-in mapping.
+        StorageError: The file cannot be read.
+        MappingError: The file is too large or invalid.
+    """
     path = parse_path(text, "--layout")
     if path.suffix.lower() == ".toml" or path.is_file() or path.is_fifo():
         with explained(path, "reading a mapping file"), path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
-            raise MappingError("a mapping file larger than any", file=text, limit_bytes=FILE_BYTES_MAX)
+            raise MappingError("the mapping file is too large", file=text, limit_bytes=FILE_BYTES_MAX)
         try:
             return parse_layout(decode(data), text)
         except InputError as error:
@@ -95,28 +119,39 @@ def load_layout(text: str) -> MappingFile:
     known = shipped()
     if text not in known:
         near = difflib.get_close_matches(text, known, n=1)
-        raise UsageError("no such mapping file, and no shipped one of this name", layout=text, known=near or known)
+        raise UsageError("no such mapping file or built-in mapping", layout=text, known=near or known)
     return parse_layout((resources.files("holdfast.ckpt") / "maps" / f"{text}.toml").read_text("utf-8"), text)
 
 
 def parse_layout(text: str, label: str = "mapping") -> MappingFile:
-    """The rules in some TOML; MappingError naming rule and key for what cannot be meant."""
+    """Parse and validate the text of a mapping file.
+
+    Args:
+        text: The TOML source.
+        label: The file's name in errors, and the default name of the mapping.
+
+    Returns:
+        The validated mapping.
+
+    Raises:
+        MappingError: The text is invalid. The error names the rule and the key.
+    """
     value = _parse_toml(text, label)
     _known(value, ("layout", "variables", "rule"), label)
     head, variables, rules = value.get("layout", {}), value.get("variables", {}), value.get("rule", [])
     if not isinstance(head, dict) or not isinstance(variables, dict) or not isinstance(rules, list) or not rules:
-        raise MappingError("a mapping file has [layout], [variables] and at least one [[rule]]", file=label)
+        raise MappingError("a mapping file must consist of [layout], [variables] and at least one [[rule]]", file=label)
     if len(rules) > RULES_MAX:
-        raise MappingError("more rules than can be meant", file=label, rules=len(rules))
+        raise MappingError("the mapping file has too many rules", file=label, rules=len(rules))
     _known(head, ("name", "about", "otherwise", "source", "target", "stacked"), label)
     otherwise = head.get("otherwise", "error")
     if otherwise not in ("error", "keep", "drop"):
-        raise MappingError("otherwise is error, keep or drop", file=label, found=otherwise)
+        raise MappingError("otherwise must be error, keep or drop", file=label, found=otherwise)
     _check_variables(variables, label)
     parsed = tuple(_rule(item, index + 1, label, variables) for index, item in enumerate(rules))
     stacked = str(head.get("stacked", ""))
     if stacked and stacked not in shipped():
-        raise MappingError("stacked names a shipped mapping", file=label, found=stacked, known=shipped())
+        raise MappingError("stacked must name a built-in mapping", file=label, found=stacked, known=shipped())
     return MappingFile(str(head.get("name", label)), parsed, variables, otherwise, str(head.get("about", "")), stacked)
 
 
@@ -131,46 +166,50 @@ def _parse_toml(text: str, label: str) -> dict[str, Any]:
         raise MappingError("not TOML", file=label, reason=str(error)[:200], **line) from error
     except RecursionError:
         pass
-    raise MappingError(f"not TOML that is nested at most {NESTING} levels deep", file=label)
+    raise MappingError(f"the TOML is nested more than {NESTING} levels deep", file=label)
 
 
 def _known(value: Mapping[str, Any], known: tuple[str, ...], label: str) -> None:
     for key in value:
         if key not in known:
             near = difflib.get_close_matches(key, known, n=1)
-            raise MappingError("an unknown key", file=label, key=key, known=near or list(known))
+            raise MappingError("unknown key", file=label, key=key, known=near or list(known))
 
 
 def _check_variables(variables: Mapping[str, Any], label: str) -> None:
     if len(variables) > VARIABLES_MAX:
-        raise MappingError("more variables than the limit", file=label, variables=len(variables), limit=VARIABLES_MAX)
+        raise MappingError(
+            "the mapping file has too many variables", file=label, variables=len(variables), limit=VARIABLES_MAX
+        )
     for name, value in variables.items():
         if isinstance(value, dict):
             _known(value, ("config", "shape", "default"), f"{label} variable {name}")
         elif isinstance(value, bool) or not isinstance(value, (int, str)):
-            raise MappingError("a variable is a number, an expression or a table", file=label, variable=name)
+            raise MappingError("a variable must be an integer, an expression or a table", file=label, variable=name)
         for other in names(value) if isinstance(value, str) else ():
             if other not in variables:
-                raise MappingError("a variable that is not declared", file=label, variable=other, used_by=name)
+                raise MappingError(
+                    "a variable is not declared in [variables]", file=label, variable=other, used_by=name
+                )
 
 
 def _rule(item: Any, number: int, file: str, variables: Mapping[str, Any]) -> Rule:
     if not isinstance(item, dict):
-        raise MappingError("a rule is a table", file=file, rule=number)
+        raise MappingError("a rule must be a table", file=file, rule=number)
     kind = item.get("op", "rename")
     match = item.get("match")
     label = f"{file} rule {number} ({match if isinstance(match, str) else kind})"
     if not isinstance(kind, str) or kind not in KEYS:
         near = difflib.get_close_matches(str(kind), KEYS, n=1)
-        raise MappingError("an unknown operation", rule=label, op=kind, known=near or sorted(KEYS))
+        raise MappingError("unknown operation", rule=label, op=kind, known=near or sorted(KEYS))
     words = KEYS[kind].split()
     _known(item, (*_RULE_KEYS, *(word.rstrip("?") for word in words)), label)
     for word in words:
         if not word.endswith("?") and word not in item:
-            raise MappingError("an operation that was not told all", rule=label, op=kind, missing=word)
+            raise MappingError("the operation is missing a required key", rule=label, op=kind, missing=word)
     told = {key: item[key] for key in (word.rstrip("?") for word in words) if key in item}
     if match is None:
-        raise MappingError("a rule without match", rule=label)
+        raise MappingError("the rule has no match key", rule=label)
     sources = expand(match)
     targets = expand(item["to"]) if "to" in item else () if kind == "drop" else sources if kind in EACH else ()
     rule = Rule(
@@ -186,48 +225,50 @@ def _rule(item: Any, number: int, file: str, variables: Mapping[str, Any]) -> Ru
     _check_sides(rule)
     why = lossy(rule.op)
     if why and not rule.lossy:
-        raise MappingError(f"a rule that {why} cannot be undone: say lossy = true", rule=label)
+        raise MappingError(f"a rule that {why} cannot be undone: set lossy = true", rule=label)
     return rule
 
 
 def _flag(item: Mapping[str, Any], key: str, label: str) -> bool:
     value = item.get(key, False)
     if not isinstance(value, bool):
-        raise MappingError("true or false", rule=label, key=key, found=value)
+        raise MappingError("the value must be true or false", rule=label, key=key, found=value)
     return value
 
 
 def _check_told(rule: Rule, variables: Mapping[str, Any]) -> None:
-    """Types of what the operation was told, and its variables."""
+    """Check the types of the operation's arguments, and that their variables are declared."""
     for key, value in rule.op.told.items():
         listed = value if isinstance(value, list) else [value]
         if key in ("sizes", "view", "shape", "order") and (not isinstance(value, list) or not value):
-            raise MappingError("a list belongs here", rule=rule.label, key=key, found=value)
+            raise MappingError("the value must be a non-empty list", rule=rule.label, key=key, found=value)
         if key == "order" and sorted(map(repr, listed)) != sorted(map(repr, range(len(listed)))):
-            raise MappingError("an order holds each axis once", rule=rule.label, order=value)
+            raise MappingError("order must list each axis exactly once", rule=rule.label, order=value)
         if key == "check" and value not in CHECKS:
-            raise MappingError("check is equal, first or mean", rule=rule.label, found=value)
+            raise MappingError("check must be equal, first or mean", rule=rule.label, found=value)
         if key in ("sizes", "view", "shape", "groups", "size", "padded", "block", "parts") or (
             key == "by" and not isinstance(value, float)
         ):
             for expression in listed:
                 if isinstance(expression, bool) or not isinstance(expression, (int, str)):
-                    raise MappingError("a number or an expression belongs here", rule=rule.label, key=key, found=value)
+                    raise MappingError(
+                        "the value must be an integer or an expression", rule=rule.label, key=key, found=value
+                    )
                 for name in sorted(names(expression) - variables.keys()):
-                    raise MappingError("a variable that is not declared", rule=rule.label, variable=name)
+                    raise MappingError("a variable is not declared in [variables]", rule=rule.label, variable=name)
     if rule.op.kind == "permute" and len(rule.op.told["view"]) != len(rule.op.told["order"]):
-        raise MappingError("view and order of different lengths", rule=rule.label)
+        raise MappingError("view and order have different lengths", rule=rule.label)
     powers = rule.op.told.get("powers", {})
     if not isinstance(powers, dict) or not all(isinstance(power, int) for power in powers.values()):
-        raise MappingError("powers are whole numbers by state", rule=rule.label, found=powers)
+        raise MappingError("powers must map state names to integers", rule=rule.label, found=powers)
 
 
 def _check_sides(rule: Rule) -> None:
-    """How many names on each side, and that both have the same gaps."""
+    """Check the number of names on each side, and that both sides have the same placeholders."""
     kind, ones, others = rule.op.kind, len(rule.sources), len(rule.targets)
     several = bool(rule.over)
     if rule.over and kind not in (*JOIN, *SPLIT):
-        raise MappingError("over is for operations with several sides", rule=rule.label, op=kind)
+        raise MappingError("over is only valid for operations that join or split", rule=rule.label, op=kind)
     fits = (
         (kind in JOIN and others == 1 and (ones > 1 or several))
         or (kind in SPLIT and ones == 1 and (others > 1 or several))
@@ -237,7 +278,7 @@ def _check_sides(rule: Rule) -> None:
     )
     if not fits:
         counts = {"match": ones, "to": others}
-        raise MappingError("another number of names than the operation takes", rule=rule.label, op=kind, **counts)
+        raise MappingError("wrong number of names for this operation", rule=rule.label, op=kind, **counts)
     if kind == "drop":
         return
     gaps = [pattern.placeholders for pattern in rule.sources]
@@ -247,8 +288,12 @@ def _check_sides(rule: Rule) -> None:
         if any(rule.over not in held for held in side) or any(
             rule.over in held for held in (wanted if kind in JOIN else gaps)
         ):
-            raise MappingError("over names a placeholder of the side with several", rule=rule.label, over=rule.over)
+            raise MappingError(
+                "over must name a placeholder that is only on the side with several tensors",
+                rule=rule.label,
+                over=rule.over,
+            )
     plain = {rule.over}
     if len({frozenset(held - plain) for held in (*gaps, *wanted)}) > 1:
-        raise MappingError("names with different gaps on the two sides", rule=rule.label, match=gaps, to=wanted)
+        raise MappingError("match and to have different placeholders", rule=rule.label, match=gaps, to=wanted)
     assert kind == "tie" or kind in INVERSES

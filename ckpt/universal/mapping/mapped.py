@@ -1,15 +1,15 @@
-"""A checkpoint seen through a mapping: names, shapes and values change as they are read, nothing is copied.
+"""A view of a checkpoint through a mapping. Names, shapes and values are transformed on read, without a copy.
 
-    names ─▶ one rule each ─▶ sets (rule, gaps) ─▶ every state of a set through the operation ─▶ new tensors
-                                                   steps, groups, ties follow their parameters
+    names ─▶ one rule each ─▶ sets (rule, bindings) ─▶ the operation, for every state of a set ─▶ new tensors
+                                                       steps, groups and ties follow their parameters
 
-Resolving reads headers and no tensor. Renamed tensors pass straight through, the rest by nodes. Memory is the blocks
-that permuted reads come back to, up to CACHE_BYTES. A tensor larger than that is read again for each block if its axes
-are exchanged: correct, and slow. Invariants, or MappingError with the names of what is in the way:
+Resolving a mapping reads only headers. Renamed tensors are read directly, and all others through nodes. Up to
+CACHE_BYTES of source blocks are cached, because permuted reads revisit them. A transposed tensor that exceeds the cache
+is read again for each output block, which is correct but slow. A violation of these invariants raises MappingError:
 
-* no two tensors come out under one name; what was tied stays tied, or the rule is lossy;
-* parameters that become one were at one step and in groups with equal hyper-parameters, or the rule is lossy; then the
-  first one's are taken.
+* no two output tensors have the same name, and tied parameters stay tied unless the rule is lossy;
+* joined parameters have the same step and equal hyperparameters, unless the rule is lossy, in which case those of the
+  first parameter are used.
 """
 
 from __future__ import annotations
@@ -38,7 +38,22 @@ CACHE_BYTES: Final = 256 << 20
 
 
 class Mapped(View):
-    """The checkpoint of a reader, under the names and shapes of a layout."""
+    """A reader that presents a checkpoint with the names and shapes of another layout.
+
+    Args:
+        reader: The source checkpoint. It is closed when this view is closed.
+        layout: The mapping to apply.
+        given: Values of the mapping's variables, which override their definitions in the file.
+        reverse: Apply the inverse of the mapping.
+        cache: The maximum size of the source block cache in bytes.
+
+    Attributes:
+        losses: One line for each thing that a lossy rule may lose.
+        memory: The most bytes that the cache will use.
+
+    Raises:
+        MappingError: The mapping does not fit the checkpoint.
+    """
 
     def __init__(
         self,
@@ -70,13 +85,13 @@ class Mapped(View):
             size = volume(box)
             found = node.read(box)
             if found.size != size:
-                raise MappingError("a mapping that makes another size than it said", name=tensor.name, box=box)
+                raise MappingError("the mapping produced an unexpected number of elements", name=tensor.name, box=box)
             values[at : at + size].reshape(found.shape)[...] = found
             at += size
 
 
 def is_stacked(checkpoint: Checkpoint, layout: MappingFile) -> bool:
-    """Whether a mapping that stacks has been at work: what it makes is there, and no numbers where it takes them."""
+    """Whether a stacking mapping was applied: its outputs exist and its numbered inputs do not."""
     names = mapped_names(checkpoint)
     taken = [
         (rule, found) for rule in layout.rules for side in rule.sources for name in names if (found := side.match(name))
@@ -85,7 +100,7 @@ def is_stacked(checkpoint: Checkpoint, layout: MappingFile) -> bool:
     return made and not any(found.get(rule.over, "").isdigit() for rule, found in taken)
 
 
-# ---- what comes out -------------------------------------------------------------------------------------------
+# ---- resolving ----- -------------------------------------------------------------------------------------------
 
 
 class _Resolver:
@@ -97,16 +112,16 @@ class _Resolver:
         self._made_by: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
         self._became: dict[str, tuple[str, ...]] = {}
-        """Name before -> names after."""
+        """Maps each source name to its output names."""
         self._of: dict[str, dict[str, TensorState]] = {}
         for tensor in self._checkpoint.states.values():
-            if is_private(tensor) or is_unnamed(tensor.name):  # no parameter's: it keeps its name
+            if is_private(tensor) or is_unnamed(tensor.name):  # not a parameter, so it keeps its name
                 self._emit(tensor.name, tensor, self._leaf(tensor), "")
             else:
                 self._of.setdefault(tensor.name, {})[tensor.state] = tensor
 
     def resolve(self, layout: MappingFile) -> Checkpoint:
-        """The checkpoint under the layout's names and shapes."""
+        """Return the checkpoint with the layout's names and shapes."""
         checkpoint = self._checkpoint
         sets, kept = match(layout, checkpoint)
         shadows, ties = [], []
@@ -128,7 +143,7 @@ class _Resolver:
         return replace(made, files={}, own_files={}, home=None, format=f"{checkpoint.format} as {layout.name}")
 
     def _optimizer(self, rules: Mapping[str, Rule]) -> tuple[tuple[ParamGroup, ...], dict[str, int | float]]:
-        """Groups and steps under the new names. `rules`: which one took a name."""
+        """Return the groups and steps under the new names. `rules` maps each source name to its rule."""
 
         def refuse(message: str, name: str, target: str, one: float, other: float) -> None:
             rule = rules.get(name)
@@ -140,7 +155,7 @@ class _Resolver:
         for name, step in checkpoint.steps.items():
             for target in self._became.get(name, ()):
                 if steps.setdefault(target, step) != step:
-                    refuse("parameters at different steps become one", name, target, steps[target], step)
+                    refuse("cannot join parameters that are at different steps", name, target, steps[target], step)
         placed: dict[str, int] = {}
         groups: list[ParamGroup] = []
         for group in checkpoint.groups:
@@ -151,7 +166,13 @@ class _Resolver:
                     if at == group.index:
                         members[target] = None
                     elif checkpoint.groups[at].hyper != group.hyper:
-                        refuse("parameters of different groups become one", name, target, at, group.index)
+                        refuse(
+                            "cannot join parameters of groups with different hyperparameters",
+                            name,
+                            target,
+                            at,
+                            group.index,
+                        )
             groups.append(ParamGroup(group.index, group.hyper, tuple(members)))
         return tuple(groups), steps
 
@@ -162,7 +183,7 @@ class _Resolver:
         return self._of.get(self._checkpoint.aliases.get(name, name), {})
 
     def set(self, found: Set) -> None:
-        """All states of a set through its operation."""
+        """Apply the set's operation to each of its states."""
         rule = found.rule
         if rule.op.kind == "drop":
             gone = [name for name in found.names if name not in self._checkpoint.aliases]
@@ -170,11 +191,11 @@ class _Resolver:
                 self.losses.append(f"{rule.label}: drops {len(gone)} tensors, such as {gone[0]}")
             return
         if rule.lossy:
-            self.losses.append(f"{rule.label}: {rule.op.kind} may lose something")
+            self.losses.append(f"{rule.label}: {rule.op.kind} may lose information")
         tied = [name for name in found.names if name in self._checkpoint.aliases]
         if tied and not rule.lossy:
             owner = self._checkpoint.aliases[tied[0]]
-            raise MappingError("a tied parameter would come apart", rule=rule.label, tied=tied[0], owner=owner)
+            raise MappingError("the rule would untie a tied parameter", rule=rule.label, tied=tied[0], owner=owner)
         targets = found.targets
         for state, tensors in self._by_state(found):
             if not targets:
@@ -200,18 +221,18 @@ class _Resolver:
         if tensor is None:
             has = because or found.names[0]
             where = {"rule": found.rule.label, "state": state, "has": has, "lacks": name}
-            raise MappingError("a state that only some of the parts have", **where)
+            raise MappingError("only some of the joined tensors have this state", **where)
         return tensor
 
     def _over(self, found: Set, tensor: TensorState, state: str) -> Iterator[str]:
-        """Names of a split whose number the tensor, or the rule, tells."""
+        """Yield the output names of a split. Their number comes from the rule or from the tensor's shape."""
         rule = found.rule
         count = evaluate(rule.op.told["parts"], self._values) if "parts" in rule.op.told else 0
         if not count and rule.op.kind == "unstack" and tensor.shape:
             count = tensor.shape[rule.op.told.get("axis", 0)] * len(rule.targets)
         if count <= 0 or count % len(rule.targets):
             where = {"rule": rule.label, "tensor": tensor.name, "state": state}
-            raise MappingError("how many parts is not said: write parts", **where)
+            raise MappingError("cannot determine the number of parts: set parts", **where)
         for at in range(count // len(rule.targets)):
             for pattern in rule.targets:
                 yield pattern.substitute({**found.bindings, rule.over: str(at)})
@@ -234,7 +255,7 @@ class _Resolver:
             self._emit(name, tensors[0], part, rule.label)
 
     def _other_shape(self, tensor: TensorState) -> bool:
-        """A state that is not of its parameter's shape, such as a counter: it goes along whole."""
+        """Whether the state's shape differs from its parameter's, as a counter's does. It is not reshaped."""
         states = self._states(tensor.name)
         value = states.get("weight") or states.get("buffer") or states.get("fp32")
         return value is not None and value.shape != tensor.shape
@@ -244,7 +265,7 @@ class _Resolver:
     ) -> list[MappedTensor]:
         if any(tensor.shape != () for tensor in tensors):
             shape = tensors[0].shape
-            raise context.fail("a state of another shape than its parameter cannot be joined or split", shape=shape)
+            raise context.fail("cannot join or split a state whose shape differs from its parameter's", shape=shape)
         if rule.op.kind in SPLIT:
             return [parts[0]] * count
         dtype = parts[0].dtype
@@ -254,13 +275,15 @@ class _Resolver:
         known = self._made_by.setdefault(name, label)
         key = (name, like.state)
         if known != label or key in self.nodes:
-            raise MappingError("two rules make one tensor", tensor=name, state=like.state, one=known, other=label)
+            raise MappingError(
+                "two rules produce the same tensor", tensor=name, state=like.state, one=known, other=label
+            )
         self.nodes[key] = part.node
         self._made[key] = TensorState(name, like.state, part.dtype, part.node.shape, (), like.role)
 
     def keep(self, name: str, sets: Sequence[Set]) -> None:
-        """A name that no rule takes."""
-        if name in self._checkpoint.aliases:  # its owner may have another name by now
+        """Pass through a tensor that matches no rule."""
+        if name in self._checkpoint.aliases:  # its owner may have been renamed
             self.shadow(Set(Rule("otherwise = keep", (), (), Op("rename")), {}, (name,), (name,)), sets)
             return
         for tensor in self._states(name).values():
@@ -270,7 +293,7 @@ class _Resolver:
     # ---- tied parameters --------------------------------------------------------------------------------------
 
     def shadow(self, found: Set, sets: Sequence[Set]) -> None:
-        """A set of tied names: what comes of it is tied to what comes of their owners."""
+        """Map a set of aliases, tying each output to the corresponding output of their owners."""
         if found.rule.op.kind == "drop":  # the owner keeps the value
             return
         owners = tuple(self._checkpoint.aliases[name] for name in found.names)
@@ -279,13 +302,13 @@ class _Resolver:
         same = source is not None and (
             source.rule.op.signature == op.signature or (op.kind in PLAIN and source.rule.op.kind in PLAIN)
         )
-        if not same and op.kind in PLAIN:  # the owner was kept as it is
+        if not same and op.kind in PLAIN:  # the owner was kept unchanged
             same = all(self._became.get(owner) == (owner,) for owner in owners)
         if not same:
             if not found.rule.lossy:
-                label = source.rule.label if source is not None else "no rule of its owner"
+                label = source.rule.label if source is not None else "no rule for its owner"
                 where = {"rule": found.rule.label, "tied": found.names[0], "owner": owners[0], "other": label}
-                raise MappingError("a tied parameter would come apart", **where)
+                raise MappingError("the rule would untie a tied parameter", **where)
             self.set(found)
             return
         made = dict.fromkeys(name for owner in owners for name in self._became.get(owner, ()))
@@ -294,27 +317,29 @@ class _Resolver:
 
     def _alias(self, alias: str, owner: str, label: str) -> None:
         if alias in self._made_by:
-            raise MappingError("two rules make one tensor", tensor=alias, one=self._made_by[alias], other=label)
+            raise MappingError("two rules produce the same tensor", tensor=alias, one=self._made_by[alias], other=label)
         self._made_by[alias] = label
         self._aliases[alias] = owner
 
     def tie(self, found: Set) -> None:
-        """A tensor that is a copy of another: tied from now on; that it is equal is checked as it is read."""
+        """Turn a copy of another tensor into an alias. Their equality is checked when they are read."""
         rule, name = found.rule, found.names[0]
         owner = str(rule.op.told["of"])
         for placeholder, text in found.bindings.items():
             owner = owner.replace(f"{{{placeholder}}}", text)
         if owner not in self._made_by:
-            owner = next(iter(self._became.get(owner, ())), owner)  # backwards, it is a name before the mapping
+            owner = next(iter(self._became.get(owner, ())), owner)  # in reverse, `of` is a source name
         mine = [key for key in self.nodes if key[0] == owner]
         if not mine:
-            raise MappingError("tied to a tensor that does not come out", rule=rule.label, tensor=name, of=owner)
+            raise MappingError(
+                "cannot tie to a tensor that the mapping does not produce", rule=rule.label, tensor=name, of=owner
+            )
         if name not in self._checkpoint.aliases:
             for state, tensor in self._states(name).items():
                 made = self._made.get((owner, state))
                 if made is None or made.shape != tensor.shape or made.dtype != tensor.dtype:
                     where = {"rule": rule.label, "tensor": name, "state": state, "of": owner}
-                    raise MappingError("not equal to what it should be tied to", **where)
+                    raise MappingError("cannot tie tensors whose states, shapes or dtypes differ", **where)
                 nodes = [self.nodes[owner, state], self._leaf(tensor).node]
                 self.nodes[owner, state] = Same(nodes, f"{name} tied to {owner}", tensor.dtype, "equal", 0.0)
         self._alias(found.targets[0], owner, rule.label)

@@ -1,9 +1,9 @@
-"""Which rule takes which tensors, and what the variables of a mapping are worth: from names and shapes alone.
+"""Matches rules to tensors and resolves a mapping's variables, without reading tensor data.
 
-    names of a checkpoint x patterns of rules ─▶ Set(rule, gaps, names in order, names to make)
+    tensor names x rule patterns ─▶ Set(rule, bindings, input names in order, output names)
 
-Invariants, or MappingError with the names of what is in the way: every name is taken by exactly one rule, every
-rule takes something (unless it is optional), every set is complete.
+MappingError is raised unless every name matches exactly one rule, every rule that is not optional matches a name, and
+every set is complete.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ SHOWN_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class Set:
-    """Tensors that a rule takes together, in the order of its sources."""
+    """The tensors that one application of a rule consumes, in the order of its sources."""
 
     rule: Rule
     bindings: Mapping[str, str]
     names: tuple[str, ...]
     targets: tuple[str, ...] = ()
-    """Empty if only the tensor can tell how many there are."""
+    """Empty if the number of outputs depends on the tensor."""
 
 
 def variables(layout: MappingFile, checkpoint: Checkpoint, given: Mapping[str, int]) -> dict[str, int]:
-    """Values of what can be known; an expression says which one it lacks."""
+    """Resolve the variables that can be determined. An expression that needs any other one raises when evaluated."""
     for name in given:
         if name not in layout.variables:
             known = sorted(layout.variables)
-            raise MappingError("a variable that the mapping does not have", variable=name, known=known)
+            raise MappingError("the mapping has no such variable", variable=name, known=known)
     values = dict(given)
     config = checkpoint.metadata.get("model_config")
     waiting: dict[str, str] = {}
@@ -57,7 +57,7 @@ def variables(layout: MappingFile, checkpoint: Checkpoint, given: Mapping[str, i
                 values[name] = found
         else:
             values[name] = int(value)
-    for _ in range(len(waiting)):  # each round settles one at least, or none can be settled
+    for _ in range(len(waiting)):  # each round resolves at least one variable, or none can be resolved
         for name, text in list(waiting.items()):
             try:
                 values[name] = evaluate(text, values)
@@ -70,7 +70,7 @@ def variables(layout: MappingFile, checkpoint: Checkpoint, given: Mapping[str, i
 
 
 def _looked_up(value: Mapping[str, Any], config: Mapping[str, Any], checkpoint: Checkpoint) -> int | str | None:
-    """From the model's config, from the shape of a tensor, or the default."""
+    """Look a variable up in the model's config, then in a tensor's shape, and fall back to its default."""
     key = value.get("config")
     if isinstance(key, str) and isinstance(config.get(key), int):
         return int(config[key])
@@ -84,13 +84,13 @@ def _looked_up(value: Mapping[str, Any], config: Mapping[str, Any], checkpoint: 
 
 
 def mapped_names(checkpoint: Checkpoint) -> list[str]:
-    """Names that a mapping is about: parameters and buffers, tied ones too."""
+    """Return the names that a mapping applies to: parameters and buffers, including tied ones."""
     own = [name for (name, state), t in checkpoint.states.items() if t.role != "opaque" and state != "rng"]
     return [name for name in dict.fromkeys([*own, *checkpoint.aliases]) if not is_unnamed(name)]
 
 
 def match(layout: MappingFile, checkpoint: Checkpoint) -> tuple[list[Set], list[str]]:
-    """Complete sets in the order of the checkpoint; and names that no rule takes but that are kept."""
+    """Return the complete sets in checkpoint order, and the unmatched names that are kept."""
     taken: dict[tuple[int, tuple[tuple[str, str], ...]], dict[tuple[str, int], str]] = {}
     unmatched: list[str] = []
     for name in mapped_names(checkpoint):
@@ -106,7 +106,7 @@ def match(layout: MappingFile, checkpoint: Checkpoint) -> tuple[list[Set], list[
         number, side, bindings = found[0]
         if len(found) > 1:
             labels = [layout.rules[number].label for number, _, _ in found[:2]]
-            raise MappingError("two rules take one tensor", tensor=name, one=labels[0], other=labels[1])
+            raise MappingError("two rules match the same tensor", tensor=name, one=labels[0], other=labels[1])
         over = bindings.pop(layout.rules[number].over, "") if layout.rules[number].op.kind in JOIN else ""
         key = (number, tuple(sorted(bindings.items())))
         taken.setdefault(key, {})[over, side] = name
@@ -116,23 +116,25 @@ def match(layout: MappingFile, checkpoint: Checkpoint) -> tuple[list[Set], list[
     used = {number for number, _ in taken}
     for number, rule in enumerate(layout.rules):
         if number not in used and not rule.optional:
-            raise MappingError("a rule that takes nothing: a name is wrong, or say optional = true", rule=rule.label)
+            raise MappingError("the rule matches no tensor: check its names or set optional = true", rule=rule.label)
     if unmatched and layout.otherwise == "error":
         shown = unmatched[:SHOWN_MAX]
-        raise MappingError("tensors that no rule takes", count=len(unmatched), tensors=shown, layout=layout.name)
+        raise MappingError("some tensors match no rule", count=len(unmatched), tensors=shown, layout=layout.name)
     if unmatched and layout.otherwise == "drop":
         names = ", ".join(unmatched[:SHOWN_MAX])
-        dropped = Rule(f"{len(unmatched)} tensors that no rule takes: {names}", (), (), Op("drop"), lossy=True)
+        dropped = Rule(f"{len(unmatched)} tensors that match no rule: {names}", (), (), Op("drop"), lossy=True)
         return [*sets, Set(dropped, {}, tuple(unmatched))], []
     return sets, unmatched
 
 
 def _complete(rule: Rule, bindings: dict[str, str], members: Mapping[tuple[str, int], str]) -> list[Set]:
-    """The members of a join in order: counted off by `over`, and for each by side; or each by itself."""
+    """Build the sets of a rule. A join's members are ordered by `over` and then by side; other members are single."""
     overs = sorted({over for over, _ in members}, key=lambda text: (len(text), text))
     if rule.over and rule.op.kind in JOIN and overs != [str(at) for at in range(len(overs))]:
         shown = overs[:SHOWN_MAX]
-        raise MappingError("parts that are not numbered from 0 on", rule=rule.label, over=rule.over, found=shown)
+        raise MappingError(
+            "the parts are not numbered consecutively from 0", rule=rule.label, over=rule.over, found=shown
+        )
     joins = rule.op.kind in JOIN
     names = []
     for over in overs:
@@ -154,5 +156,5 @@ def _complete(rule: Rule, bindings: dict[str, str], members: Mapping[tuple[str, 
 
 def _targets(patterns: Sequence[Pattern], rule: Rule, bindings: Mapping[str, str]) -> tuple[str, ...]:
     if rule.over and rule.op.kind in SPLIT:
-        return ()  # how many there are, the tensor tells
+        return ()  # the number of outputs depends on the tensor
     return tuple(pattern.substitute(bindings) for pattern in patterns)

@@ -1,13 +1,13 @@
-"""Tensors computed by regions: a tree of shape changes over stored tensors, asked for boxes from the root.
+"""Lazily computed tensors: a tree of shape transformations over stored tensors, read box by box from its root.
 
     Merge(0) ── Transpose ── Factor(0, (8, 2, 64)) ── Leaf("q.weight", "exp_avg")
-      read(box) ─────────▶ boxes, boxes, ... ──────────────▶ blocks, read once and kept for a while
+    read(box) ─────────▶ boxes, boxes, ... ──────────────▶ cached source blocks
 
-Elements are moved as unsigned integers of their size, so no value is ever interpreted; only Cast and Scale
-compute. Invariants:
+Elements are moved as unsigned integers of the same size, so their bits are preserved. Only Cast and Scale compute.
+Invariants:
 
-* read(box) returns exactly the elements of the box, in an array of its lengths;
-* what is asked of the leaves is within a small factor of the box, whatever the tree.
+* read(box) returns exactly the elements of the box, in an array of the box's shape;
+* for any tree, the amount read from the leaves is within a small factor of the box's size.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from ..strided import copy as strided_copy
 Array = np.ndarray[Any, Any]
 Shape = tuple[int, ...]
 WASTE_MAX: Final = 4
-"""Read a whole row of a factored axis if at least this part of it is wanted, instead of a call for each piece."""
+"""Read complete rows of a factored axis, instead of one piece per call, if at least 1/WASTE_MAX of each is needed."""
 
 
 class Blocks:
-    """Blocks of source tensors that were read lately. Permuted reads come back to them again and again."""
+    """An LRU cache of source tensor blocks, which permuted reads revisit many times."""
 
     def __init__(self, reader: Reader, budget: int) -> None:
         self._reader = reader
@@ -47,7 +47,7 @@ class Blocks:
         self._lock = threading.Lock()
 
     def get(self, tensor: TensorState, index: int, step: int) -> memoryview:
-        """Elements [index * step, ..) of the tensor, `step` of them or what is left."""
+        """Return up to `step` elements of the tensor, starting at `index * step`."""
         key = (tensor.name, tensor.state, index)
         with self._lock:
             found = self._held.get(key)
@@ -66,7 +66,7 @@ class Blocks:
 
 
 class Node(ABC):
-    """A tensor that can be asked for boxes."""
+    """A tensor that can be read by box."""
 
     shape: Shape
 
@@ -120,7 +120,7 @@ class Slice(Node):
 
 
 class Concat(Node):
-    """Several, side by side along one axis."""
+    """Several nodes concatenated along one axis."""
 
     def __init__(self, nodes: Sequence[Node], axis: int) -> None:
         first = nodes[0].shape
@@ -142,7 +142,7 @@ class Concat(Node):
 
 
 class Transpose(Node):
-    """Axes in another order."""
+    """A node with its axes reordered."""
 
     def __init__(self, node: Node, order: Sequence[int]) -> None:
         self.shape = tuple(node.shape[axis] for axis in order)
@@ -154,7 +154,7 @@ class Transpose(Node):
 
 
 class Factor(Node):
-    """One axis of A * B elements as two, of A and of B."""
+    """Splits one axis of A * B elements into two axes of lengths A and B."""
 
     def __init__(self, node: Node, axis: int, outer: int, inner: int) -> None:
         self.shape = (*node.shape[:axis], outer, inner, *node.shape[axis + 1 :])
@@ -176,7 +176,7 @@ class Factor(Node):
 
 
 class Merge(Node):
-    """Two neighbouring axes as one. The inverse of Factor."""
+    """Merges two adjacent axes into one. The inverse of Factor."""
 
     def __init__(self, node: Node, axis: int) -> None:
         outer, inner = node.shape[axis : axis + 2]
@@ -199,7 +199,7 @@ class Merge(Node):
 
 
 class Pad(Node):
-    """Zeros behind the end of one axis."""
+    """Appends zeros along one axis."""
 
     def __init__(self, node: Node, axis: int, size: int, dtype: str) -> None:
         self.shape = (*node.shape[:axis], size, *node.shape[axis + 1 :])
@@ -216,7 +216,7 @@ class Pad(Node):
 
 
 class Unpadded(Slice):
-    """The part of an axis before its padding, which is checked to be zeros when it is first read."""
+    """Removes the padding from an axis. The first read checks that the padding is all zeros."""
 
     def __init__(self, node: Node, axis: int, size: int, label: str) -> None:
         super().__init__(node, axis, 0, size)
@@ -231,13 +231,13 @@ class Unpadded(Slice):
             for low in range(self.shape[self._axis], whole[self._axis], step):
                 high = min(low + step, whole[self._axis])
                 if self._node.read(_with(tuple((0, n) for n in whole), self._axis, (low, high))).any():
-                    raise LossyError("padding that is not zero would be lost", tensor=self._label, rows=(low, high))
+                    raise LossyError("the padding is not zero and would be lost", tensor=self._label, rows=(low, high))
             self._checked = True
         return super().read(box)
 
 
 class Same(Node):
-    """Copies of one tensor: the first, after comparing; or their mean."""
+    """Reduces copies of one tensor to the first, optionally after comparing them, or to their mean."""
 
     def __init__(self, nodes: Sequence[Node], label: str, dtype: str, check: str, tolerance: float) -> None:
         self.shape = nodes[0].shape
@@ -266,7 +266,7 @@ class Same(Node):
 
 
 class Cast(Node):
-    """Values in another dtype."""
+    """Converts values to another dtype."""
 
     def __init__(self, node: Node, source: str, target: str) -> None:
         self.shape = node.shape
@@ -279,7 +279,7 @@ class Cast(Node):
 
 
 class Scale(Node):
-    """Values times a factor, rounded once."""
+    """Multiplies values by a factor, rounding once."""
 
     def __init__(self, node: Node, dtype: str, factor: float) -> None:
         self.shape = node.shape

@@ -1,14 +1,14 @@
-"""What a rule does to the tensors it takes: each operation, and its inverse.
+"""The operations of mapping rules, and their inverses.
 
-    join    concat  concat_grouped  interleave  stack  same          several become one
-    split   split   split_grouped   deinterleave  unstack  replicate one becomes several
-    each    rename  permute  transpose  pad  unpad  cast  scale  require   one by one
-    other   drop  tie                                                (mapped.py)
+    join    concat  concat_grouped  interleave  stack  same                several tensors to one
+    split   split   split_grouped   deinterleave  unstack  replicate       one tensor to several
+    each    rename  permute  transpose  pad  unpad  cast  scale  require   one to one
+    other   drop  tie                                                      implemented in mapped.py
 
-An operation is built of the nodes of nodes.py for one state of the parameters at a time. Invariants:
+An operation builds a tree of nodes (nodes.py) for one state of the parameters at a time. Invariants:
 
-* inverse(op) undoes op bit for bit, for every op that is not lossy();
-* sizes that are written down are checked against the tensors, in both directions.
+* inverse(op) undoes op bit for bit unless lossy(op) gives a reason;
+* sizes in the mapping file are checked against the tensors in both directions.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ JOIN: Final = ("concat", "concat_grouped", "interleave", "stack", "same")
 SPLIT: Final = ("split", "split_grouped", "deinterleave", "unstack", "replicate")
 EACH: Final = ("rename", "require", "permute", "transpose", "pad", "unpad", "cast", "scale")
 PLAIN: Final = ("rename", "require")
-"""The tensor is untouched."""
+"""Operations that leave the tensor's data unchanged."""
 
 KEYS: Final[Mapping[str, str]] = {
     "rename": "", "require": "shape?", "transpose": "order?", "permute": "axis view order", "cast": "dtype from?",
@@ -43,7 +43,7 @@ KEYS: Final[Mapping[str, str]] = {
     "interleave": "axis block? parts?", "deinterleave": "axis block? parts?", "stack": "axis? parts?",
     "unstack": "axis? parts?", "replicate": "parts?", "same": "check? tolerance? parts?", "drop": "", "tie": "of",
 }  # fmt: skip
-"""What each operation may be told; "?" where it may be left out."""
+"""The arguments of each operation. "?" marks optional ones."""
 
 POWERS: Final[Mapping[str, int]] = {
     "weight": 1,
@@ -54,29 +54,29 @@ POWERS: Final[Mapping[str, int]] = {
     "exp_avg_sq": -2,
     "max_exp_avg_sq": -2,
 }
-"""If a weight is multiplied by s, its gradient is divided by s, and so is the first moment; the second by s * s."""
+"""If a weight is multiplied by s, its gradient and first moment are divided by s, and its second moment by s * s."""
 
 CHECKS: Final = ("equal", "first", "mean")
 
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """An operation and what it was told."""
+    """An operation and its arguments."""
 
     kind: str
     told: Mapping[str, Any] = field(default_factory=dict)
     backwards: bool = False
-    """The inverse of a cast or a scale: the same numbers, used the other way round."""
+    """Marks the inverse of a cast or a scale, which has the same arguments."""
 
     @property
     def signature(self) -> tuple[object, ...]:
-        """Equal for operations that do the same."""
+        """A value that is equal for equivalent operations."""
         return self.kind, self.backwards, repr(sorted((key, repr(value)) for key, value in self.told.items()))
 
 
 @dataclass(frozen=True, slots=True)
 class MappedTensor:
-    """One tensor of one state, on its way."""
+    """An intermediate result for one state of one tensor."""
 
     node: Node
     dtype: str
@@ -84,22 +84,22 @@ class MappedTensor:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What an operation needs to know besides its tensors."""
+    """The inputs of an operation other than its tensors."""
 
     values: Mapping[str, int]
     state: str
     label: str
-    """For errors: which rule, which tensor."""
+    """Names the rule and the tensor in errors."""
     targets: int
     lossy: bool
-    """The rule says that it may lose something."""
+    """Whether the rule sets lossy = true."""
 
     def fail(self, message: str, **fields: object) -> MappingError:
         return MappingError(message, rule=self.label, state=self.state, **fields)
 
 
 def inverse(op: Op) -> Op:
-    """What undoes the operation."""
+    """Return the operation that undoes `op`."""
     told = dict(op.told)
     if op.kind == "transpose" and "order" in told:
         told["order"] = _argsort(told["order"])
@@ -115,20 +115,20 @@ def inverse(op: Op) -> Op:
 
 
 def lossy(op: Op) -> str:
-    """Why the operation cannot be undone exactly, as far as that can be told without tensors; "" if it can."""
+    """Return why the operation cannot be undone exactly, or "". Only its arguments are examined, not the tensors."""
     told = op.told
     if op.kind == "drop":
         return "drops tensors"
     if op.kind == "pad" and "size" not in told:
-        return "pads without saying the size before it (size)"
+        return "pads without giving the original size (size)"
     if op.kind == "unpad" and "padded" not in told:
-        return "removes padding without saying the size with it (padded)"
+        return "removes padding without giving the padded size (padded)"
     if op.kind == "same" and (told.get("check", "equal") != "equal" or told.get("tolerance", 0)):
-        return "takes one of several tensors that may differ"
+        return "keeps one of several tensors that may differ"
     if op.kind == "cast" and not ("from" in told and lossless(str(told["from"]), str(told["dtype"]))):
-        return "converts to another dtype without naming one that fits into it (from)"
+        return "casts without naming a source dtype that converts exactly (from)"
     if op.kind == "scale" and not _power_of_two(told["by"]):
-        return "multiplies by what is not a power of two"
+        return "scales by a factor that is not a power of two"
     return ""
 
 
@@ -137,7 +137,7 @@ def _power_of_two(by: object) -> bool:
 
 
 def apply(op: Op, parts: Sequence[MappedTensor], context: Context) -> list[MappedTensor]:
-    """The tensors that come out, in the order of the rule's targets."""
+    """Apply the operation and return its outputs in the order of the rule's targets."""
     if op.kind in JOIN:
         return [_join(op, parts, context)]
     if op.kind in SPLIT:
@@ -150,11 +150,11 @@ def apply(op: Op, parts: Sequence[MappedTensor], context: Context) -> list[Mappe
 
 def _join(op: Op, parts: Sequence[MappedTensor], context: Context) -> MappedTensor:
     if len({part.dtype for part in parts}) > 1:
-        raise context.fail("tensors of several dtypes cannot become one", dtypes=[part.dtype for part in parts])
+        raise context.fail("cannot join tensors of different dtypes", dtypes=[part.dtype for part in parts])
     dtype = parts[0].dtype
     nodes = [part.node for part in parts]
     if "parts" in op.told and evaluate(op.told["parts"], context.values) != len(nodes):
-        raise context.fail("another number of parts than written", expected=op.told["parts"], found=len(nodes))
+        raise context.fail("the number of parts differs from the rule's", expected=op.told["parts"], found=len(nodes))
     if op.kind == "same":
         _alike(nodes, -1, context)
         check, tolerance = op.told.get("check", "equal"), float(op.told.get("tolerance", 0))
@@ -168,7 +168,9 @@ def _join(op: Op, parts: Sequence[MappedTensor], context: Context) -> MappedTens
     lengths = [node.shape[axis] for node in nodes]
     groups, sizes = _grouping(op, lengths, context)
     if lengths != [groups * size for size in sizes]:
-        raise context.fail("parts of other sizes than written", expected=[groups * n for n in sizes], found=lengths)
+        raise context.fail(
+            "the sizes of the parts differ from the rule's", expected=[groups * n for n in sizes], found=lengths
+        )
     if groups == 1:
         return MappedTensor(Concat(nodes, axis), dtype)
     rows = [Factor(node, axis, groups, size) for node, size in zip(nodes, sizes, strict=True)]
@@ -176,18 +178,20 @@ def _join(op: Op, parts: Sequence[MappedTensor], context: Context) -> MappedTens
 
 
 def _grouping(op: Op, lengths: Sequence[int], context: Context) -> tuple[int, list[int]]:
-    """How often the parts take turns along the axis, and how much of each at a time."""
+    """Return the number of groups along the axis, and the length of each part within a group."""
     if op.kind == "interleave":
         block = evaluate(op.told.get("block", 1), context.values)
         if block <= 0 or lengths[0] % block or len(set(lengths)) > 1:
-            raise context.fail("interleaving takes equal parts of whole blocks", found=list(lengths), block=block)
+            raise context.fail(
+                "interleave needs parts of equal length, a multiple of block", found=list(lengths), block=block
+            )
         return lengths[0] // block, [block] * len(lengths)
     sizes = _sizes(op, len(lengths), context)
     if op.kind == "concat_grouped":
         assert sizes is not None
         return evaluate(op.told["groups"], context.values), sizes
     if sizes is None and len(set(lengths)) > 1 and not context.lossy:
-        raise context.fail("unequal parts cannot be told apart again: write their sizes", found=list(lengths))
+        raise context.fail("parts of unequal length could not be split again: set sizes", found=list(lengths))
     return 1, list(lengths) if sizes is None else sizes
 
 
@@ -199,11 +203,11 @@ def _split(op: Op, part: MappedTensor, context: Context) -> list[MappedTensor]:
     length = node.shape[axis]
     if op.kind == "unstack":
         if length != count:
-            raise context.fail("another number of parts than there are names", expected=count, found=length)
+            raise context.fail("the number of parts differs from the number of names", expected=count, found=length)
         return [MappedTensor(_removed(Slice(node, axis, at, at + 1), axis, context), part.dtype) for at in range(count)]
     groups, sizes = _ungrouping(op, length, count, context)
     if groups <= 0 or groups * sum(sizes) != length:
-        raise context.fail("sizes that do not add up to the tensor", expected=groups * sum(sizes), found=length)
+        raise context.fail("the sizes do not add up to the tensor's length", expected=groups * sum(sizes), found=length)
     ranges = pairwise(accumulate(sizes, initial=0))
     if groups == 1:
         return [MappedTensor(Slice(node, axis, low, high), part.dtype) for low, high in ranges]
@@ -215,13 +219,15 @@ def _ungrouping(op: Op, length: int, count: int, context: Context) -> tuple[int,
     if op.kind == "deinterleave":
         block = evaluate(op.told.get("block", 1), context.values)
         if block <= 0 or length % (block * count):
-            raise context.fail("not a whole number of blocks for each", found=length, block=block, parts=count)
+            raise context.fail("the length is not a multiple of block * parts", found=length, block=block, parts=count)
         return length // (block * count), [block] * count
     sizes = _sizes(op, count, context)
     groups = evaluate(op.told["groups"], context.values) if op.kind == "split_grouped" else 1
     if sizes is None:
         if length % count:
-            raise context.fail("not a whole number for each part: write the sizes", found=length, parts=count)
+            raise context.fail(
+                "the length is not divisible by the number of parts: set sizes", found=length, parts=count
+            )
         sizes = [length // count] * count
     return groups, sizes
 
@@ -231,24 +237,24 @@ def _sizes(op: Op, count: int, context: Context) -> list[int] | None:
         return None
     sizes = [evaluate(size, context.values) for size in op.told["sizes"]]
     if len(sizes) != count or min(sizes, default=0) < 0:
-        raise context.fail("a size from 0 on for each part", expected=count, found=sizes)
+        raise context.fail("sizes must have one non-negative entry per part", expected=count, found=sizes)
     return sizes
 
 
 def _alike(nodes: Sequence[Node], axis: int, context: Context) -> None:
-    """All shapes are equal, but along `axis`."""
+    """Check that all shapes are equal except along `axis`."""
 
     def rest(shape: Shape) -> Shape:
         return tuple(n for at, n in enumerate(shape) if at != axis)
 
     for node in nodes[1:]:
         if len(node.shape) != len(nodes[0].shape) or rest(node.shape) != rest(nodes[0].shape):
-            raise context.fail("shapes that do not fit together", one=nodes[0].shape, other=node.shape)
+            raise context.fail("the shapes are incompatible", one=nodes[0].shape, other=node.shape)
 
 
 def _inserted(node: Node, axis: int, context: Context) -> Node:
     if not node.shape:
-        raise context.fail("single numbers cannot be stacked")
+        raise context.fail("cannot stack scalars")
     if axis == len(node.shape):
         return Factor(node, axis - 1, node.shape[-1], 1)
     return Factor(node, axis, 1, node.shape[axis])
@@ -256,7 +262,7 @@ def _inserted(node: Node, axis: int, context: Context) -> Node:
 
 def _removed(node: Node, axis: int, context: Context) -> Node:
     if len(node.shape) < 2:
-        raise context.fail("a row of single numbers cannot be unstacked")
+        raise context.fail("cannot unstack a one-dimensional tensor")
     return Merge(node, axis - 1 if axis == len(node.shape) - 1 else axis)
 
 
@@ -272,12 +278,14 @@ def _each(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
             if "shape" in op.told:
                 expected = tuple(evaluate(size, context.values) for size in op.told["shape"])
                 if expected != node.shape:
-                    raise context.fail("not of the required shape", expected=expected, found=node.shape)
+                    raise context.fail(
+                        "the tensor does not have the required shape", expected=expected, found=node.shape
+                    )
             return part
         case "transpose":
             order = op.told.get("order", [*range(len(node.shape))][::-1])
             if sorted(order) != [*range(len(node.shape))]:
-                raise context.fail("not an order of the tensor's axes", order=order, shape=node.shape)
+                raise context.fail("order is not a permutation of the tensor's axes", order=order, shape=node.shape)
             return MappedTensor(Transpose(node, order), part.dtype)
         case "permute":
             return MappedTensor(_permuted(op, node, context), part.dtype)
@@ -297,7 +305,7 @@ def _permuted(op: Op, node: Node, context: Context) -> Node:
         rest = -math.prod(view)
         view[view.index(-1)] = length // rest if rest > 0 else -1
     if min(view) <= 0 or math.prod(view) != length:
-        raise context.fail("a view that does not fit the axis", view=view, found=length)
+        raise context.fail("view does not match the length of the axis", view=view, found=length)
     for at in range(len(view) - 1):
         node = Factor(node, axis + at, view[at], math.prod(view[at + 1 :]))
     order = [axis + at for at in op.told["order"]]
@@ -314,46 +322,48 @@ def _padded(op: Op, node: Node, dtype: str, context: Context) -> Node:
     padded = evaluate(op.told["padded"], context.values) if "padded" in op.told else max(length, size)
     before, after = (size, padded) if op.kind == "pad" else (padded, size)
     if length != before or not 0 <= size <= padded:
-        raise context.fail("not of the size that is written", expected=before, found=length, size=size, padded=padded)
+        raise context.fail(
+            "the axis length differs from the rule's", expected=before, found=length, size=size, padded=padded
+        )
     if op.kind == "pad":
         return Pad(node, axis, after, dtype)
     return Slice(node, axis, 0, after) if context.lossy else Unpadded(node, axis, after, context.label)
 
 
 def _cast(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
-    """Of values of the model only: what the optimizer keeps has its own precision."""
+    """Cast weights and buffers only. Optimizer state keeps its own precision."""
     if context.state not in ("weight", "buffer"):
         return part
     source, target = (op.told.get("from", part.dtype), op.told["dtype"])
     if op.backwards:
         source, target = target, source
     if part.dtype != source:
-        raise context.fail("not of the dtype that is written", expected=source, found=part.dtype)
+        raise context.fail("the tensor's dtype differs from the rule's", expected=source, found=part.dtype)
     if source not in NUMPY or target not in NUMPY:
-        raise context.fail("no conversion from or to this dtype", source=source, target=target)
+        raise context.fail("cannot convert from or to this dtype", source=source, target=target)
     return MappedTensor(Cast(part.node, source, target), target)
 
 
 def _scaled(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
     powers = {**POWERS, **op.told.get("powers", {})}
     if context.state not in powers:
-        raise context.fail("no power is known for this state: write it in powers", by=op.told["by"])
+        raise context.fail("the scaling power of this state is unknown: add it to powers", by=op.told["by"])
     if part.dtype not in FLOATS:
         raise context.fail("only floats can be scaled", dtype=part.dtype)
     by = op.told["by"]
     factor = float(by if isinstance(by, float) else evaluate(by, context.values))
     power = powers[context.state] * (-1 if op.backwards else 1)
     if factor == 0 or not math.isfinite(factor):
-        raise context.fail("a factor that is zero or no number", by=by)
+        raise context.fail("the factor must be finite and non-zero", by=by)
     if not context.lossy and not _power_of_two(factor):
-        raise context.fail("a factor that is not a power of two rounds: say lossy = true", by=by, value=factor)
+        raise context.fail("a factor that is not a power of two causes rounding: set lossy = true", by=by, value=factor)
     return MappedTensor(Scale(part.node, part.dtype, factor**power), part.dtype)
 
 
 def _axis(op: Op, dims: int, context: Context, missing: int | None = None) -> int:
     axis = op.told.get("axis", missing)
     if not isinstance(axis, int) or not -dims <= axis < dims:
-        raise context.fail("an axis that the tensor does not have", axis=axis, dims=dims)
+        raise context.fail("the tensor has no such axis", axis=axis, dims=dims)
     return axis % dims
 
 

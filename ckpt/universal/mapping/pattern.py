@@ -1,10 +1,10 @@
-"""Names with gaps: "model.layers.{i}.mlp.{gate,up}_proj.weight", "*.norm.weight".
+"""Name patterns with placeholders, such as "model.layers.{i}.mlp.{gate,up}_proj.weight" and "*.norm.weight".
 
-    {i}      one or more characters without a dot; the same text wherever {i} stands
-    {a,b}    alternatives: the pattern stands for several, in this order
-    *        any text, dots and all; the first * of one side is the first of the other
+    {i}      one or more characters other than a dot; every occurrence of {i} matches the same text
+    {a,b}    alternatives: the pattern expands to several patterns, in this order
+    *        any text, including dots; the n-th * of one side corresponds to the n-th of the other
 
-Only matches and substitutes. Invariant: what a pattern matches, substitute() with those bindings gives back.
+Invariant: calling substitute() with the bindings of a match returns the matched name.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ALTERNATIVES_MAX: Final = 256
 STARS_MAX: Final = 3
 GAPS_MAX: Final = 16
 TOUCHING_MAX: Final = 3
-"""Gaps that directly follow another gap. Each multiplies the ways to match a name."""
+"""The limit on placeholders that directly follow another. Each one multiplies the ways to match a name."""
 LENGTH_MAX: Final = 4096
 _PART: Final = re.compile(r"\{([^{}]*)\}|(\*)")
 _NAME: Final = re.compile(r"[A-Za-z_]\w*\Z")
@@ -51,16 +51,16 @@ class Pattern:
             elif _NAME.match(match.group(1)):
                 found.append((match.group(1), True))
             else:
-                raise MappingError("not a placeholder", pattern=self.text, at=match.group(0))
+                raise MappingError("invalid placeholder", pattern=self.text, at=match.group(0))
         found.append((self.text[at:], False))
         if stars > STARS_MAX:
-            raise MappingError("more stars than can be matched in time", pattern=self.text)
+            raise MappingError("the pattern has too many stars", pattern=self.text)
         between = [text for text, gap in found[1:-1] if not gap]
         if len(between) >= GAPS_MAX or between.count("") > TOUCHING_MAX:
             limit = f"{GAPS_MAX}, of which {TOUCHING_MAX} may directly follow another"
-            raise MappingError("more placeholders than can be matched in time", pattern=self.text, limit=limit)
+            raise MappingError("the pattern has too many placeholders", pattern=self.text, limit=limit)
         if any(set("{}") & set(text) for text, gap in found if not gap):
-            raise MappingError("a brace that is not closed", pattern=self.text)
+            raise MappingError("a brace is not closed", pattern=self.text)
         return tuple(found)
 
     @property
@@ -69,7 +69,7 @@ class Pattern:
 
     @cached_property
     def _compiled(self) -> tuple[re.Pattern[str], dict[str, str]]:
-        """The regular expression, and its group of each gap."""
+        """The regular expression, and the group name of each placeholder."""
         groups: dict[str, str] = {}
         out = []
         for text, gap in self.parts:
@@ -83,22 +83,22 @@ class Pattern:
         return re.compile("".join(out), re.DOTALL), groups
 
     def match(self, name: str) -> dict[str, str] | None:
-        """What the gaps hold, if the name fits."""
+        """Return the text of each placeholder, or None if the name does not match."""
         regex, groups = self._compiled
         found = regex.fullmatch(name)
         return None if found is None else {text: found[group] for text, group in groups.items()}
 
     def substitute(self, bindings: Bindings) -> str:
-        """The name with the gaps filled."""
+        """Return the name with its placeholders filled in."""
         return "".join(bindings[text] if gap else text for text, gap in self.parts)
 
 
 def expand(texts: str | list[str]) -> tuple[Pattern, ...]:
-    """The patterns that one or several texts stand for, alternatives spelt out."""
+    """Expand the alternatives in one or more texts into a tuple of patterns."""
     found: list[Pattern] = []
     for text in texts if isinstance(texts, list) else [texts]:
         if not isinstance(text, str) or not 0 < len(text) <= LENGTH_MAX:
-            raise MappingError("not a pattern of names", pattern=repr(text)[:60])
+            raise MappingError("invalid name pattern", pattern=repr(text)[:60])
         choices: list[list[str]] = []
         at = 0
         for match in re.finditer(r"\{([^{}]*,[^{}]*)\}", text):
@@ -106,6 +106,6 @@ def expand(texts: str | list[str]) -> tuple[Pattern, ...]:
             at = match.end()
         choices.append([text[at:]])
         if math.prod(map(len, choices)) + len(found) > ALTERNATIVES_MAX:
-            raise MappingError("more alternatives than can be meant", pattern=text)
+            raise MappingError("the pattern has too many alternatives", pattern=text)
         found += [Pattern("".join(chosen)) for chosen in itertools.product(*choices)]
     return tuple(found)

@@ -1,1 +1,1 @@
-"""What is done with whole checkpoints: verify, compare, merge, adopt, plan a conversion."""
+"""Operations on entire checkpoints: verify, compare, merge, adopt, prune, and plan a conversion."""

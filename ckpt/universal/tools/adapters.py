@@ -1,7 +1,7 @@
-"""Whether PEFT adapters can be averaged. Pure.
+"""Checks whether PEFT adapters can be averaged. No I/O.
 
-An adapter's tensors mean something only under its configuration: the same factors with another `lora_alpha` or
-`use_rslora` are another update, although every shape agrees.
+An adapter's tensors are meaningful only together with its configuration. The same factors with a different `lora_alpha`
+or `use_rslora` are a different update, although all shapes agree.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ..model import Checkpoint
 
 _BOOKKEEPING: Final = frozenset({"peft_version", "inference_mode", "auto_mapping"})
 _PROVENANCE: Final = frozenset({"base_model_name_or_path", "revision", "lora_dropout"})
-"""May differ between adapters that fit together: one base model has many paths, and dropout acts only in training."""
+"""Settings that may differ between compatible adapters: a base model has many paths, and dropout is training-only."""
 _SETS: Final = frozenset({"target_modules", "exclude_modules", "modules_to_save", "feedforward_modules"})
 """PEFT saves these in arbitrary order."""
 
@@ -27,7 +27,7 @@ FACTORS: Final = (
 
 
 def lora_note(checkpoint: Checkpoint) -> str:
-    """What a user must know about an average of low-rank factors; "" if the checkpoint has none."""
+    """Return the warning about averaging low-rank factors, or "" if the checkpoint has none."""
     names = [name.lower() for name, _ in checkpoint.states]
     return FACTORS if any("lora_a" in name or "lora_embedding_a" in name for name in names) else ""
 

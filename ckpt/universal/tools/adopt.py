@@ -1,11 +1,13 @@
-"""Adopting: a manifest over somebody else's files, which stay where they are, as they are.
+"""Adoption: writes a manifest for another framework's checkpoint without moving or changing its files.
 
-    ckpt-step-100/            foreign, untouched
+    ckpt-step-100/            the original files
     ckpt-step-100.holdfast/   MANIFEST.json (base: "../ckpt-step-100"), state/*.json, COMMIT
 
-After that the checkpoint opens without its framework's reader, and with `digests` (one pass over the files)
-can be verified like one of ours. Without them, each file is known by its size and its first and last bytes.
-Writes no payload. Invariants: nothing below the foreign root is changed; the manifest's folder appears whole.
+An adopted checkpoint opens without its framework's reader. With `digests`, which takes one pass over the files, it can
+be verified like a Holdfast checkpoint. Otherwise each file is identified by its size and its first and last bytes.
+
+No payload is written, and nothing below the original root changes. The commit point is the rename of the manifest's
+folder; a crash before it leaves only a hidden folder.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 
 
 def default_home(path: Path) -> Path:
-    """Where the manifest of an adopted file or folder is: beside it."""
+    """Return the default manifest folder, which is next to the adopted file or folder."""
     path = path.absolute()
     return path.with_name(f"{path.name}.holdfast")
 
@@ -48,14 +50,14 @@ def adopt(
     jobs: int = 2,
     progress: Progress | None = None,
 ) -> Checkpoint:
-    """Write a manifest over the files of a checkpoint that some reader has opened."""
+    """Write a manifest for the files of an opened checkpoint, and return the adopted checkpoint."""
     root = Path(os.path.abspath(checkpoint.root))
     target = Path(os.path.abspath(local_path(home))) if home is not None else default_home(root)
     refuse_existing(target)
     validate(checkpoint)
     for file, reason in damaged_files(checkpoint).items():
         raise CorruptError(f"a damaged file cannot be adopted: {reason}", file=file, next="restore or remove it")
-    if checkpoint.copies:  # which a manifest does not list
+    if checkpoint.copies:  # a manifest does not list copies, so they must be compared now
         from ..duplicate_check import agree
         from ..read import Reader
 
@@ -91,21 +93,23 @@ def covered_files(checkpoint: Checkpoint) -> list[str]:
 
 
 def _facts(checkpoint: Checkpoint, files: Files) -> dict[str, FileFacts]:
-    """Sizes and probes of all files; a slab beyond its file is refused."""
+    """Return the size and probe digest of each file. Raises CorruptError if a slab extends beyond its file."""
     held = checkpoint.by_file()
     facts: dict[str, FileFacts] = {}
     for path in covered_files(checkpoint):
         size = files.size(path)
         for tensor, slab in held.get(path, []):
             if slab.span.stop > size:
-                raise CorruptError("a slab beyond the end of its file", name=tensor.name, state=tensor.state, file=path)
+                raise CorruptError(
+                    "a slab extends beyond the end of its file", name=tensor.name, state=tensor.state, file=path
+                )
         facts[path] = FileFacts(size, "", probe(files, path, size))
     return facts
 
 
 def _digested(checkpoint: Checkpoint, files: Files, jobs: int, progress: Progress | None) -> Checkpoint:
-    """The same with checksums of every byte of the files."""
-    from .scan import counting, rest_digest, scan  # and threads: adopting without digests takes half as long
+    """Return the checkpoint with digests that cover every byte of its files."""
+    from .scan import counting, rest_digest, scan  # a late import halves the time to adopt without digests
 
     held = checkpoint.by_file()
     advance = counting(progress, sum(slab.span.nbytes for members in held.values() for _, slab in members))

@@ -1,14 +1,14 @@
-"""What differs between two checkpoints, tensor by tensor, whatever layout each of them has.
+"""Compares two checkpoints tensor by tensor, regardless of their layouts.
 
     a ──▶ block ──┐
                   ├─▶ bits? values? ulps? ──▶ TensorDiff(differing, max_abs, max_ulp, cosine, first)
     b ──▶ block ──┘
 
-Equal names and states are compared; equal bits are equal, NaN or not. Of different dtypes only values can be
-compared. Decides nothing about what is close enough: that is the caller's. Invariants:
+Tensors are paired by name and state. Elements with equal bits are equal, even NaNs. If the dtypes differ, only values
+are compared. The caller decides what is close enough. Invariants:
 
-* max_ulp counts representable numbers between two of one dtype; -0.0 and 0.0 are 0 apart, and differ in bits;
-* memory is a few blocks per job.
+* max_ulp counts representable steps between two values of one dtype; -0.0 and 0.0 are 0 apart but differ in bits;
+* memory use is a few blocks per job.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ from .adapters import canonical_config
 Tensors = dict[tuple[str, str], TensorState]
 Array = np.ndarray[Any, Any]
 COMPARE_BYTES: Final = 1 << 20
-"""Compared at once: the float64 copies that it takes stay in the cache."""
+"""The size of a compared block, small enough that its float64 copies stay in the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorDiff:
-    """One tensor of both, or of one."""
+    """The result for one tensor, which may exist in only one of the checkpoints."""
 
     name: str
     state: str
     kind: str
-    """same; differs (in bits); close (bits differ, values do not: -0.0, or another dtype); only_a; only_b; shape."""
+    """One of same, differs, close (equal values but other bits: -0.0 or another dtype), only_a, only_b and shape."""
     elements: int = 0
     differing: int = 0
-    """Elements whose bits (for different dtypes: values) differ."""
+    """The number of elements whose bits differ or, for different dtypes, whose values differ."""
     max_abs: float = 0.0
-    """Largest distance of two values; infinite if one of them is NaN or infinite and the other is not."""
+    """The largest absolute difference. It is infinite if only one value of a pair is NaN or infinite."""
     max_ulp: int | None = None
-    """None: of different dtypes, or no floats."""
+    """None if the dtypes differ or are not floating point."""
     cosine: float | None = None
-    """Of the tensors as vectors; None: not numbers, or one of them is zero or not finite."""
+    """Cosine similarity of the flattened tensors. None if they are not real numbers, or one is zero or not finite."""
     first: int | None = None
     """Flat index of the first element that differs."""
     note: str = ""
@@ -62,9 +62,10 @@ class TensorDiff:
 
 
 def compare(a: Reader, b: Reader, *, jobs: int = 1, weights_only: bool = False) -> list[TensorDiff]:
-    """All tensors of both, sorted by name. A name that only one of them ties is compared as its owner.
+    """Compare all tensors, sorted by name. A name that is an alias in only one checkpoint is compared as its owner.
 
-    `weights_only` leaves out optimizer states, tensors of no parameter, and master copies that only one of them has.
+    `weights_only` skips optimizer states, tensors that belong to no parameter, and master copies that only one side
+    has.
     """
     shared = a.checkpoint.aliases.items() & b.checkpoint.aliases.items()
     one, other = (states_of(reader.checkpoint, skip={alias for alias, _ in shared}) for reader in (a, b))
@@ -93,7 +94,7 @@ def _values_paired(own: Tensors, other: Tensors) -> Tensors:
 
 
 def states_of(checkpoint: Checkpoint, skip: Collection[str]) -> Tensors:
-    """Tensors by the names that a model would ask for: aliases too, but for those to skip."""
+    """Return the tensors under the names that a model would request, including the aliases that are not in `skip`."""
     found = dict(checkpoint.states)
     for alias, owner in checkpoint.aliases.items():
         if alias in skip:
@@ -124,7 +125,7 @@ def _compare(
 
 
 class _Sums:
-    """What is known after some blocks."""
+    """Accumulates comparison statistics over the blocks of one tensor."""
 
     def __init__(self, one: str, other: str) -> None:
         self._one, self._other = one, other
@@ -171,7 +172,7 @@ class _Sums:
         apart[(x == y) | (np.isnan(x) & np.isnan(y))] = 0.0
         apart[np.isnan(apart)] = math.inf
         self._unequal += int(np.count_nonzero(apart)) + int(np.count_nonzero(np.isnan(x) & np.isnan(y)))
-        if self._alike and self._one in ("I64", "U64"):  # float64 cannot tell large neighbours apart
+        if self._alike and self._one in ("I64", "U64"):  # float64 cannot distinguish large adjacent integers
             values = (np.frombuffer(data, NUMPY[self._one])[where] for data in (a, b))
             self._max_abs = max(self._max_abs, float(_apart(*values)))
             self._unequal = self._differing
@@ -181,7 +182,7 @@ class _Sums:
             self._max_ulp = max(self._max_ulp, ulps(self._bits(a)[where], self._bits(b)[where]))
 
     def result(self, key: tuple[str, str], elements: int) -> TensorDiff:
-        """What the blocks say together."""
+        """Combine the statistics of all blocks."""
         kind = "same" if not self._differing else "close" if not self._unequal else "differs"
         if kind == "same" and not self._alike:
             kind = "close"
@@ -201,7 +202,7 @@ def ulps(one: Array, other: Array) -> int:
     width = one.dtype.itemsize * 8
 
     def order(bits: Array) -> Array:
-        # Two's complement of the magnitude: neighbours in value are neighbours in number, and -0 is 0.
+        # Negate the magnitude of negative floats, so that adjacent values are adjacent integers and -0 equals 0.
         magnitude = (bits & bits.dtype.type((1 << (width - 1)) - 1)).astype(np.int64)
         signed: Array = np.where(bits >> bits.dtype.type(width - 1), -magnitude, magnitude)
         return signed
@@ -213,13 +214,13 @@ def ulps(one: Array, other: Array) -> int:
 
 
 def _apart(x: Array, y: Array) -> int:
-    """Largest distance of two 64-bit integers; it fits unsigned ones only."""
+    """Return the largest distance between two arrays of 64-bit integers. Only an unsigned integer can hold it."""
     high, low = np.maximum(x, y).view(np.uint64), np.minimum(x, y).view(np.uint64)
     return int((high - low).max(initial=0))
 
 
 def details(a: Checkpoint, b: Checkpoint, *, weights_only: bool = False) -> Iterator[str]:
-    """What differs besides tensors and files, a line each: ties and, unless `weights_only`, steps, groups, metadata."""
+    """Yield a line for each difference in ties and, unless `weights_only`, in steps, groups and metadata."""
     for topic, one, other in [("tied", a.aliases, b.aliases), *([] if weights_only else [("step", a.steps, b.steps)])]:
         for name in sorted({*one, *other}):
             if one.get(name) != other.get(name):
@@ -251,7 +252,7 @@ def file_differences(a: Reader, b: Reader, *, common: bool = False) -> Iterator[
 
 
 def _groups(a: Checkpoint, b: Checkpoint) -> Iterator[str]:
-    """Hyper-parameters are compared by parameter: groups may be cut differently."""
+    """Compare hyperparameters per parameter, because the checkpoints may group the parameters differently."""
     one, other = ({name: g.hyper for g in c.groups for name in g.params} for c in (a, b))
     told: set[str] = set()
     for name in sorted({*one, *other}):
@@ -263,7 +264,7 @@ def _groups(a: Checkpoint, b: Checkpoint) -> Iterator[str]:
 
 
 def _where(one: Any, other: Any, path: str = "") -> str:
-    """The first place at which two values differ."""
+    """Describe the first position at which two values differ."""
     if isinstance(one, Mapping) and isinstance(other, Mapping):
         for key in sorted({*one, *other}, key=str):
             if one.get(key) != other.get(key):

@@ -1,16 +1,16 @@
-"""Several checkpoints as one: weighted averages, computed block by block while they are read.
+"""The weighted average of several checkpoints, computed block by block as it is read.
 
     w1 * a ─┐
-    w2 * b ─┼─▶ float64 sum, in an order that the contents decide ─▶ rounded once to the stored dtype
+    w2 * b ─┼─▶ float64 sum, in an order determined by the contents ─▶ rounded once to the stored dtype
     w3 * c ─┘
 
-The result is the same for any order of the arguments, any block size, any layout of the sources. Weights are
-averaged from float32 master copies where all sources have them. Averages of moments are no moments: left out
-unless asked for. Low-rank factors are averaged like any tensor (adapters.py). What is not averaged is in
-merge_base.py. Invariants:
+The result does not depend on the order of the arguments, the block size or the layout of the sources. Weights are
+averaged from their float32 master copies if all sources have them. Optimizer state is left out unless requested,
+because an average of moments is not a valid moment. Low-rank factors are averaged like any other tensor (adapters.py).
+merge_base.py handles everything that is not averaged. Invariants:
 
-* memory is a few blocks for each job, and does not grow with the model; it grows with N by one block;
-* what cannot be averaged (integers, unknown dtypes) is equal in all sources, or a policy was named.
+* memory use is a few blocks per job plus one per source, regardless of the model's size;
+* tensors that cannot be averaged (integers, unknown dtypes) must be equal in all sources unless a policy is given.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ IntPolicy = Literal["equal", "max", "min", "heaviest"]
 INT_POLICIES: Final = ("equal", "max", "min", "heaviest")
 SAMPLE_BYTES: Final = 64 << 10
 MERGE_BYTES: Final = 1 << 20
-"""Added up at once: small enough that the float64 sum stays in the cache."""
+"""The size of a summed block, small enough that the float64 sum stays in the CPU cache."""
 
 Key = tuple[str, str]
 
 
 class Merged(View):
-    """The weighted sum of several checkpoints of one model. `weights` sum to 1, one each."""
+    """The weighted sum of several checkpoints of one model. `weights` has one entry per source and sums to 1."""
 
     def __init__(
         self,
@@ -59,15 +59,15 @@ class Merged(View):
         about: Mapping[str, Any] = MappingProxyType({}),
     ) -> None:
         if len(sources) < 2 or len(weights) != len(sources):
-            raise UsageError("a merge takes two or more checkpoints, and a weight for each", weights=len(weights))
+            raise UsageError("a merge needs at least two checkpoints and one weight for each", weights=len(weights))
         self._weights = tuple(weights)
         self._int_policy = int_policy
         self._from: dict[Key, str] = {}
-        """Which state of the sources a tensor of ours is averaged from."""
+        """For each output tensor, the state of the sources that it is averaged from."""
         self._order: dict[Key, list[int]] = {}
         self._order_lock = threading.Lock()
         every = [reader.checkpoint for reader in sources]
-        conflicts = adapter_conflicts(every)  # first: another rank is a clearer error than another shape
+        conflicts = adapter_conflicts(every)  # first, because a LoRA rank mismatch is clearer than a shape mismatch
         states = self._states(every, moments=moments, masters=masters)
         self.base: Final = base_of(every, weights)
         """Index of the source of everything that is not averaged."""
@@ -109,13 +109,15 @@ class Merged(View):
             more = {key for key, t in other.states.items() if not _left_out(t, moments)} - known
             if more:
                 name, state = min(more)
-                raise MappingError("a tensor that the first checkpoint lacks", name=name, state=state, checkpoint=index)
+                raise MappingError(
+                    "the first checkpoint lacks a tensor that another has", name=name, state=state, checkpoint=index
+                )
         return states
 
     # ---- one region -----------------------------------------------------------------------------------------
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
-        """The sum of one region. Large ones are done by flat blocks."""
+        """Compute the sum for one region. A flat range is processed in blocks."""
         item = ITEM_BYTES[tensor.dtype]
         if tensor.key not in self._from:
             self.sources[self.base].read(*tensor.key, region, out)
@@ -135,7 +137,7 @@ class Merged(View):
         with np.errstate(invalid="ignore", over="ignore"):
             for index in self._ordered(tensor, state):
                 weight = self._weights[index]
-                if weight == 0.0:  # what does not count must not bring its infinities along
+                if weight == 0.0:  # skip it, because 0 * inf would be NaN
                     continue
                 reader = self.sources[index]
                 stored = reader.checkpoint.tensor(tensor.name, state).dtype
@@ -148,10 +150,11 @@ class Merged(View):
             out[:] = convert(np.ascontiguousarray(total).data, "F64", tensor.dtype).data.cast("B")
 
     def _ordered(self, tensor: TensorState, state: str) -> list[int]:
-        """Sources in an order that depends on their weights and contents only, so that the sum does, too.
+        """Order the sources by weight and contents only, so that the sum does not depend on the argument order.
 
-        A sample of each tensor tells them apart; tensors that agree in it are told apart by all their bytes, and
-        tensors that agree in those add up to the same in any order.
+        Tensors are ordered by the digest of a sample, and ties are broken by the digest of all bytes. Tensors that
+        still tie
+        are identical, so their order does not matter.
         """
         with self._order_lock:
             known = self._order.get(tensor.key)
@@ -178,13 +181,13 @@ class Merged(View):
         return found.hexdigest()
 
     def _whole(self, tensor: TensorState, state: str, region: Region) -> memoryview:
-        """What is not averaged: equal everywhere, or chosen by the policy."""
+        """Return a region that cannot be averaged. It must be equal in all sources, or the policy chooses the value."""
         data = [reader.read(tensor.name, state, region) for reader in self.sources]
         if all(one == data[0] for one in data[1:]):
             return memoryview(data[0])
         if self._int_policy == "equal":
             raise LossyError(
-                "integers that differ cannot be averaged",
+                "cannot average integer tensors that differ",
                 name=tensor.name,
                 state=tensor.state,
                 dtype=tensor.dtype,
@@ -193,10 +196,12 @@ class Merged(View):
         if self._int_policy == "heaviest":
             best = max(self._weights)
             if self._weights.count(best) > 1:
-                raise UsageError("no checkpoint weighs more than the others", name=tensor.name, policy="heaviest")
+                raise UsageError("no single checkpoint has the largest weight", name=tensor.name, policy="heaviest")
             return memoryview(data[self._weights.index(best)])
         if tensor.dtype not in NUMPY or tensor.dtype == "C64":
-            raise UsageError("a dtype that has no order", name=tensor.name, dtype=tensor.dtype, policy=self._int_policy)
+            raise UsageError(
+                "values of this dtype cannot be ordered", name=tensor.name, dtype=tensor.dtype, policy=self._int_policy
+            )
         values = [np.frombuffer(one, NUMPY[tensor.dtype]) for one in data]
         choose = np.maximum if self._int_policy == "max" else np.minimum
         return memoryview(np.ascontiguousarray(reduce(choose, values)).data.cast("B"))
@@ -212,27 +217,31 @@ def _master(checkpoint: Checkpoint, tensor: TensorState) -> bool:
 
 
 def _same(other: Checkpoint, tensor: TensorState) -> TensorState:
-    """The tensor in another checkpoint; it must be there and have the same shape."""
+    """Return the corresponding tensor of another checkpoint. It must exist and have the same shape."""
     owner = other.aliases.get(tensor.name, tensor.name)
     found = other.states.get((owner, tensor.state))
     where = {"name": tensor.name, "state": tensor.state, "checkpoint": str(other.home or other.root)}
     if found is None:
-        raise IncompleteError("a tensor that another checkpoint of the merge lacks", **where)
+        raise IncompleteError("a tensor is missing from one of the merged checkpoints", **where)
     if found.shape != tensor.shape:
-        raise MappingError("one tensor with two shapes", **where, expected=tensor.shape, found=found.shape)
+        raise MappingError(
+            "a tensor's shape differs between the checkpoints", **where, expected=tensor.shape, found=found.shape
+        )
     if found.dtype != tensor.dtype and not (found.dtype in FLOATS and tensor.dtype in FLOATS):
-        raise MappingError("one tensor with two dtypes", **where, expected=tensor.dtype, found=found.dtype)
+        raise MappingError(
+            "a tensor's dtype differs between the checkpoints", **where, expected=tensor.dtype, found=found.dtype
+        )
     return found
 
 
 def same_identity(sources: Sequence[Reader]) -> bool:
-    """Whether two sources are one checkpoint."""
+    """Whether any two sources are the same checkpoint."""
     return len(set(map(_identity, sources))) < len(sources)
 
 
 def _identity(reader: Reader) -> object:
-    """Its id, or which files it is: one folder may hold several."""
-    while isinstance(reader, View):  # names and shapes may be others, the files are not
+    """Return the checkpoint's id or else its files, because one folder may hold several checkpoints."""
+    while isinstance(reader, View):  # a view changes names and shapes, but reads the same files
         reader = reader.sources[0]
     checkpoint = reader.checkpoint
     return checkpoint.id or ((checkpoint.home or checkpoint.root).resolve(), frozenset(checkpoint.by_file()))

@@ -1,4 +1,4 @@
-"""Everything of a merge that is not averaged: configuration, companion files, and a framework's own values.
+"""The parts of a merge that are not averaged: configuration, companion files, and a framework's own values.
 
 These come from one source, the base: the newest one with a non-zero weight. The choice does not depend on the order of
 the sources. Training state (scheduler, RNG, loop counters) is taken only together with averaged optimizer states.
@@ -67,14 +67,16 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
 def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> None:
     ties = [set(one.aliases.items()) for one in every]
     if differing := {tie for one in ties for tie in one if not all(tie in other for other in ties)}:
-        raise MappingError("a parameter that is tied in some of the checkpoints only", name=min(differing)[0])
+        raise MappingError("a parameter is tied in only some of the checkpoints", name=min(differing)[0])
     for one in every if moments else ():
         if [group.params for group in one.groups] != [group.params for group in every[0].groups]:
-            raise MappingError("optimizer groups that hold different parameters", checkpoint=str(one.root))
+            raise MappingError(
+                "the optimizer groups hold different parameters in the checkpoints", checkpoint=str(one.root)
+            )
 
 
 def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -> dict[str, Any]:
-    """How the base's files were laid out, with what no reader understood in any of the sources."""
+    """Return the base's `source` topic, extended with everything that was not read from any of the sources."""
     found = {key: value for key, value in base.metadata["source"].items() if key not in ("notes", "damaged", UNREAD)}
     described = [one.metadata["source"] for one in every if isinstance(one.metadata.get("source"), dict)]
     if unread := sorted({str(line) for source in described for line in source.get(UNREAD, ())}):
@@ -106,7 +108,7 @@ def differing_files(sources: Sequence[Reader]) -> list[str]:
 
 
 def unmerged_weights(every: Sequence[Checkpoint], differing: Sequence[str]) -> Iterator[str]:
-    """Lines on files that hold weights and cannot be averaged, for which a merge needs --allow-lossy."""
+    """Describe the files that hold weights and cannot be averaged, for which a merge needs --allow-lossy."""
     if unread := sorted({name for one in every for name in _of_kind(one, "tensors")}):
         yield f"files with weights that are not read are left out: {some(unread)}"
     if copied := [name for name in differing if PurePosixPath(name).suffix in _WEIGHT_SUFFIXES]:

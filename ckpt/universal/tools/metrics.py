@@ -1,4 +1,4 @@
-"""The step and the metrics that a checkpoint records, as `merge` and `prune` look them up. Pure."""
+"""Looks up the step and the metrics that a checkpoint records, for `merge` and `prune`. No I/O."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""What a conversion will do, before it does anything: bytes, memory, time, and what would be lost.
+"""Estimates a conversion before it starts: bytes, memory, time, and what would be lost.
 
-    checkpoint + target ──▶ Estimate(bytes_read, bytes_written, memory, seconds, losses, free) ──▶ refuse, or go
+    checkpoint + target ──▶ Estimate(bytes_read, bytes_written, memory, seconds, losses, free) ──▶ check()
 
-Computed from headers alone. The time is an expectation from stated rates, not a promise; the losses are exact, and
-from account.py. Invariant: a refusal comes before the first byte is written.
+Only headers are needed. The time is a rough estimate from assumed disk speeds. The losses are exact and come from
+accounting.py. Invariant: check() rejects a conversion before its first byte is written.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from ..model import Checkpoint, TensorState
 
 READ_BYTES_S: Final = 1.0e9
 WRITE_BYTES_S: Final = 0.3e9
-"""A buffered read, and a durable write, of an ordinary disk (docs/guides/checkpoints.md). Yours may differ."""
+"""Assumed speeds of buffered reads and durable writes on an ordinary disk (docs/guides/checkpoints.md)."""
 FIXED_BYTES: Final = 48 << 20
-"""The interpreter with numpy."""
+"""The memory of the interpreter with numpy loaded."""
 PER_TENSOR_BYTES: Final = 2048
-"""A tensor's entries in memory: names, slabs, digests."""
+"""The memory for one tensor's names, slabs and digests."""
 BLOCKS_PER_JOB: Final = 3
-"""The block that is read, what becomes of it, and what the writer gathers."""
+"""The block that is read, its converted form, and the writer's gather buffer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """What will be read, written and held."""
+    """The expected cost and losses of a conversion."""
 
     target: str
     tensors: int
@@ -42,10 +42,10 @@ class Estimate:
     memory_bytes: int
     seconds: float
     free_bytes: int
-    """Bytes free where the target goes."""
+    """Free space on the target's file system."""
     losses: tuple[str, ...] = ()
     unasked: tuple[str, ...] = ()
-    """Listed, and no loss to agree to: left out since only the weights were asked for, or in a wider type."""
+    """Changes that are reported but need no consent: state omitted by a weights-only request, and widened dtypes."""
     notes: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
@@ -54,23 +54,23 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """What the conversion is to do, as far as its cost and losses depend on it."""
+    """The options of a conversion that affect its cost and losses."""
 
     kind: str = "holdfast"
     dtype: str = ""
     """Convert floating-point weights to this."""
     masters: bool | None = None
-    """The target's option of that name: master copies as the parameters."""
+    """The target's `masters` option: store the master copies as the parameters."""
     weights_only: bool = False
-    """That all else is left out is what was asked for, and no loss to agree to."""
+    """The user asked for weights only, so omitting everything else needs no consent."""
     memory_extra: int = 0
-    """Held besides the blocks: by a mapping, by the sources of a merge."""
+    """Additional memory in bytes, used by a mapping or by the sources of a merge."""
     losses: tuple[str, ...] = ()
-    """Losses of steps before this one."""
+    """Losses from earlier stages of the conversion."""
 
 
 def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int, bytes_read: int = -1) -> Estimate:
-    """The cost of writing all that the target keeps."""
+    """Estimate the cost of writing everything that the target can store."""
     keeps = keeps_of(wanted.kind, wanted.masters)
     taken = kept(checkpoint, keeps)
     gone = left_out(checkpoint, keeps)
@@ -102,14 +102,17 @@ def _rounded(kept: list[TensorState], wanted: Wanted) -> list[str]:
 
 
 def check(found: Estimate, target: Path, *, allow_lossy: bool, max_memory: int) -> None:
-    """Refuse what cannot work, before anything is written."""
+    """Raise before anything is written if the conversion cannot succeed or would lose state without consent."""
     refuse_existing(target, parent=True)
     if found.losses and not allow_lossy:
         raise LossyError("; ".join(found.losses), target=found.target)
     memory, free, needed = found.memory_bytes, found.free_bytes, found.bytes_written
     if max_memory and memory > max_memory:
         raise UsageError(
-            "needs more memory than --max-memory allows", expected=memory, max_memory=max_memory, try_="--jobs 1"
+            "the conversion needs more memory than --max-memory allows",
+            expected=memory,
+            max_memory=max_memory,
+            try_="--jobs 1",
         )
     if needed > free:
         raise StorageError("no space for the output", folder=str(target.absolute().parent), free=free, needed=needed)

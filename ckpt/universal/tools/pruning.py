@@ -1,4 +1,4 @@
-"""A checkpoint without some kinds of state."""
+"""Removes selected kinds of state from a checkpoint."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DROPS: Final = ("optimizer", "masters", "rng", "scheduler", "training")
 
 
 def pruned(source: Checkpoint, drops: Collection[str]) -> Checkpoint:
-    """`source` without the tensors, values and files of these DROPS."""
+    """Return `source` without the tensors, values and files of the kinds in `drops`, a subset of DROPS."""
     found = _without_damaged(without(source, drops), drops)
     if "optimizer" in drops:
         found = _without_optimizer_values(found)
@@ -37,7 +37,7 @@ def holds(source: Checkpoint, kind: str) -> bool:
 
 
 def _without_damaged(checkpoint: Checkpoint, drops: Collection[str]) -> Checkpoint:
-    """A damaged file that the user asks to drop is no obstacle."""
+    """Forget damaged files that the user asked to drop, so that they do not block the operation."""
     damaged = damaged_files(checkpoint)
     gone = {name for name, kind in kinds_of(damaged).items() if kind in drops}
     if not gone:
@@ -50,7 +50,7 @@ def _without_damaged(checkpoint: Checkpoint, drops: Collection[str]) -> Checkpoi
 def _dropped(tensor: TensorState, drops: Collection[str], checkpoint: Checkpoint) -> bool:
     if tensor.state == "rng":
         return "rng" in drops
-    if tensor.state == "fp32":  # where it is the only value, it is the weight
+    if tensor.state == "fp32":  # a master copy without a weight is the parameter's only value
         return "masters" in drops and (tensor.name, "weight") in checkpoint.states
     return is_optimizer(tensor) and "optimizer" in drops
 

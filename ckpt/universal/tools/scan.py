@@ -1,11 +1,11 @@
-"""One sequential pass over a file: the digest of every chunk in it, and of the bytes between the slabs.
+"""Digests every chunk of a file, and the bytes between its slabs, in one sequential pass.
 
-    |header|chunk|chunk|chunk .. |gap|chunk ..|        runs of neighbours are read together, up to 2 MiB
-     rest   ────── on_chunks ────  rest
+    |header|chunk|chunk|chunk .. |gap|chunk ..|        adjacent chunks are read together, in runs of up to 2 MiB
+      rest   ────── on_chunks ────  rest
 
-Adopting computes digests with it, verifying compares them. Reading and digesting are spread over `jobs`
-threads: both release the interpreter. Memory is one run per job. Invariants: every byte of the file is read
-once (bytes of overlapping slabs, which only foreign files have: once per slab).
+Adoption uses this to compute digests, and verification to compare them. Reading and digesting both release the GIL and
+run in `jobs` threads, each with memory for one run. Every byte is read once, except that overlapping slabs, which occur
+only in other frameworks' files, are each read separately.
 """
 
 from __future__ import annotations
@@ -27,29 +27,31 @@ if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
 RUN_BYTES: Final = 2 << 20
-"""Stays in a core's own cache between reading and digesting."""
+"""Small enough to stay in a core's cache between reading and digesting."""
 
 OnChunks = Callable[[int, int, Sequence[int], list[str]], None]
-"""Index of the slab, of the first chunk, the chunks' edges in the file (one more than chunks), their digests. Called
-from any thread. Several chunks at a time: there are tens of thousands a second, and each call costs what 16 KiB do."""
+"""Receives the slab's index, the first chunk's index, the chunk boundaries in the file, and the digests. It may be
+called from any thread. Chunks are batched, because there are tens of thousands a second and one call costs as much as
+processing 16 KiB.
+"""
 Progress = Callable[[int, int], None]
-"""Bytes done, bytes in all. Called from any thread, one call at a time."""
+"""Receives the bytes done and the total. It may be called from any thread, but never concurrently."""
 OnRun = Callable[[int], None]
-"""Bytes that were read together, after their chunks. Called from any thread."""
+"""Receives the size of a run after its chunks were reported. It may be called from any thread."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """Neighbouring chunks of one slab that are read together."""
+    """Adjacent chunks of one slab that are read together."""
 
     slab: int
     first: int
     edges: list[int]
-    """In the file."""
+    """The chunk boundaries as file offsets."""
 
 
 def counting(progress: Progress | None, total: int) -> OnRun:
-    """Adds up the runs of all threads and files for `progress`."""
+    """Return a callback that sums the runs of all threads and files and reports the sum to `progress`."""
     done, lock = 0, threading.Lock()
 
     def advance(nbytes: int) -> None:
@@ -93,7 +95,7 @@ def scan(
     on_chunks: OnChunks,
     on_run: OnRun,
 ) -> None:
-    """Call `on_chunks` for all chunks of the slabs, which all lie in `path` and have chunks."""
+    """Call `on_chunks` for all chunks of the slabs. Every slab must be in `path` and be chunked."""
     local = threading.local()
 
     def run(parts: list[_Part]) -> None:
@@ -119,7 +121,7 @@ def scan(
                     return
                 run(parts)
         except BaseException:
-            over.set()  # one error ends all
+            over.set()  # one error stops all workers
             raise
 
     futures = [pool.submit(work) for _ in range(jobs)]
@@ -127,14 +129,14 @@ def scan(
         from concurrent.futures import wait
 
         wait(futures)
-    finally:  # whoever interrupts us closes the files
+    finally:  # stop the workers on an interrupt, because the caller will close the files
         over.set()
     for future in futures:
         future.result()
 
 
 def _runs(slabs: Sequence[Slab]) -> Iterator[list[_Part]]:
-    """Chunks that lie side by side, together up to RUN_BYTES, by ascending offset."""
+    """Group contiguous chunks into runs of up to RUN_BYTES, by ascending offset."""
     parts: list[_Part] = []
     end = limit = -1
     for index, slab in sorted(enumerate(slabs), key=lambda pair: pair[1].span.offset):
@@ -146,7 +148,7 @@ def _runs(slabs: Sequence[Slab]) -> Iterator[list[_Part]]:
                     yield parts
                 parts = []
                 limit = edges[first] + RUN_BYTES
-            # At least one chunk, and all more that end within the limit.
+            # Take at least one chunk, and all following ones that end within the limit.
             last = max(bisect.bisect_right(edges, limit) - 1, first + 1)
             parts.append(_Part(index, first, edges[first : last + 1]))
             first, end = last, edges[last]

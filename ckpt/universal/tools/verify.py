@@ -1,11 +1,10 @@
-"""What is wrong with a checkpoint, each fault by file, tensor and byte range. Finds all, stops at none.
+"""Finds all faults in a checkpoint and reports each with its file, tensor and byte range. It repairs nothing.
 
-    quick   COMMIT, MANIFEST, metadata, sizes, unknown files, headers; reads no payload
-    full    quick, and every chunk of every file against its digest: one sequential pass
+    quick   checks COMMIT, MANIFEST, metadata, sizes, unknown files and headers, without reading the payload
+    full    also checks every chunk of every file against its digest, in one sequential pass
 
-Repairs nothing. A checkpoint without digests (foreign, or adopted without them) can be verified only in its
-structure; digested() says so. Invariants: an empty list in full mode means that every byte of every listed
-file is the one that was written.
+For a checkpoint without digests (in another format, or adopted without them) only the structure can be verified, which
+digested() reports. Otherwise, an empty result in full mode means that every byte of every listed file is as written.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
 QUICK_REST_BYTES_MAX: Final = 64 << 20
-"""Headers are below this; what is between slabs of a foreign file may not be."""
+"""Quick mode digests at most this much outside the slabs. Headers are smaller; other formats' gaps may not be."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -47,23 +46,23 @@ class FileFault:
     file: str
     start: int
     stop: int
-    """Byte range in the file; (0, 0) if it is about the file as a whole."""
+    """The byte range in the file, or (0, 0) if the fault concerns the entire file."""
     name: str
     state: str
-    """The tensor whose bytes these are; "" if none."""
+    """The tensor that the bytes belong to, or ""."""
     kind: str
-    """missing, size, digest, structure, unexpected, copies."""
+    """One of missing, size, digest, structure, unexpected and copies."""
     message: str
 
 
 def digested(checkpoint: Checkpoint) -> bool:
-    """Whether full verification sees every byte of the tensors."""
+    """Whether full verification covers every byte of the tensors."""
     slabs = [slab for tensor in checkpoint.states.values() for slab in tensor.slabs]
     return all(slab.digests or not slab.span.nbytes for slab in slabs)
 
 
 def unchecked_files(checkpoint: Checkpoint) -> dict[str, str]:
-    """The files under the checkpoint of which verification sees neither digests nor tensors, each with the reason."""
+    """Map each file that verification cannot check, because it has neither digests nor tensors, to the reason."""
     found, held = dict(checkpoint.skipped), checkpoint.by_file()
     for file, fate in fates(checkpoint).items() if checkpoint.foreign else ():
         facts = checkpoint.files.get(file)
@@ -90,7 +89,7 @@ def verify(
     *,
     jobs: int = 2,
 ) -> list[FileFault]:
-    """The faults of a checkpoint, sorted; [] if there are none."""
+    """Return the sorted faults of a checkpoint, or [] if there are none."""
     findings: list[FileFault] = []
     if not isinstance(checkpoint, Checkpoint) or checkpoint.format == "holdfast" or checkpoint.home is not None:
         home = checkpoint.home or checkpoint.root if isinstance(checkpoint, Checkpoint) else local_path(checkpoint)
@@ -113,7 +112,7 @@ def verify(
 
 
 def _copies(checkpoint: Checkpoint) -> list[FileFault]:
-    """Replicas of a parameter that have drifted apart."""
+    """Report replicas of a parameter that have diverged."""
     message = "differs from the first rank's copy of the same parameter"
     with Reader(checkpoint, verify=False) as reader:
         return [
@@ -123,6 +122,7 @@ def _copies(checkpoint: Checkpoint) -> list[FileFault]:
 
 
 def _from_error(error: CheckpointError, file: str) -> FileFault:
+    # The fault's kind depends on the words "digest" and "size" in the message; keep that in mind when rewording errors.
     fields = error.fields
     found = fields.get("range")
     low, high = found if isinstance(found, tuple) and len(found) == 2 and isinstance(found[0], int) else (0, 0)
@@ -142,7 +142,7 @@ def _unexpected(checkpoint: Checkpoint) -> list[FileFault]:
         for name in names:
             path = os.path.relpath(os.path.join(folder, name), home)
             if path not in known:
-                found.append(FileFault(path, 0, 0, "", "", "unexpected", "a file that the manifest does not list"))
+                found.append(FileFault(path, 0, 0, "", "", "unexpected", "the manifest does not list this file"))
     return found
 
 
@@ -197,7 +197,7 @@ class _Pass:
             rest = sum(high - low for low, high in gaps(whole, size))
             if (self._full or rest <= QUICK_REST_BYTES_MAX) and rest_digest(files, path, whole, size) != facts.rest:
                 low, high = gaps(whole, size)[0] if rest else (0, size)
-                self._add(path, low, high, None, "digest", "a digest differs in bytes outside of all tensors")
+                self._add(path, low, high, None, "digest", "digest mismatch in bytes outside all tensors")
             elif path.endswith(".safetensors") and self._checkpoint.home is None and path not in self._copied:
                 self._header(path, whole)
         if facts.probe and size == facts.nbytes and probe(files, path, size) != facts.probe:
@@ -206,7 +206,7 @@ class _Pass:
             self._payload(files, path, [(t, s) for t, s in held if s.digests and s.span.stop <= size], pool)
 
     def _header(self, path: str, slabs: list[Slab]) -> None:
-        """The header and the manifest speak of the same bytes."""
+        """Check that the header and the manifest describe the same byte ranges."""
         entries = {(e.offset, e.nbytes) for e in read_header(self._checkpoint.root / path).entries if e.nbytes}
         if entries != {(slab.span.offset, slab.span.nbytes) for slab in slabs if slab.span.nbytes}:
             self._add(path, 0, 0, None, "structure", "the header and the manifest disagree")
@@ -220,7 +220,7 @@ class _Pass:
             for (low, high), one, other in zip(itertools.pairwise(edges), found, expected, strict=True):
                 if one != other:
                     with self._lock:
-                        self._add(path, low, high, tensor, "digest", "a digest differs")
+                        self._add(path, low, high, tensor, "digest", "digest mismatch")
 
         scan(files, path, [slab for _, slab in held], pool, self._jobs, compare, self._advance)
 

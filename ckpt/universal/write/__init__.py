@@ -1,4 +1,4 @@
-"""What writes a checkpoint of ours: streaming, resumable, all or nothing."""
+"""Streaming, resumable and atomic writing of checkpoints in Holdfast's format."""
 
 from ...deprecated import install_aliases
 

@@ -1,11 +1,11 @@
-"""Compressing a finished file, chunk by chunk, into a file of the same name. Seekable afterwards.
+"""Compresses a finished file chunk by chunk under the same name. The result remains seekable.
 
     optim/exp_avg-00001-of-00001.safetensors      raw: F32 [768, 3072] ...
-        read, compare with the digests, compress ──▶  .new ──▶ fsync ──▶ rename over it
-    optim/exp_avg-00001-of-00001.safetensors      U8 [stored bytes] under the same names
+        read, check the digests, compress ──▶  .new ──▶ fsync ──▶ rename over the raw file
+    optim/exp_avg-00001-of-00001.safetensors      U8 [stored bytes] under the same tensor names
 
-Twice the disk of one file at a time, memory of a few chunks. A crash leaves the raw file or the compressed
-one, whole, under the name; a leftover .new is overwritten by whoever takes the write up.
+One file at a time needs twice its disk space, and memory use is a few chunks. The rename is the commit point. A crash
+before it leaves the complete raw file and possibly a .new file, which a resumed write overwrites.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SUFFIX = ".new"
 
 
 def packed_slab(raw: Slab, offset: int, chunk_bytes: int, stored: tuple[int, ...], digests: tuple[str, ...]) -> Slab:
-    """The slab of a tensor after compression. CorruptError if the parts do not fit."""
+    """Return a slab's compressed form. Raises CorruptError if the arguments are inconsistent."""
     span = Span(raw.span.file, offset, sum(stored))
     return replace(raw, span=span, codec="zstd-planes", chunk_bytes=chunk_bytes, stored=stored, digests=digests)
 
@@ -37,15 +37,15 @@ def packed_slab(raw: Slab, offset: int, chunk_bytes: int, stored: tuple[int, ...
 def compress_file(
     disk: Disk, folder: Path, file: PlannedFile, slabs: Sequence[Slab], jobs: int
 ) -> tuple[bytes, Packed]:
-    """Replace a finished file by its compressed form; its new header, and its slabs in the order given.
+    """Replace a finished file with its compressed form, and return its new header and its slabs in the given order.
 
-    `slabs` are those of the file in the order of their bytes, with digests.
+    `slabs` are the file's slabs with their digests, sorted by offset.
     """
     path = folder / file.path
     fresh = path.with_name(path.name + SUFFIX)
     before = parse_header(file.header[8:], file.nbytes, file.path)
     names, metadata = [entry.name for entry in before.entries], before.metadata
-    # Stored sizes are known at the end, and never have more digits than the raw ones.
+    # Reserve room for the header. The stored sizes are not known yet, but never have more digits than the raw sizes.
     room = len(build_header([(n, "U8", (s.nbytes,), s.nbytes) for n, s in zip(names, slabs, strict=True)], metadata))
     packed: Packed = []
     at = room
@@ -77,7 +77,7 @@ def compress_file(
 
 
 def _compressed(pool: ThreadPoolExecutor, jobs: int, source: int, slab: Slab) -> Iterator[bytes]:
-    """The stored form of each chunk, in order, `jobs` at a time."""
+    """Yield the stored form of each chunk in order, compressing `jobs` chunks at a time."""
     size = chunk_bytes_for(slab.nbytes, archive=True)
     local = threading.local()
 
@@ -85,11 +85,13 @@ def _compressed(pool: ThreadPoolExecutor, jobs: int, source: int, slab: Slab) ->
         if not hasattr(local, "codec"):
             local.codec = Codec()
         data = os.pread(source, min(size, slab.nbytes - start), slab.span.offset + start)
-        # Chunk sizes are powers of two and archives have the larger ones, so old chunks end where new ones do.
+        # Chunk sizes are powers of two and archive chunks are larger, so each new boundary is also an old one.
         for low in range(0, len(data), slab.chunk_bytes):
             part = memoryview(data)[low : low + slab.chunk_bytes]
             if digest(part) != slab.digests[(start + low) // slab.chunk_bytes]:
-                raise CorruptError("what was written reads differently", file=slab.span.file, offset=start + low)
+                raise CorruptError(
+                    "the data read back differs from what was written", file=slab.span.file, offset=start + low
+                )
         return local.codec.compress(data, slab.dtype) or data
 
     starts = range(0, slab.nbytes, size)

@@ -1,13 +1,13 @@
-"""Writing past the page cache, where the file system lets us: what a conversion writes, nobody reads next.
+"""Writes with O_DIRECT where the file system supports it, because a conversion's output is not read again soon.
 
-    |edge|────────── whole pages: aligned memory ──▶ disk ──────────|edge|
+    |edge|───────── complete pages: aligned memory ──▶ disk ─────────|edge|
       └─ page cache                                                   └─ page cache
 
-A copy into the cache costs the processor more than all else that a conversion does, throws out what others keep there,
-and is throttled where much is dirty. Does not make anything durable: that is fsync's. Invariants:
+Copying into the page cache costs more CPU time than the rest of a conversion, evicts other programs' data, and is
+throttled when many pages are dirty. Direct writes still need an fsync to be durable. Invariants:
 
-* a page is written either through the cache or past it, never both: the two cannot overtake each other;
-* a file system that does not know how is written to as ever.
+* each page is written either through the cache or directly, never both, so the two paths cannot race;
+* a file system without O_DIRECT receives ordinary writes.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from ..disk import Disk
 from ..files import BLOCK_BYTES, scratch
 
 PAGE_BYTES: Final = 4096
-"""What offset, length and memory are aligned to: no less is asked for by any disk in use."""
+"""The alignment of offset, length and memory. It is sufficient for all disks in common use."""
 DIRECT_BYTES_MIN: Final = 256 << 10
-"""Each such write waits for the disk: below this the cache is quicker."""
+"""A direct write waits for the disk, so the page cache is faster below this size."""
 
 
 class DirectFile:
-    """A file open twice: `fd`, which stays its owner's, and a descriptor that goes past the cache.
+    """A file with two descriptors: `fd`, which the caller still owns, and one that bypasses the page cache.
 
-    `local`: where each thread has its aligned memory, one for all files.
+    `local` holds each thread's aligned buffer, which is shared by all files.
     """
 
     def __init__(self, disk: Disk, path: Path, fd: int, local: threading.local) -> None:
         self.fd: Final = fd
         self._disk: Final = disk
-        self._direct = _open(path) if disk.durable else -1  # who does not wait for the disk wants the cache
+        self._direct = _open(path) if disk.durable else -1  # without fsync, the page cache is faster
         self._local = local
 
     def pwrite(self, data: memoryview, offset: int) -> None:
-        """All of `data` at `offset`. Safe to use from several threads, each with its own range."""
+        """Write all of `data` at `offset`. Threads may call this concurrently with disjoint ranges."""
         low = -(-offset // PAGE_BYTES) * PAGE_BYTES
         high = (offset + data.nbytes) // PAGE_BYTES * PAGE_BYTES
         if self._direct < 0 or high - low < DIRECT_BYTES_MIN:
@@ -60,10 +60,10 @@ class DirectFile:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            self._disk.pwrite(self.fd, data, offset)  # wants another alignment than anybody's
+            self._disk.pwrite(self.fd, data, offset)  # the device requires an unusual alignment
 
     def close(self) -> None:
-        """Give up the second descriptor."""
+        """Close the direct descriptor."""
         direct, self._direct = self._direct, -1
         if direct >= 0:
             os.close(direct)
@@ -73,5 +73,5 @@ def _open(path: Path) -> int:
     flag = getattr(os, "O_DIRECT", 0)
     try:
         return os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW | flag) if flag else -1
-    except OSError:  # tmpfs, and some network file systems: through the cache, then
+    except OSError:  # tmpfs and some network file systems lack O_DIRECT; use the page cache
         return -1

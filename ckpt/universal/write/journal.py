@@ -1,12 +1,12 @@
-"""The journal of a write: which chunks are in their place, so that an interrupted one can be taken up.
+"""The journal that records finished chunks, so that an interrupted write can be resumed.
 
-    ["holdfast-journal",1,PLAN,ID]           first line: which plan, which checkpoint
+    ["holdfast-journal",1,PLAN,ID]           first line: the plan's digest and the checkpoint's id
     ["c",SLAB,CHUNK,"DIGEST"]                one line per finished chunk
-    ["z",FILE,[[OFFSET,CHUNK_BYTES,[STORED..],[DIGEST..]]..]]     a file that was compressed: its slabs, in order
+    ["z",FILE,[[OFFSET,CHUNK_BYTES,[STORED..],[DIGEST..]]..]]     a compressed file and its slabs, in order
 
-Lines are appended without fsync: they outlive a killed process but not a loss of power, and neither may the
-data they speak of. So whoever takes up a write reads every chunk again and believes only matching digests.
-A torn last line is dropped.
+Lines are appended without fsync. They survive a killed process, but a power loss may lose them or the data that they
+describe. A resumed write therefore reads every chunk again and keeps only those whose digests match. A torn last line
+is ignored.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Packed = list[tuple[int, int, tuple[int, ...], tuple[str, ...]]]
 
 @dataclass(slots=True)
 class Told:
-    """What a journal says, unverified."""
+    """The unverified contents of a journal."""
 
     plan: str
     id: str
@@ -39,7 +39,7 @@ class Told:
 
 
 class Journal:
-    """Appends. Not locked: the writer calls it under its own lock."""
+    """Appends to a journal. Not thread-safe: the writer calls it under its own lock."""
 
     def __init__(self, disk: Disk, folder: Path, plan: str, checkpoint_id: str, *, fresh: bool) -> None:
         self._disk = disk
@@ -47,11 +47,11 @@ class Journal:
         if fresh:
             os.ftruncate(self._fd, 0)
             disk.append(self._fd, _line([_MAGIC, _VERSION, plan, checkpoint_id]))
-        else:  # a torn last line must not swallow the next one
+        else:  # end a torn last line, so that it does not corrupt the next one
             disk.append(self._fd, b"\n")
 
     def chunks(self, done: Iterable[tuple[int, int, str]]) -> None:
-        # Not json.dumps: tens of thousands of lines a second, of two numbers and hexadecimal digits.
+        # json.dumps is too slow for tens of thousands of lines a second, and these values need no escaping.
         text = "".join(f'["c",{slab},{chunk},"{digest}"]\n' for slab, chunk, digest in done)
         self._disk.append(self._fd, text.encode())
 
@@ -67,7 +67,7 @@ def _line(value: Sequence[Any]) -> bytes:
 
 
 def read_journal(folder: Path) -> Told | None:
-    """What the journal of a folder says; None without one that can be read."""
+    """Parse a folder's journal. Returns None if there is none or its first line is invalid."""
     try:
         lines = (folder / FILE_NAME).read_bytes().split(b"\n")
     except FileNotFoundError:

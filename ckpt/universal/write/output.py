@@ -1,10 +1,10 @@
-"""A folder, or a file, that appears whole or not at all: what is written by others than writer.py.
+"""Creates an output folder or file atomically. Used by all writers except writer.py.
 
-    with Folder(target) as folder:      .name.tmp-1f3a.../        fsync'd, then one rename
+    with Folder(target) as folder:      .name.tmp-1f3a.../        fsync, then one rename
         write_torch(folder.path / ...)
 
-The files inside are made durable by who writes them. What a crash leaves: before the rename a hidden folder
-that no reader looks for, after it the whole output. Invariant: an existing target is never touched.
+The caller must fsync the files that it writes. The rename is the commit point: a crash before it leaves only a hidden
+folder that readers ignore, and a crash after it leaves the complete output. An existing target is never modified.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ..disk import Disk, explained, refuse_existing
 
 
 class Folder:
-    """A folder in the making. `single` makes the one file of that name in it the target, instead of the folder."""
+    """A staging folder. If `single` is set, the file of that name becomes the target instead of the folder."""
 
     def __init__(self, target: Path, *, disk: Disk | None = None, single: str = "") -> None:
         self.target = Path(os.path.abspath(target))
@@ -28,13 +28,13 @@ class Folder:
         refuse_existing(self.target, parent=True)
 
     def __enter__(self) -> Self:
-        with explained(self.path, "making a folder to write to"):
+        with explained(self.path, "creating the staging folder"):
             self.disk.mkdir(self.path)
         return self
 
     def folder(self, name: str) -> Path:
         path = self.path / name
-        with explained(path, "making a folder"):
+        with explained(path, "creating a folder"):
             for parent in [*reversed(path.relative_to(self.path).parents), Path(name)]:
                 self.disk.mkdir(self.path / parent)
         return path

@@ -1,13 +1,12 @@
-"""A sealed snapshot becomes a checkpoint: parts from many holders, put together in one pass.
+"""Assembles the parts of a sealed snapshot, held by many ranks, into a checkpoint in one pass.
 
-    stage 0, replica 0:  w [0, 500)  exp_avg [0, 500)     ┐
+    stage 0, replica 0:  w [0, 500)  exp_avg [0, 500)      ┐
     stage 0, replica 1:  w [500, 900) ...                  ├──▶ save_universal() ──▶ runs/step-00000100
     stage 1:             ...                               ┘
 
-The parts say what they are; where they came from does not matter. Elements that several hold are taken from
-the first that has them. Memory beyond the parts themselves is a few blocks; a part may be given as a function
-that fetches its bytes when its turn comes, in any of the threads that write. Runs in one process: parts of other
-hosts come here first.
+Each part describes itself, so its origin does not matter. Elements that several parts hold are taken from the first
+one. Apart from the parts, memory use is a few blocks. A part's data may be a function, which is called from any writer
+thread when the bytes are needed. This runs in one process, so parts on other hosts must be fetched to it.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ class Part:
 
     @property
     def tensor(self) -> TensorState:
-        """The whole that it is a part of."""
+        """The full tensor that this part belongs to."""
         return TensorState(self.name, self.state, self.dtype, self.shape, role=self.role)
 
 
 Chosen = list[tuple[Part, int, int]]
-"""Elements [start, stop) to take from which part."""
+"""(part, start, stop) for each range of elements and the part that supplies it."""
 
 
 def save_universal(
@@ -55,7 +54,7 @@ def save_universal(
     options: WriteOptions | None = None,
     disk: Disk | None = None,
 ) -> Checkpoint:
-    """Write the parts as one checkpoint at `root`. IncompleteError, before anything is written, for a gap."""
+    """Write the parts as one checkpoint at `root`. If they leave a gap, raise IncompleteError before writing."""
     chosen = choose_parts(parts)
     with Writer(root, options, disk) as writer:
         writer.begin(chosen)
@@ -64,19 +63,21 @@ def save_universal(
 
 
 def choose_parts(parts: Sequence[Part]) -> dict[TensorState, Chosen]:
-    """Which elements of each tensor to take from which part: ascending, without overlap. IncompleteError for a gap."""
+    """Choose sorted, disjoint ranges of the parts that cover each tensor. Raises IncompleteError for a gap."""
     plans: dict[tuple[str, str], TensorState] = {}
     held: dict[tuple[str, str], list[Part]] = {}
     for part in parts:
         key, plan = (part.name, part.state), part.tensor
         if plans.setdefault(key, plan) != plan:
-            raise CorruptError("two parts of one tensor disagree", name=part.name, state=part.state)
+            raise CorruptError(
+                "two parts of one tensor disagree on its dtype, shape or role", name=part.name, state=part.state
+            )
         held.setdefault(key, []).append(part)
     return {plans[key]: _disjoint(plans[key], members) for key, members in held.items()}
 
 
 def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:
-    """Several tensors at a time: one is digested while another is on its way to the disk. The first error ends all."""
+    """Write several tensors concurrently, so that digesting overlaps with disk I/O. The first error aborts the rest."""
 
     def put(ranges: Chosen) -> None:
         for part, start, stop in ranges:
@@ -88,13 +89,13 @@ def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:
 
 
 def _disjoint(plan: TensorState, parts: list[Part]) -> Chosen:
-    """Which elements to take from which part, ascending and without overlap."""
+    """Choose sorted, disjoint ranges of the parts that cover one tensor."""
     elements, reached = plan.elements, 0
     found: Chosen = []
     for part in sorted(parts, key=lambda part: (part.start, -part.stop)):
         if not 0 <= part.start <= part.stop <= elements:
             raise UsageError(
-                "a part outside of its tensor", name=plan.name, state=plan.state, range=(part.start, part.stop)
+                "a part is outside its tensor", name=plan.name, state=plan.state, range=(part.start, part.stop)
             )
         if part.start > reached:
             break
@@ -111,9 +112,7 @@ def _put(writer: Writer, part: Part, start: int, stop: int) -> None:
     data = memoryview(part.data() if callable(part.data) else part.data)
     item = ITEM_BYTES[part.dtype]
     if data.nbytes != (part.stop - part.start) * item:
-        raise UsageError(
-            "a part whose bytes are not those of its range", name=part.name, state=part.state, bytes=data.nbytes
-        )
+        raise UsageError("a part's size does not match its range", name=part.name, state=part.state, bytes=data.nbytes)
     if data.nbytes:
         data = data.cast("B")[(start - part.start) * item : (stop - part.start) * item]
         writer.put(part.name, part.state, data, (start, stop))

@@ -1,13 +1,13 @@
-"""The hidden folder in which a checkpoint grows: locked, laid out, filled in any order, taken up after a crash.
+"""The hidden staging folder of a write. It is locked, laid out in advance, filled in any order, and resumable.
 
     StagedFiles ── put(region, bytes) ──▶ chunk-aligned runs ──▶ digest + pwrite ──▶ journal
-          └─ a file whose last chunk is in place: fsync, or compress, in a thread of its own
+          └─ when a file is complete, a background thread fsyncs or compresses it
 
-Every byte has its place before it arrives, so memory does not grow with the model. Says nothing about when a
-checkpoint exists: that is writer.py. Invariants:
+Every byte's position is known before it arrives, so memory use does not grow with the model. writer.py commits the
+folder; a crash before that leaves only this folder. Invariants:
 
-* a chunk is journaled after it was written, and believed after a crash only if it still reads the same;
-* put() may be called from several threads; a chunk that is done is never written again.
+* a chunk is journaled after it is written, and is reused after a crash only if its digest still matches;
+* put() may be called from several threads, and a finished chunk is never written again.
 """
 
 from __future__ import annotations
@@ -41,24 +41,28 @@ from .journal import Journal, Packed, read_journal
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteOptions:
+    """Options of a `Writer`."""
+
     archive: bool = False
-    """Compress chunks (zstd over byte planes). Weights can then be read by our reader only."""
+    """Compress chunks with zstd over byte planes. Only Holdfast can then read the weights."""
     tile: bool = False
-    """Store large optimizer tensors as tiles along dim 1: cheap to read for tensor-parallel targets."""
+    """Store large optimizer tensors as tiles along dim 1, which tensor-parallel targets can read cheaply."""
     resume: bool = False
-    """Take up an interrupted write of the same plan; and leave one behind if this one fails."""
+    """Resume an interrupted write of the same plan, and keep the staging folder if this write fails."""
     fsync: bool = True
+    """Make the checkpoint durable before the commit returns."""
     direct: bool = False
-    """Write past the page cache where that is possible: for more than memory holds, or what nobody reads next."""
+    """Bypass the page cache where possible. Use it for output that exceeds memory or is not read again soon."""
     file_bytes_max: int = FILE_BYTES_MAX
+    """The maximum tensor data per file. A larger tensor gets a file of its own."""
     jobs: int = 2
-    """Threads that compress; and those of save_universal()."""
+    """The number of threads that compress, and that save_universal() writes with."""
     id: str = ""
-    """Tells two saves apart; random if empty."""
+    """The checkpoint's unique id. If empty, a random one is generated."""
 
 
 class _Partial:
-    """A chunk of which some bytes are there. Offsets within the chunk."""
+    """A partially written chunk. Offsets are relative to the chunk."""
 
     def __init__(self) -> None:
         self.ranges: list[tuple[int, int]] = []
@@ -74,11 +78,13 @@ class _Partial:
 
 
 class SlabProgress:
-    """Which chunks of one slab are written, and their digests. Callers hold a lock around everything but `fresh`.
+    """Tracks the written chunks of one slab and their digests. Callers hold a lock around everything but `fresh`.
 
-    A whole chunk is digested from memory while it is still in the cache. One that comes in parts is hashed as they come
-    if they come in order, else read back once it is complete: memory is one hash state per such chunk. A chunk is done
-    once, and never changes after: what arrives for it again is skipped, or compared.
+    A chunk that arrives complete is digested from memory while it is still in the CPU cache. A chunk that arrives in
+    parts
+    is hashed incrementally if the parts are in order, and is otherwise read back once complete, so it needs only one
+    hash
+    state. A finished chunk never changes: data that arrives for it again is skipped or compared.
     """
 
     def __init__(self, index: int, file: int, tensor: TensorState, slab: Slab) -> None:
@@ -91,7 +97,7 @@ class SlabProgress:
         self._partial: dict[int, _Partial] = {}
 
     def fresh(self, low: int, high: int) -> Iterator[tuple[int, int]]:
-        """Runs of [low, high) in bytes of the slab that lie in chunks not done: what is worth writing."""
+        """Yield the runs of the slab's bytes [low, high) that are in unfinished chunks and must still be written."""
         size = self.slab.chunk_bytes
         start: int | None = None
         for chunk in range(low // size, -(-high // size)):
@@ -106,9 +112,9 @@ class SlabProgress:
     def written(
         self, low: int, data: memoryview, whole: dict[int, str], read_back: Callable[[int, int], bytes]
     ) -> list[tuple[int, int, str]]:
-        """Note that `data` is in the file at byte `low` of the slab; the chunks that this completes.
+        """Record that `data` was written at byte `low` of the slab, and return the chunks that this completes.
 
-        `whole`: digests of the chunks that `data` has all of, computed by the caller without the lock.
+        `whole` has the digests of the chunks that `data` covers completely. The caller computes them outside the lock.
         """
         size, end = self.slab.chunk_bytes, self.slab.nbytes
         done: list[tuple[int, int, str]] = []
@@ -118,7 +124,7 @@ class SlabProgress:
             if chunk in whole:
                 if known is not None and known != whole[chunk]:
                     raise UsageError(
-                        "two writers disagree on the same bytes",
+                        "the same bytes were written twice with different data",
                         name=self.tensor.name,
                         state=self.tensor.state,
                         file=self.slab.span.file,
@@ -141,7 +147,7 @@ class SlabProgress:
         return done
 
     def settle(self, chunk: int, found: str) -> None:
-        """The chunk is in its place for good."""
+        """Mark a chunk as finished with the digest `found`."""
         if self.digests[chunk] is None:
             self.left -= 1
         self.digests[chunk] = found
@@ -155,7 +161,7 @@ class StagedFiles:
         plan = plan_digest(states, tile=options.tile, archive=options.archive, file_bytes_max=options.file_bytes_max)
         self.folder: Final = target.parent / f".{target.name}.tmp-{plan[:16]}"
         self.bytes_written = 0
-        """Payload bytes written by this process: what a resumed write did not have to do again."""
+        """Payload bytes written by this process. Chunks reused from an interrupted write are not counted."""
         self.id = ""
         self.layout = FileLayout((), {})
         self._target = target
@@ -170,7 +176,7 @@ class StagedFiles:
         self._packed: dict[int, Packed] = {}
         self._finishing: dict[int, Future[None]] = {}
         self._journal: Journal | None = None
-        with explained(self.folder, "making the folder of a checkpoint"):
+        with explained(self.folder, "creating the checkpoint's staging folder"):
             disk.mkdir(self.folder)
             self._take_lock()
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint-finish")
@@ -209,9 +215,9 @@ class StagedFiles:
             raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
 
     def _clear(self, keep: set[str]) -> None:
-        """Remove what an interrupted write left, but for the files to `keep`. The folder itself is locked: it stays.
+        """Remove the files of an interrupted write, except those in `keep`. The folder stays, because it is the lock.
 
-        COMMIT goes first: what is left of a folder must not look whole at any time.
+        COMMIT is removed first, so that a partially cleared folder never looks complete.
         """
         with explained(self.folder, "removing an interrupted write"):
             self._disk.unlink(self.folder / COMMIT)
@@ -244,17 +250,17 @@ class StagedFiles:
         for index, file in enumerate(self.layout.files):
             fd = self._disk.open(self.folder / file.path)
             self._fds.append(fd)
-            if self._options.direct and not self._options.archive:  # which reads all of it again, to compress
+            if self._options.direct and not self._options.archive:  # compression reads the file again
                 self._direct.append(DirectFile(self._disk, self.folder / file.path, fd, local))
             if index in packed and self._believe_packed(index, packed[index]):
                 continue
             self._disk.allocate(fd, file.nbytes)
             self._disk.pwrite(fd, memoryview(file.header), 0)
 
-    # ---- taking up an interrupted write -------------------------------------------------------------------
+    # ---- resuming an interrupted write - -------------------------------------------------------------------
 
     def _believe(self, chunks: Mapping[tuple[int, int], str]) -> None:
-        """Read what the journal says is there; what reads differently is written again."""
+        """Read back the journaled chunks. Those whose digests do not match are written again."""
         for index, members in enumerate(self._by_file):
             for member in members if index not in self._packed else ():
                 slab = member.slab
@@ -274,13 +280,13 @@ class StagedFiles:
                 if digest(os.pread(self._fds[index], size, offset)) != known:
                     return False
                 offset += size
-        if self._options.fsync:  # who was killed may not have waited for the disk
+        if self._options.fsync:  # the killed writer may not have synced this file
             self._disk.fsync(self._fds[index])
         self._packed[index] = packed
         self._headers[index] = os.pread(self._fds[index], packed[0][0], 0)
         for member in members:
             for chunk in range(member.slab.chunks):
-                member.settle(chunk, "0" * 32)  # of raw bytes that are gone; the packed digests count
+                member.settle(chunk, "0" * 32)  # placeholder: the raw bytes are gone and the packed digests apply
         return True
 
     # ---- put ----------------------------------------------------------------------------------------------
@@ -303,7 +309,7 @@ class StagedFiles:
     def _members(self, name: str, state: str) -> list[SlabProgress]:
         found = self._progress.get((name, state))
         if found is None:
-            raise UsageError("a tensor that was not planned", name=name, state=state)
+            raise UsageError("the tensor was not passed to begin()", name=name, state=state)
         return found
 
     def put(self, name: str, state: str, data: Buffer, region: Region | None = None) -> None:
@@ -315,7 +321,11 @@ class StagedFiles:
         plain = memoryview(data)
         if plain.nbytes != size * item:
             raise UsageError(
-                "data of another size than its region", name=name, state=state, bytes=plain.nbytes, expected=size * item
+                "the data's size does not match the region",
+                name=name,
+                state=state,
+                bytes=plain.nbytes,
+                expected=size * item,
             )
         if not size:
             return
@@ -326,7 +336,7 @@ class StagedFiles:
                     self._put_copy(member, copy, plain, item)
 
     def _put_copy(self, member: SlabProgress, copy: StridedCopy, data: memoryview, item: int) -> None:
-        """Gather what is side by side in the slab; what is not, in parts that are."""
+        """Gather and write the elements of a copy, splitting it into runs that are contiguous in the slab."""
         dims = copy.dims
         if dense(dims, 1) and (len(dims) < 2) and dense(dims, 2):
             self._put_run(member, copy.target * item, data[copy.source * item : (copy.source + copy.elements) * item])
@@ -385,7 +395,7 @@ class StagedFiles:
     # ---- finished files -----------------------------------------------------------------------------------
 
     def _finish(self, index: int) -> None:
-        """All chunks of a file are in place. Called once per file: under the lock, or before any put()."""
+        """Start finishing a file whose chunks are all written. Called under the lock, or before any put()."""
         if index not in self._finishing:
             self._finishing[index] = self._pool.submit(self._finish_file, index)
 
@@ -400,14 +410,16 @@ class StagedFiles:
                     self._journal.packed(index, packed)
                     self._headers[index], self._packed[index] = header, packed
         elif self._options.fsync:
-            with explained(self.folder / file.path, "making a checkpoint durable"):
+            with explained(self.folder / file.path, "syncing a checkpoint to disk"):
                 self._disk.fsync(self._fds[index])
 
     def finished(self) -> tuple[dict[tuple[str, str], TensorState], dict[str, FileFacts]]:
-        """Wait for the last file; the tensors with their digests, and the files. IncompleteError if bytes miss."""
+        """Wait for all files and return the tensors and the files. Raises IncompleteError if data is missing."""
         for (name, state), members in self._progress.items():
             if any(member.left for member in members):
-                raise IncompleteError("not all was written", name=name, state=state, missing=self.missing(name, state))
+                raise IncompleteError(
+                    "a tensor was not completely written", name=name, state=state, missing=self.missing(name, state)
+                )
         for future in self._finishing.values():
             future.result()
         states: dict[tuple[str, str], TensorState] = {}
@@ -427,11 +439,11 @@ class StagedFiles:
             facts[file.path] = FileFacts(nbytes, digest(header))
         return states, facts
 
-    # ---- the end ------------------------------------------------------------------------------------------
+    # ---- closing ------------------------------------------------------------------------------------------
 
     def close(self, *, remove: bool = False) -> None:
-        """Give up thread, descriptors and lock; the folder stays, unless it is to be removed."""
-        self._pool.shutdown(cancel_futures=True)  # first: it may be making files
+        """Release the thread, the descriptors and the lock. With `remove`, also delete the folder."""
+        self._pool.shutdown(cancel_futures=True)  # first, because its thread may still be creating files
         try:
             if remove:
                 with explained(self.folder, "removing an unfinished write"):

@@ -1,14 +1,14 @@
-"""Writing a checkpoint: streaming, in any order, from any threads; all of it appears, or nothing.
+"""Writes a checkpoint atomically. Data is streamed, in any order and from any thread.
 
     begin(plan) ──▶ put(name, state, bytes) ... ──▶ commit(details)
     .name.tmp-PLAN/   data in place (staging.py)    fsync ▶ MANIFEST ▶ COMMIT ▶ fsync ▶ rename ▶ fsync parent
 
-A killed write is taken up from its journal (`resume=True`). Does not convert, does not decide what belongs
-into a checkpoint. What a crash leaves: before the rename a hidden folder that no reader is pointed to, after
-it the whole checkpoint. Invariants:
+The rename is the commit point. A crash before it leaves only a hidden staging folder, which readers ignore and which
+`resume=True` continues from its journal. A crash after it leaves the complete checkpoint. The writer neither converts
+data nor decides what belongs in a checkpoint. Invariants:
 
-* the target name appears by one rename of a folder whose files and COMMIT are durable (but with `Unsynced`);
-* one writer per target and plan: the folder is locked.
+* the target appears by one rename of a folder whose files and COMMIT are durable (except with `Unsynced`);
+* a lock on the staging folder allows only one writer per target and plan.
 """
 
 from __future__ import annotations
@@ -40,7 +40,16 @@ WEIGHT_INDEX: Final = "weights/model.safetensors.index.json"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Details:
-    """Everything of a checkpoint that is not a tensor."""
+    """The parts of a checkpoint that are not tensors.
+
+    Attributes:
+        metadata: JSON values by topic. Each topic is stored as state/TOPIC.json.
+        groups: The optimizer's parameter groups.
+        steps: The optimizer step of each parameter.
+        aliases: Maps each additional name of a tied parameter to the name that holds its states.
+        completeness: For each kind of state, whether it is "exact", "remapped" or "absent".
+        parents: The ids of the checkpoints that this one was derived from.
+    """
 
     metadata: Mapping[str, Any] = field(default_factory=dict)
     groups: tuple[ParamGroup, ...] = ()
@@ -48,14 +57,20 @@ class Details:
     aliases: Mapping[str, str] = field(default_factory=dict)
     completeness: Mapping[str, Kept] = field(default_factory=dict)
     parents: tuple[str, ...] = ()
-    """Ids of the checkpoints that this one was made from."""
 
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """Stands for a StagedFiles: a folder that several hosts have filled, under a name that is no checkpoint's.
+    """A staging folder that several hosts have already filled. It takes the place of StagedFiles in a Writer.
 
-    The files are not looked at: who wrote them says what is in them.
+    The files are not inspected: the hosts that wrote them report their contents.
+
+    Attributes:
+        folder: The staging folder. Readers do not treat its name as a checkpoint's.
+        id: The checkpoint's unique id.
+        layout: The files and the tensors, with their digests.
+        facts: The size and header digest of each file, by relative path.
+        disk: The disk that holds the folder.
     """
 
     folder: Path
@@ -65,19 +80,32 @@ class Assembled:
     disk: Disk
 
     def finished(self) -> tuple[dict[tuple[str, str], TensorState], dict[str, FileFacts]]:
-        """The tensors with their digests, and the files."""
+        """Return the tensors with their digests, and the files."""
         return dict(self.layout.states), dict(self.facts)
 
     def close(self, *, remove: bool = False) -> None:
-        """Removing hides it first: the commit of a host that was given up finds either all files or no folder."""
+        """Finish using the folder.
+
+        Args:
+            remove: Delete the folder. It is renamed first, so a late commit by a host that was declared lost finds
+                either all files or no folder.
+        """
         if remove:
             remove_hidden(self.folder, self.disk)
 
 
 class Writer:
-    """Writes one checkpoint. put() may be called from several threads; the rest from one.
+    """Writes one checkpoint. put() may be called from several threads, and all other methods from only one.
 
-    As a context manager it removes what was written unless commit() was reached; with `resume` it is kept.
+    As a context manager, it removes the staging folder if the block ends without commit(), unless `resume` is set.
+
+    Args:
+        target: The checkpoint's folder, which must not exist yet.
+        options: How to write. The default is `WriteOptions()`.
+        disk: Performs the file system calls. The default is `Disk()`.
+
+    Raises:
+        UsageError: `target` is a URL, or `archive` is set and zstandard is not installed.
     """
 
     def __init__(self, target: Path | str, options: WriteOptions | None = None, disk: Disk | None = None) -> None:
@@ -89,65 +117,117 @@ class Writer:
         self._extra: dict[str, FileFacts] = {}
         self._opaque: dict[str, Span] = {}
         if self.options.archive:
-            Codec()  # says now, and not after an hour, that the compressor is not installed
+            Codec()  # fail now, not after a long write, if the compressor is not installed
 
     @property
     def stage(self) -> StagedFiles:
         if not isinstance(self._stage, StagedFiles):
-            raise UsageError("a writer before begin() or after its end", target=str(self.target))
+            raise UsageError(
+                "the writer is not open: begin() was not called, or the write has ended", target=str(self.target)
+            )
         return self._stage
 
     @property
     def bytes_written(self) -> int:
-        """Payload bytes written by this process: what a resumed write did not have to do again."""
+        """Payload bytes written by this process. Chunks reused from an interrupted write are not counted."""
         return self.stage.bytes_written
 
     def begin(self, states: Iterable[TensorState]) -> None:
-        """Lay out the files and give them their sizes; a full disk is found here, before any data moves.
+        """Lay out and allocate the files, so that a full disk is detected before any data is written.
 
-        Of `states` their slabs, if they have any, do not count.
+        Args:
+            states: The tensors that will be written. Their slabs are ignored.
+
+        Raises:
+            UsageError: The target exists, another process is writing it, the plan is invalid, or begin() was already
+                called.
+            StorageError: The files cannot be allocated.
         """
         if self._stage is not None:
-            raise UsageError("begin() twice", target=str(self.target))
+            raise UsageError("begin() was already called", target=str(self.target))
         refuse_existing(self.target)
         self._stage = StagedFiles(self.target, list(states), self.options, self._disk)
 
     def take_over(self, filled: Assembled) -> None:
-        """Instead of begin() and put(): the files are there, written by others."""
+        """Use files that other processes have written, instead of calling begin() and put().
+
+        Args:
+            filled: The complete staging folder.
+
+        Raises:
+            UsageError: The target exists.
+        """
         assert self._stage is None
         refuse_existing(self.target)
         self._stage = filled
 
     def put(self, name: str, state: str, data: Buffer, region: Region | None = None) -> None:
-        """Write the elements of `region` (a box, a flat range, or None for all), row-major in `data`.
+        """Write a region of a tensor. Regions may arrive in any order, and finished chunks are not written again.
 
-        In any order; what is in place already is not written again.
+        Args:
+            name: The parameter's name.
+            state: The state, such as "weight" or "exp_avg".
+            data: The region's elements in row-major order.
+            region: A box, a flat range, or None for the entire tensor.
+
+        Raises:
+            UsageError: The tensor was not passed to begin(), the region or data does not fit it, or the data
+                contradicts an earlier put().
+            StorageError: The write failed.
         """
         self.stage.put(name, state, data, region)
 
     def missing(self, name: str, state: str) -> list[tuple[int, int]]:
-        """Flat ranges of elements that are still wanted, ascending. With tiles: whole rows around them."""
+        """Report which elements of a tensor must still be written.
+
+        Args:
+            name: The parameter's name.
+            state: The state.
+
+        Returns:
+            Sorted flat ranges. For a tiled tensor they are widened to complete rows.
+
+        Raises:
+            UsageError: The tensor was not passed to begin().
+        """
         return self.stage.missing(name, state)
 
     def put_opaque(self, name: str, data: bytes | Iterable[bytes]) -> None:
-        """Store a file as it is, as state/opaque/NAME. `data` is its content, whole or in blocks."""
+        """Store a file unchanged as state/opaque/NAME.
+
+        Args:
+            name: The file's relative path.
+            data: The file's content, as bytes or as blocks of bytes.
+
+        Raises:
+            UsageError: The name is not a safe relative path or was already used.
+        """
         if not safe_path(name) or name in self._opaque:
-            raise UsageError("not a name for an opaque file, or one used twice", name=repr(name))
+            raise UsageError("the opaque file's name is invalid or already used", name=repr(name))
         path = f"state/opaque/{name}"
         self._write(path, data)
         self._opaque[name] = Span(path, 0, self._extra[path].nbytes)
 
     def commit(self, details: Details | None = None) -> Checkpoint:
-        """Make the checkpoint visible under its name. IncompleteError, naming ranges, if bytes are missing.
+        """Make the checkpoint visible by renaming its folder. A crash before that leaves only the hidden folder.
 
-        The rename is the commit point: a crash at any line leaves the whole checkpoint or none of it.
+        Args:
+            details: The parts of the checkpoint that are not tensors.
+
+        Returns:
+            The committed checkpoint.
+
+        Raises:
+            IncompleteError: Data is missing. The error lists the ranges.
+            UsageError: The metadata cannot be stored, or the target exists.
+            StorageError: A file system call failed.
         """
         details = details or Details()
         stage, disk = self._filled(), self._disk
         states, facts = stage.finished()
         for topic, value in details.metadata.items():
             if not TOPIC.match(topic):
-                raise UsageError("a topic of metadata that cannot be a file name", topic=repr(topic))
+                raise UsageError("the metadata topic is not a valid file name", topic=repr(topic))
             self._write(f"state/{topic}.json", canonical(value))
         if not self.options.archive and any(path.startswith("weights/") for path in facts):
             self._write(WEIGHT_INDEX, weight_index(stage.layout))
@@ -177,7 +257,7 @@ class Writer:
             self._renamed = True
             if self.options.fsync:
                 disk.fsync_directory(self.target.parent)
-            # Readers ignore a journal: it may go after the commit, and must not go before.
+            # Readers ignore the journal, so it can be removed after the commit. Until then a resume needs it.
             disk.unlink(self.target / JOURNAL)
         stage.close()
         self._stage = None
@@ -199,7 +279,7 @@ class Writer:
         self._extra[path] = FileFacts(size, found.hexdigest())
 
     def _sync(self, files: Iterable[str]) -> None:
-        """The payload is durable already: its stage, or its hosts, saw to that."""
+        """Fsync the metadata files and the folders. The payload was already synced when it was written."""
         if self.options.fsync:
             folder = self._filled().folder
             for path in self._extra:
@@ -211,7 +291,11 @@ class Writer:
         return self._stage if isinstance(self._stage, Assembled) else self.stage
 
     def abort(self, *, keep: bool = False) -> None:
-        """End without a checkpoint; `keep` what was written, to be taken up with `resume`."""
+        """End the write without committing.
+
+        Args:
+            keep: Keep the staging folder, so that a writer with `resume` can continue it.
+        """
         if self._stage is not None:
             stage, self._stage = self._stage, None
             stage.close(remove=not keep and not self._renamed)

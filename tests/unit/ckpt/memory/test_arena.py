@@ -1,6 +1,6 @@
-"""One half of an arena: whole or not offered, whatever the moment at which its writer died.
+"""A snapshot buffer is either complete or not restorable, regardless of when its writer dies.
 
-The crash tests stop the writer before its n-th store, for every n, and then read with fresh eyes.
+The crash tests stop the writer before its n-th store, for every n, and then open the buffer with a new reader.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def write(half: Half, step: int) -> None:
 
 
 def judge(buffer: bytearray) -> None:
-    """What the manager does after `copied`."""
+    """Digest and seal the buffer, as the manager does after `copied`."""
     half = Half(buffer, "job")
     verdict = half.judge()
     assert verdict is not None
@@ -67,7 +67,7 @@ def sealed(step: int = 4) -> bytearray:
 
 
 def check_whole(buffer: bytearray, step: int) -> Table:
-    """A new reader finds every byte of `step`."""
+    """Check that a new reader finds every byte of `step`."""
     half = Half(buffer, "job")
     table = half.read(step, PLAN)
     half.verify()
@@ -104,11 +104,11 @@ def test_arena_bytes_are_enough_for_names_that_json_makes_six_times_longer() -> 
     assert half.read().metadata == meta
 
 
-def test_a_step_number_that_grows_does_not_ask_for_a_bigger_arena() -> None:
+def test_a_growing_step_number_does_not_need_a_larger_buffer() -> None:
     assert arena_bytes(ENTRIES, {"step": 9}) == arena_bytes(ENTRIES, {"step": 10**12})
 
 
-def test_what_was_written_is_read() -> None:
+def test_a_written_snapshot_is_read_back() -> None:
     table = check_whole(sealed(), 4)
     assert (table.metadata, table.incarnation, table.fill) == (META, 2, 1)
     assert [(e.name, e.state, e.dtype, e.shape, e.start, e.stop) for e in table.entries] == [
@@ -152,7 +152,7 @@ def dying(buffer: bytearray, stores: int) -> tuple[Half, list[int]]:
 
 
 def fill_until_it_dies(buffer: bytearray, step: int, stores: int) -> bool:
-    """Whether the writer lived to the end of its fill."""
+    """Return whether the writer survived to the end of its fill."""
     half, fuse = dying(buffer, stores)
     try:
         for entry in half.begin(step, PLAN, 2, ENTRIES, META):
@@ -164,7 +164,7 @@ def fill_until_it_dies(buffer: bytearray, step: int, stores: int) -> bool:
     return True
 
 
-def test_a_torn_half_is_never_offered() -> None:
+def test_a_partially_written_buffer_is_never_restorable() -> None:
     outcomes = []
     for stores in range(100):
         buffer = sealed(4)
@@ -189,7 +189,7 @@ def test_a_torn_half_is_never_offered() -> None:
     assert set(outcomes[1:-1]) == {HalfState.FILLING}
 
 
-def test_a_manager_that_dies_while_sealing_leaves_a_half_that_can_be_sealed_again() -> None:
+def test_a_buffer_can_be_sealed_again_if_the_manager_dies_while_sealing() -> None:
     for stores in range(3):
         buffer = memory()
         write(Half(buffer, "job"), 4)
@@ -207,7 +207,7 @@ def test_a_manager_that_dies_while_sealing_leaves_a_half_that_can_be_sealed_agai
         check_whole(buffer, 4)
 
 
-def test_a_new_writer_fills_what_a_dead_one_left() -> None:
+def test_a_new_writer_can_reuse_the_buffer_of_a_dead_one() -> None:
     buffer = sealed(4)
     assert not fill_until_it_dies(buffer, 6, 5)
     write(Half(buffer, "job"), 6)
@@ -218,7 +218,7 @@ def test_a_new_writer_fills_what_a_dead_one_left() -> None:
 # ---- two writers of one header --------------------------------------------------------------------------
 
 
-def test_a_verdict_that_comes_late_says_nothing_about_the_next_fill() -> None:
+def test_a_late_verdict_does_not_apply_to_the_next_fill() -> None:
     buffer = memory()
     rank, manager = Half(buffer, "job"), Half(buffer, "job")
     write(rank, 4)
@@ -234,7 +234,7 @@ def test_a_verdict_that_comes_late_says_nothing_about_the_next_fill() -> None:
     assert manager.state is HalfState.COPIED
 
 
-def test_a_half_that_is_begun_again_while_it_is_digested_gets_no_verdict() -> None:
+def test_a_buffer_overwritten_while_it_is_digested_gets_no_verdict() -> None:
     buffer = memory()
     rank = Half(buffer, "job")
     write(rank, 4)
@@ -248,7 +248,7 @@ def test_a_half_that_is_begun_again_while_it_is_digested_gets_no_verdict() -> No
     assert Slow(buffer, "job").judge() is None
 
 
-def test_a_half_that_is_begun_again_after_its_last_byte_was_digested_gets_no_verdict(
+def test_a_buffer_overwritten_after_its_last_byte_was_digested_gets_no_verdict(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     buffer = memory()
@@ -264,7 +264,7 @@ def test_a_half_that_is_begun_again_after_its_last_byte_was_digested_gets_no_ver
     assert Half(buffer, "job").judge() is None
 
 
-def test_a_reader_that_is_overtaken_hears_of_it() -> None:
+def test_a_reader_detects_that_the_buffer_was_overwritten() -> None:
     buffer = sealed(4)
     rank, reader = Half(buffer, "job"), Half(buffer, "job")
     table = reader.read(4, PLAN)
@@ -280,16 +280,16 @@ def test_a_digest_is_stored_once_so_that_a_later_flip_stays_visible() -> None:
     half = Half(buffer, "job")
     assert half.judge() is None
     half.seal(1, digest_while(half.data(), lambda: True))
-    with pytest.raises(SnapshotCorrupt, match="not what was sealed"):
+    with pytest.raises(SnapshotCorrupt, match="does not match its sealed digest"):
         half.verify()
 
 
-def test_finish_is_refused_when_somebody_else_began_meanwhile() -> None:
+def test_finish_is_refused_if_another_writer_began_a_fill() -> None:
     buffer = memory()
     old, new = Half(buffer, "job"), Half(buffer, "job")
     old.begin(4, PLAN, 0, ENTRIES, META)
     new.begin(5, PLAN, 1, ENTRIES, META)
-    with pytest.raises(SnapshotError, match="not this writer's"):
+    with pytest.raises(SnapshotError, match="this writer did not start"):
         old.finish()
     new.finish()
     assert new.peek()[:3] == (HalfState.COPIED, 5, 2)
@@ -333,7 +333,7 @@ def test_hostile_lengths_are_refused_before_they_are_used(word: int, value: int 
     hostile = len(buffer) + 1 if value is None else value
     buffer[word : word + 8] = hostile.to_bytes(8, "little")
     short = hostile == 0 and word in (TABLE_BYTES, DATA_BYTES)
-    with pytest.raises(SnapshotCorrupt, match="table" if short else "does not lie in the arena"):
+    with pytest.raises(SnapshotCorrupt, match="table" if short else "is outside the snapshot buffer"):
         read_and_verify(buffer)
 
 
@@ -352,7 +352,7 @@ def test_hostile_lengths_are_refused_before_they_are_used(word: int, value: int 
         None,
     ],
 )
-def test_a_table_with_a_right_digest_and_hostile_rows_is_refused(rows: Any) -> None:
+def test_a_table_with_a_valid_digest_and_malicious_rows_is_refused(rows: Any) -> None:
     buffer = sealed(4)
     half = Half(buffer, "job")
     original = Table.encoded
@@ -372,7 +372,7 @@ def test_a_table_with_a_right_digest_and_hostile_rows_is_refused(rows: Any) -> N
     assert isinstance(verdict[1], SnapshotCorrupt)
 
 
-def test_what_was_not_asked_for_is_refused_by_name() -> None:
+def test_a_wrong_step_plan_job_or_state_is_named_in_the_error() -> None:
     buffer = sealed(4)
     with pytest.raises(SnapshotIncomplete, match=r"another step \[step=4 fill=1 wanted=5\]"):
         Half(buffer, "job").read(5)
@@ -380,7 +380,7 @@ def test_what_was_not_asked_for_is_refused_by_name() -> None:
         Half(buffer, "job").read(4, bytes(32))
     with pytest.raises(SnapshotCorrupt, match="another job"):
         Half(buffer, "other").read()
-    with pytest.raises(SnapshotCorrupt, match="not an arena"):
+    with pytest.raises(SnapshotCorrupt, match="not a snapshot buffer"):
         Half(bytearray(8192), "job").read()
     with pytest.raises(SnapshotIncomplete, match="EMPTY"):
         Half(memory(), "job").read()
@@ -388,20 +388,20 @@ def test_what_was_not_asked_for_is_refused_by_name() -> None:
         Half(bytearray(100), "job")
 
 
-def test_a_fill_that_does_not_fit_leaves_the_old_step_whole() -> None:
+def test_a_fill_that_does_not_fit_leaves_the_previous_step_intact() -> None:
     buffer = sealed(4)
     half = Half(buffer, "job")
     huge = [ArenaEntry("a", "weight", "F32", (1 << 20,), 0, 1 << 20)]
     with pytest.raises(SnapshotError, match="too small"):
         half.begin(6, PLAN, 2, huge, META)
-    with pytest.raises(SnapshotError, match="two entries"):
+    with pytest.raises(SnapshotError, match="same piece twice"):
         half.begin(6, PLAN, 2, [ENTRIES[0], ENTRIES[0]], META)
     with pytest.raises(ValueError, match="not JSON compliant"):
         half.begin(6, PLAN, 2, ENTRIES, float("nan"))
     check_whole(buffer, 4)
 
 
-def test_a_dtype_that_cannot_be_kept_is_named() -> None:
+def test_an_unsupported_dtype_is_named() -> None:
     with pytest.raises(ConfigError, match="dtype=I128"):
         ArenaEntry("a", "weight", "I128", (1,), 0, 1)
 
@@ -457,7 +457,7 @@ def _host(root: Path, *, available_kib: int, cgroup: str, files: dict[str, str])
     return str(root)
 
 
-def test_room_is_what_the_tightest_cgroup_leaves(tmp_path: Path) -> None:
+def test_available_memory_is_limited_by_the_tightest_cgroup(tmp_path: Path) -> None:
     files = {
         "memory.max": "max\n",
         "memory.current": "5\n",
@@ -471,7 +471,7 @@ def test_room_is_what_the_tightest_cgroup_leaves(tmp_path: Path) -> None:
     assert room(root) == Room(4 << 30, "cgroup memory.max")
 
 
-def test_room_of_cgroup_v1_and_of_no_limit(tmp_path: Path) -> None:
+def test_available_memory_with_cgroup_v1_and_without_a_limit(tmp_path: Path) -> None:
     files = {
         "memory/job/memory.limit_in_bytes": str(2 << 30),
         "memory/job/memory.usage_in_bytes": str(1 << 30),
@@ -485,7 +485,7 @@ def test_room_of_cgroup_v1_and_of_no_limit(tmp_path: Path) -> None:
     assert room(root) == Room(8 << 30, "host")
 
 
-def test_too_little_memory_is_refused_with_the_numbers_before_anything_is_taken(tmp_path: Path) -> None:
+def test_insufficient_memory_is_reported_with_sizes_before_allocating(tmp_path: Path) -> None:
     root = _host(tmp_path, available_kib=RESERVE_BYTES // 1024 + 4, cgroup="", files={})
     os.close(create(4096, root=root))
     with pytest.raises(SnapshotError, match=f"needed_bytes=8192 available_bytes={RESERVE_BYTES + 4096}"):

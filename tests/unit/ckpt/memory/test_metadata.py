@@ -1,4 +1,4 @@
-"""The metadata blob: what goes in comes out, type for type and bit for bit, or is refused by its path."""
+"""Snapshot metadata round-trips with the same types and bits, or is rejected with the path of the value."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 
 
 class Tensor:
-    """Stands for a tensor: compared by identity."""
+    """A fake tensor that is compared by identity."""
 
 
 def is_tensor(value: object) -> bool:
@@ -33,7 +33,7 @@ def through(value: Any) -> Any:
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal types and bits, all the way down; dicts also in the order of their keys."""
+    """Whether types and bits are equal, recursively, including the order of dict keys."""
     if type(one) is not type(other):
         return False
     if isinstance(one, float):
@@ -66,7 +66,7 @@ def test_every_value_comes_back_with_its_types_and_bits(value: Any) -> None:
     assert same(through(value), value)
 
 
-def test_the_awkward_ones() -> None:
+def test_edge_case_values_round_trip() -> None:
     negative_nan = struct.unpack("<d", bytes.fromhex("010000000000f8ff"))[0]
     awkward = [math.nan, negative_nan, math.inf, -math.inf, -0.0, 5e-324, 0.1, 2**63, -(2**63), 10**5000]
     awkward += ["\ud800", "\x00", b"", b"\xff" * 3, (), [], {}, {1: "a", "1": "b"}, True, 1]
@@ -74,7 +74,7 @@ def test_the_awkward_ones() -> None:
         assert same(through(value), value), value
 
 
-def test_the_state_of_a_random_generator_goes_on_where_it_was() -> None:
+def test_a_restored_rng_continues_its_sequence() -> None:
     generator = random.Random(3)
     state = through(generator.getstate())
     expected = [generator.random() for _ in range(5)]
@@ -92,7 +92,7 @@ def test_tensors_come_back_by_reference_with_their_paths() -> None:
 
 
 class Pair(NamedTuple):
-    """A tuple that is more than a tuple."""
+    """A subclass of tuple."""
 
     a: int
 
@@ -116,12 +116,12 @@ def test_an_unknown_type_is_refused_with_its_path(value: Any, path: str, kind: s
     assert (caught.value.fields["path"], caught.value.fields["type"]) == (path, kind)
 
 
-def test_the_given_path_opens_every_path() -> None:
+def test_the_given_path_prefixes_the_path_in_errors() -> None:
     with pytest.raises(ConfigError, match=r"cannot capture data\.pos\[0\] \[path=data\.pos\[0\] type="):
         encode({"pos": [object()]}, "data")
 
 
-def test_what_contains_itself_is_refused() -> None:
+def test_a_self_referential_value_is_refused() -> None:
     loop: list[Any] = []
     loop.append(loop)
     with pytest.raises(ConfigError, match="contains itself"):
@@ -160,7 +160,7 @@ def test_a_blob_that_encode_does_not_write_is_corrupt(coded: Any) -> None:
         decode(coded)
 
 
-def test_a_blob_nested_without_end_is_corrupt() -> None:
+def test_a_blob_nested_too_deeply_is_corrupt() -> None:
     coded: Any = ["l"]
     for _ in range(5000):
         coded = ["l", coded]
@@ -169,7 +169,7 @@ def test_a_blob_nested_without_end_is_corrupt() -> None:
 
 
 @pytest.mark.parametrize("kind", [np.float64, np.float32, np.float16, np.int64, np.uint8, np.bool_])
-def test_numbers_of_numpy_come_back_as_they_were_and_its_arrays_are_refused(kind: Any) -> None:
+def test_numpy_scalars_round_trip_and_numpy_arrays_are_refused(kind: Any) -> None:
     assert same(through([kind(1.1)]), [kind(1.1)])
     with pytest.raises(ConfigError, match="ndarray"):
         encode(np.ones((), kind))

@@ -1,4 +1,4 @@
-"""A small part of tests/long/checkpoint_faults.py: seeded damage is found at its place, crafted pickles do nothing."""
+"""A subset of tests/long/checkpoint_faults.py: seeded damage is located, and crafted pickles are not executed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_no_crafted_pickle_is_executed(tmp_path: Path) -> None:
     assert sum(isinstance(error, UnsafeError) for error in refused) > 40, "they are told by what they would call"
 
 
-def test_the_campaign_reaches_the_disk_of_a_save_and_of_a_conversion() -> None:
+def test_the_fault_campaign_injects_disk_faults_into_saves_and_conversions() -> None:
     script = Path(__file__).resolve().parents[4] / "tests" / "long" / "checkpoint_faults.py"
     ended = subprocess.run([sys.executable, script, "--only", "kill", "--kill", "2"], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -1,4 +1,4 @@
-"""Writes past the page cache: the same bytes as through it, wherever they begin, end, or are not possible."""
+"""Direct I/O writes the same bytes as buffered I/O for any range, and falls back where it is unavailable."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FILE_BYTES = 3 * BLOCK_BYTES
 
 
 class Watched(Disk):
-    """Notes the writes of each descriptor, and can refuse those to one."""
+    """Records the writes to each descriptor, and can reject the writes to one of them."""
 
     def __init__(self) -> None:
         self.writes: list[tuple[int, int, int]] = []
@@ -50,7 +50,7 @@ def opened(tmp_path: Path) -> tuple[Watched, DirectFile, Path]:
     os.close(fd)
 
 
-def test_ranges_with_any_edges_hold_what_was_written(opened: tuple[Watched, DirectFile, Path]) -> None:
+def test_unaligned_ranges_are_written_correctly(opened: tuple[Watched, DirectFile, Path]) -> None:
     _, file, path = opened
     chance = random.Random(5)
     expected = bytearray(FILE_BYTES)
@@ -65,7 +65,7 @@ def test_ranges_with_any_edges_hold_what_was_written(opened: tuple[Watched, Dire
     assert path.read_bytes() == expected
 
 
-def test_a_page_goes_one_way_only(opened: tuple[Watched, DirectFile, Path]) -> None:
+def test_a_page_is_never_written_both_directly_and_through_the_cache(opened: tuple[Watched, DirectFile, Path]) -> None:
     disk, file, _ = opened
     if file._direct < 0:
         pytest.skip("this file system has only the page cache")
@@ -82,7 +82,7 @@ def test_small_writes_go_through_the_cache(opened: tuple[Watched, DirectFile, Pa
     assert disk.writes == [(file.fd, 8, DIRECT_BYTES_MIN)]
 
 
-def test_a_disk_that_wants_another_alignment_is_written_to_as_ever(opened: tuple[Watched, DirectFile, Path]) -> None:
+def test_an_unsupported_alignment_falls_back_to_ordinary_writes(opened: tuple[Watched, DirectFile, Path]) -> None:
     disk, file, path = opened
     disk.refuse = file._direct
     data = random.Random(1).randbytes(BLOCK_BYTES)
@@ -90,7 +90,7 @@ def test_a_disk_that_wants_another_alignment_is_written_to_as_ever(opened: tuple
     assert path.read_bytes()[77 : 77 + BLOCK_BYTES] == data
 
 
-def test_where_nothing_goes_past_the_cache_all_goes_through_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_writes_use_the_cache_without_o_direct(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct.os, "O_DIRECT", 0)
     disk, path = Watched(), tmp_path / "file"
     fd = disk.open(path)
@@ -102,7 +102,7 @@ def test_where_nothing_goes_past_the_cache_all_goes_through_it(tmp_path: Path, m
     assert path.read_bytes() == data
 
 
-def test_who_does_not_wait_for_the_disk_writes_through_the_cache_and_hurries_nobody(
+def test_an_unsynced_disk_uses_the_cache_and_starts_no_writeback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hurried: list[int] = []
@@ -120,7 +120,7 @@ def test_who_does_not_wait_for_the_disk_writes_through_the_cache_and_hurries_nob
         os.close(fd)
 
 
-def test_a_checkpoint_written_past_the_cache_is_the_same(tmp_path: Path) -> None:
+def test_a_checkpoint_written_with_direct_io_is_identical(tmp_path: Path) -> None:
     found = helpers.tensors(scale=48)
     for name, options in (("one", WriteOptions(id="x")), ("other", WriteOptions(id="x", direct=True))):
         with Writer(tmp_path / name, options) as writer:

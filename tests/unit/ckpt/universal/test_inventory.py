@@ -1,4 +1,4 @@
-"""Every file under a source is converted, copied, or named; and what is written has the structure of its source."""
+"""Every file under a source is converted, copied or reported, and the output keeps the structure of its source."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_files_put_into_a_folder_of_any_format_reach_every_folder_target(form, t
 
 
 @pytest.mark.parametrize("form", TARGETS)
-def test_a_folder_that_we_wrote_has_no_files_left_over(form, trained, tmp_path):
+def test_a_folder_written_by_holdfast_has_no_unaccounted_files(form, trained, tmp_path):
     assert ckpt("convert", trained, tmp_path / "source", "--to", form, "--no-sync") == 0
     checkpoint = open_any(tmp_path / "source")
     there = {str(path.relative_to(checkpoint.root)) for path in checkpoint.root.rglob("*") if path.is_file()}
@@ -72,7 +72,7 @@ def test_a_folder_that_we_wrote_has_no_files_left_over(form, trained, tmp_path):
     assert there - listed <= {"trainer_state.json", "MANIFEST.json", "COMMIT"}
 
 
-def test_transformers_files_beside_a_deepspeed_tag_come_along_and_older_tags_do_not(trained, tmp_path, capsys):
+def test_transformers_files_beside_a_deepspeed_tag_are_copied_and_older_tags_are_not(trained, tmp_path, capsys):
     run = tmp_path / "checkpoint-7"
     assert ckpt("convert", trained, run, "--to", "deepspeed:zero2,dp=2,tag=global_step7", "--no-sync") == 0
     shutil.copytree(run / "global_step7", run / "global_step5")

@@ -1,4 +1,4 @@
-"""The mapping language: what it accepts, what it refuses and how it says so, and what the shipped files do."""
+"""The mapping language: valid and invalid files, their error messages, and the built-in mappings."""
 
 from __future__ import annotations
 
@@ -47,29 +47,29 @@ def refusal(tmp_path: Path, tensors: Any, text: str, **given: int) -> str:
     ("text", "value"),
     [("7", 7), (7, 7), ("$a * ($b - 2) / 3", 8), ("-$a + 10", 4), ("17 // 3 % 4", 1), ("2 * -3", -6), ("((1))", 1)],
 )
-def test_an_expression_has_the_value_that_arithmetic_gives_it(text: str | int, value: int) -> None:
+def test_expressions_follow_integer_arithmetic(text: str | int, value: int) -> None:
     assert evaluate(text, {"a": 6, "b": 6}) == value
 
 
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("$a / 4", "leaves a rest"),
+        ("$a / 4", "has a remainder"),
         ("1 / 0", "division by zero"),
-        ("$c", "without a value"),
+        ("$c", "has no value"),
         ("1 +", "ends too early"),
-        ("1 2", "goes on"),
+        ("1 2", "after the end"),
         ("(1", "not closed"),
-        ("__import__('os')", "cannot be read"),
-        ("a.b", "cannot be read"),
-        ("9" * 19, "beyond every size"),
+        ("__import__('os')", "cannot parse"),
+        ("a.b", "cannot parse"),
+        ("9" * 19, "is too large"),
         ("(" * 100 + "1" + ")" * 100, "nested too deeply"),
         ("-" * 100 + "1", "nested too deeply"),
         ("1+" * 400 + "1", "too long"),
-        ("1152921504606846976 * 2", "beyond every size"),
+        ("1152921504606846976 * 2", "is too large"),
     ],
 )
-def test_an_expression_that_cannot_be_meant_is_refused(text: str, problem: str) -> None:
+def test_an_invalid_expression_is_refused(text: str, problem: str) -> None:
     with pytest.raises(MappingError, match=problem):
         evaluate(text, {"a": 6})
 
@@ -77,7 +77,7 @@ def test_an_expression_that_cannot_be_meant_is_refused(text: str, problem: str) 
 # ---- names ------------------------------------------------------------------------------------------------------
 
 
-def test_a_gap_holds_no_dot_a_star_holds_any_text_and_an_equal_gap_the_same_text() -> None:
+def test_placeholders_match_no_dots_stars_match_anything_and_repeats_must_be_equal() -> None:
     assert Pattern("a.{i}.w").match("a.12.w") == {"i": "12"}
     assert Pattern("a.{i}.w").match("a.1.2.w") is None
     assert Pattern("*w").match("a.1.w") == {"*0": "a.1."}
@@ -86,11 +86,11 @@ def test_a_gap_holds_no_dot_a_star_holds_any_text_and_an_equal_gap_the_same_text
     assert Pattern("a.w").match("aXw") is None
 
 
-def test_alternatives_are_spelt_out_in_their_order() -> None:
+def test_alternatives_expand_in_order() -> None:
     assert [p.text for p in expand("l.{i}.{q,k}.{w,b}")] == ["l.{i}.q.w", "l.{i}.q.b", "l.{i}.k.w", "l.{i}.k.b"]
 
 
-# ---- what a file may say ------------------------------------------------------------------------------------------
+# ---- validation -------- ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -98,32 +98,32 @@ def test_alternatives_are_spelt_out_in_their_order() -> None:
     [
         ('match = "a"\nop = "renmae"', "unknown operation"),
         ('match = "a"\nto = "b"\naxsi = 0', "unknown key"),
-        ('match = "a"\nto = "b"\nop = "scale"', "not told all"),
-        ('op = "drop"\nlossy = true', "without match"),
+        ('match = "a"\nto = "b"\nop = "scale"', "missing a required key"),
+        ('op = "drop"\nlossy = true', "has no match key"),
         ('match = "a"\nop = "drop"', "drops tensors"),
-        ('match = "a"\nto = "b"\nop = "cast"\ndtype = "BF16"', "converts to another dtype"),
-        ('match = "a"\nto = "b"\nop = "cast"\ndtype = "BF16"\nfrom = "F32"', "converts to another dtype"),
+        ('match = "a"\nto = "b"\nop = "cast"\ndtype = "BF16"', "casts without naming a source dtype"),
+        ('match = "a"\nto = "b"\nop = "cast"\ndtype = "BF16"\nfrom = "F32"', "casts without naming a source dtype"),
         ('match = "a"\nto = "b"\nop = "scale"\nby = 3', "not a power of two"),
         ('match = "a"\nto = "b"\nop = "unpad"\naxis = 0\nsize = 3', "padding"),
-        ('match = "a.{i}"\nto = "b"', "different gaps"),
-        ('match = "a"\nto = "b.{i}"', "different gaps"),
-        ('match = "{a,b}"\nto = "c"', "another number of names"),
-        ('match = "a"\nto = "c"\nop = "concat"\naxis = 0', "another number of names"),
+        ('match = "a.{i}"\nto = "b"', "different placeholders"),
+        ('match = "a"\nto = "b.{i}"', "different placeholders"),
+        ('match = "{a,b}"\nto = "c"', "wrong number of names"),
+        ('match = "a"\nto = "c"\nop = "concat"\naxis = 0', "wrong number of names"),
         ('match = "a"\nto = ["b", "c"]\nop = "split"\naxis = 0\nsizes = ["$x", 1]', "not declared"),
-        ('match = "a"\nto = ["b", "c"]\nop = "split"\naxis = 0\nsizes = ["1 +* 2", true]', "number or an expression"),
-        ('match = "a"\nto = "b"\nop = "permute"\naxis = 0\nview = [2, 2]\norder = [1, 1]', "each axis once"),
+        ('match = "a"\nto = ["b", "c"]\nop = "split"\naxis = 0\nsizes = ["1 +* 2", true]', "integer or an expression"),
+        ('match = "a"\nto = "b"\nop = "permute"\naxis = 0\nview = [2, 2]\norder = [1, 1]', "each axis exactly once"),
         ('match = "a"\nto = "b"\noptional = 1', "true or false"),
         ('match = "a{"\nto = "b"', "brace"),
-        ('match = "e.{e}"\nto = "b"\nop = "stack"', "another number of names"),
-        ('match = "e"\nto = "b"\nop = "stack"\nover = "e"', "over names a placeholder"),
+        ('match = "e.{e}"\nto = "b"\nop = "stack"', "wrong number of names"),
+        ('match = "e"\nto = "b"\nop = "stack"\nover = "e"', "over must name a placeholder"),
     ],
 )
-def test_a_rule_that_cannot_be_meant_is_refused_without_a_checkpoint(rule: str, problem: str) -> None:
+def test_an_invalid_rule_is_refused_without_a_checkpoint(rule: str, problem: str) -> None:
     with pytest.raises(MappingError, match=problem):
         parse_layout(f"[[rule]]\n{rule}\n")
 
 
-def test_a_file_that_is_no_mapping_is_refused() -> None:
+def test_a_file_that_is_not_a_mapping_is_refused() -> None:
     for text in ("", "x = [", "[layout]\nname = 'x'", "[[rule]]\nmatch='a'\nto='b'\n[other]\n", "rule = 3"):
         with pytest.raises(MappingError):
             parse_layout(text)
@@ -134,10 +134,10 @@ def test_a_file_that_is_no_mapping_is_refused() -> None:
 # ---- total, unambiguous, complete ---------------------------------------------------------------------------------
 
 
-def test_a_tensor_that_no_rule_takes_is_an_error_unless_the_layout_says_otherwise(tmp_path: Path) -> None:
+def test_an_unmatched_tensor_is_an_error_unless_otherwise_is_set(tmp_path: Path) -> None:
     tensors = arrays(a=(2,), b=(2,))
     rule = '[[rule]]\nmatch = "a"\nto = "c"\n'
-    assert "no rule takes" in refusal(tmp_path, tensors, rule)
+    assert "match no rule" in refusal(tmp_path, tensors, rule)
     assert "'b'" in refusal(tmp_path, tensors, rule)
     kept = mapped(tmp_path, tensors, f'[layout]\notherwise = "keep"\n{rule}')
     assert {name for name, _ in kept.checkpoint.states} == {"b", "c"}
@@ -146,25 +146,25 @@ def test_a_tensor_that_no_rule_takes_is_an_error_unless_the_layout_says_otherwis
     assert "b" in dropped.losses[0]
 
 
-def test_two_rules_that_take_one_tensor_are_both_named(tmp_path: Path) -> None:
+def test_two_rules_that_match_one_tensor_are_both_named(tmp_path: Path) -> None:
     text = '[[rule]]\nmatch = "a.{i}"\nto = "b.{i}"\n[[rule]]\nmatch = "*.0"\nto = "c*"\noptional = true\n'
     found = refusal(tmp_path, arrays(a__0=(2,)), text)
-    assert "two rules take one tensor" in found
+    assert "two rules match the same tensor" in found
     assert "tensor=a.0" in found
     assert "rule 1" in found
     assert "rule 2" in found
 
 
-def test_two_rules_that_make_one_tensor_are_both_named(tmp_path: Path) -> None:
+def test_two_rules_that_produce_one_tensor_are_both_named(tmp_path: Path) -> None:
     found = refusal(tmp_path, arrays(a=(2,), b=(2,)), '[[rule]]\nmatch="a"\nto="c"\n[[rule]]\nmatch="b"\nto="c"\n')
-    assert "two rules make one tensor" in found
+    assert "two rules produce the same tensor" in found
     assert "tensor=c" in found
     assert "rule 1" in found
 
 
-def test_a_rule_that_takes_nothing_is_an_error_unless_it_is_optional(tmp_path: Path) -> None:
+def test_a_rule_that_matches_nothing_is_an_error_unless_it_is_optional(tmp_path: Path) -> None:
     text = '[[rule]]\nmatch = "a"\n[[rule]]\nmatch = "bias"\n'
-    assert "takes nothing" in refusal(tmp_path, arrays(a=(2,)), text)
+    assert "matches no tensor" in refusal(tmp_path, arrays(a=(2,)), text)
     mapped(tmp_path, arrays(a=(2,)), text + "optional = true\n")
 
 
@@ -179,7 +179,7 @@ def test_a_variable_without_a_value_says_how_to_give_it(tmp_path: Path) -> None:
     )
     assert "--set rows=N" in refusal(tmp_path, arrays(a=(6, 2)), text)
     assert mapped(tmp_path, arrays(a=(6, 2)), text, rows=4).checkpoint.tensor("b", "fp32").shape == (4, 2)
-    assert "a size from 0 on" in refusal(tmp_path, arrays(a=(6, 2)), text, rows=7)
+    assert "one non-negative entry per part" in refusal(tmp_path, arrays(a=(6, 2)), text, rows=7)
     assert "add up" in refusal(tmp_path, arrays(a=(7, 2)), text, rows=4)
 
 
@@ -210,7 +210,7 @@ shape = ["$other"]
 # ---- every state, steps, groups, ties -----------------------------------------------------------------------------
 
 
-def test_moments_follow_their_weights(tmp_path: Path) -> None:
+def test_optimizer_state_is_mapped_with_its_weight(tmp_path: Path) -> None:
     tensors = arrays(q=(4, 3), k=(4, 3))
     view = mapped(
         tmp_path, tensors, '[[rule]]\nmatch="{q,k}"\nto="qk"\nop="concat_grouped"\naxis=0\ngroups=2\nsizes=[2,2]\n'
@@ -221,14 +221,14 @@ def test_moments_follow_their_weights(tmp_path: Path) -> None:
         assert np.array_equal(found["qk", state], np.concatenate([q[:2], k[:2], q[2:], k[2:]]))
 
 
-def test_parameters_at_different_steps_or_in_different_groups_cannot_become_one(tmp_path: Path) -> None:
+def test_parameters_at_different_steps_or_in_different_groups_cannot_be_joined(tmp_path: Path) -> None:
     tensors = arrays(q=(2, 3), k=(2, 3))
     text = '[[rule]]\nmatch="{q,k}"\nto="qk"\nop="concat"\naxis=0\n'
     one = Details(steps={"q": 3, "k": 4})
     with pytest.raises(MappingError, match="different steps"):
         mapped(tmp_path, tensors, text, one)
     two = Details(groups=(ParamGroup(0, {"lr": 1.0}, ("q",)), ParamGroup(1, {"lr": 2.0}, ("k",))))
-    with pytest.raises(MappingError, match="different groups"):
+    with pytest.raises(MappingError, match="groups with different hyperparameters"):
         mapped(tmp_path, tensors, text, two)
     both = Details(
         groups=(ParamGroup(0, {"lr": 1.0}, ("q",)), ParamGroup(1, {"lr": 1.0}, ("k",))), steps={"q": 3, "k": 3}
@@ -246,14 +246,14 @@ def test_a_state_that_only_one_part_has_is_named(tmp_path: Path) -> None:
         assert f"lacks={lacks}" in refusal(tmp_path, fewer, text)
 
 
-def test_what_is_tied_stays_tied_and_does_not_come_apart_unsaid(tmp_path: Path) -> None:
+def test_tied_parameters_are_never_untied_silently(tmp_path: Path) -> None:
     tensors, tied = arrays(embed=(4, 3)), Details(aliases={"head": "embed"})
     view = mapped(tmp_path, tensors, '[[rule]]\nmatch="embed"\nto="e"\n[[rule]]\nmatch="head"\nto="h"\n', tied)
     assert view.checkpoint.aliases == {"h": "e"}
     both = '[[rule]]\nmatch="{embed,head}"\nto="{e,h}"\nop="transpose"\n'
     assert mapped(tmp_path, tensors, both, tied).checkpoint.aliases == {"h": "e"}
     apart = '[[rule]]\nmatch="embed"\nto="e"\nop="transpose"\n[[rule]]\nmatch="head"\nto="h"\n'
-    with pytest.raises(MappingError, match="come apart"):
+    with pytest.raises(MappingError, match="would untie"):
         mapped(tmp_path, tensors, apart, tied)
     dropped = '[[rule]]\nmatch="embed"\nto="e"\n[[rule]]\nmatch="head"\nop="drop"\nlossy=true\n'
     gone = mapped(tmp_path, tensors, dropped, tied)
@@ -264,7 +264,7 @@ def test_a_tied_name_that_is_kept_follows_its_owner(tmp_path: Path) -> None:
     tensors, tied = arrays(embed=(4, 3)), Details(aliases={"head": "embed"})
     text = '[layout]\notherwise="keep"\n[[rule]]\nmatch="embed"\nto="e"\n'
     assert mapped(tmp_path, tensors, text, tied).checkpoint.aliases == {"head": "e"}
-    with pytest.raises(MappingError, match="come apart"):
+    with pytest.raises(MappingError, match="would untie"):
         mapped(tmp_path, tensors, text + 'op="transpose"\n', tied)
 
 
@@ -288,11 +288,11 @@ def test_tie_makes_an_equal_copy_an_alias_and_refuses_an_unequal_one_when_it_is_
         models.load(mapped(tmp_path, tensors, text))
 
 
-def test_padding_that_is_not_zero_is_not_lost_unsaid(tmp_path: Path) -> None:
+def test_nonzero_padding_is_never_dropped_silently(tmp_path: Path) -> None:
     text = '[[rule]]\nmatch="a"\nop="unpad"\naxis=0\nsize=3\npadded=5\n'
     tensors = {("a", "fp32"): np.arange(10, dtype=np.float32).reshape(5, 2)}
     view = mapped(tmp_path, tensors, text)
-    with pytest.raises(LossyError, match="padding that is not zero"):
+    with pytest.raises(LossyError, match="padding is not zero"):
         view.read("a", "fp32")
     tensors["a", "fp32"][3:] = 0
     assert np.array_equal(models.load(mapped(tmp_path, tensors, text))["a", "fp32"], tensors["a", "fp32"][:3])
@@ -302,13 +302,13 @@ def test_padding_that_is_not_zero_is_not_lost_unsaid(tmp_path: Path) -> None:
     assert said.losses
 
 
-def test_a_scale_goes_to_each_state_with_its_power(tmp_path: Path) -> None:
+def test_each_state_is_scaled_with_its_own_power(tmp_path: Path) -> None:
     tensors = {("a", state): np.full(3, 8.0, np.float32) for state in ("fp32", "exp_avg", "exp_avg_sq")}
     found = models.load(mapped(tmp_path, tensors, '[[rule]]\nmatch="a"\nop="scale"\nby=4\n'))
     assert [found["a", s][0] for s in ("fp32", "exp_avg", "exp_avg_sq")] == [32.0, 2.0, 0.5]
 
 
-def test_a_cast_is_of_weights_and_leaves_the_optimizers_states(tmp_path: Path) -> None:
+def test_a_cast_applies_to_weights_but_not_to_optimizer_state(tmp_path: Path) -> None:
     tensors = arrays(a=(3, 2))
     found = models.load(mapped(tmp_path, tensors, '[[rule]]\nmatch="a"\nop="cast"\ndtype="F32"\nfrom="BF16"\n'))
     assert found["a", "weight"].dtype == np.float32
@@ -351,7 +351,7 @@ def test_torchtitans_queries_are_those_of_metas_rotary_embedding(tmp_path: Path)
     tensors = models.llama()
     saved = models.save(tmp_path / "c", tensors)
     found = models.load(Mapped(Reader(saved), load_layout("llama-torchtitan"), {"heads": 4, "kv_heads": 2}))
-    # Hugging Face's own conversion: w.view(heads, dim // 2, 2, in).transpose(1, 2) of Meta's gives theirs.
+    # Hugging Face converts Meta's weights with w.view(heads, dim // 2, 2, in).transpose(1, 2).
     meta = found["layers.0.attention.wq.weight", "fp32"]
     theirs = meta.reshape(4, 2, 2, 16).transpose(0, 2, 1, 3).reshape(16, 16)
     assert np.array_equal(theirs, tensors["model.layers.0.self_attn.q_proj.weight", "fp32"])

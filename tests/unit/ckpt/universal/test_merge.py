@@ -1,4 +1,4 @@
-"""Merging: the weights are those of the formula, the average is that of numpy, and the order never matters."""
+"""Merging: weights match their formulas, averages match numpy's, and the order of the sources never matters."""
 
 from __future__ import annotations
 
@@ -48,9 +48,7 @@ def f32(bits: Any) -> Any:
         ("score-power", [0.2, 0.6], 2.0, [0.1, 0.9]),
     ],
 )
-def test_a_kernel_weighs_as_its_formula_says(
-    mode: str, values: list[float], penalty: float, expected: list[float]
-) -> None:
+def test_each_kernel_matches_its_formula(mode: str, values: list[float], penalty: float, expected: list[float]) -> None:
     found = weights.kernel(mode, values, penalty)
     assert found == pytest.approx([e / sum(expected) for e in expected])
     assert sum(found) == pytest.approx(1.0)
@@ -61,7 +59,7 @@ def test_without_penalty_every_kernel_is_uniform(mode: str) -> None:
     assert weights.kernel(mode, [1.0, 2.0, 7.0], 0.0) == [1 / 3] * 3
 
 
-def test_the_better_one_weighs_more() -> None:
+def test_the_better_checkpoint_gets_more_weight() -> None:
     for mode, (kind, _) in weights.KERNELS.items():
         low, high = weights.kernel(mode, [1.0, 2.0], 1.5)
         assert (low > high) == (kind == "loss")
@@ -80,17 +78,17 @@ def test_ema_is_the_average_that_would_have_been_kept_while_training() -> None:
     ("call", "problem"),
     [
         (lambda: weights.kernel("loss-power", [0.0, 1.0], 1.0), "losses above 0"),
-        (lambda: weights.kernel("loss-exp", [math.nan, 1.0], 1.0), "no number"),
-        (lambda: weights.kernel("score-power", [-1.0, 1.0], 1.0), "not above 0"),
+        (lambda: weights.kernel("loss-exp", [math.nan, 1.0], 1.0), "finite number"),
+        (lambda: weights.kernel("score-power", [-1.0, 1.0], 1.0), "at least one above 0"),
         (lambda: weights.kernel("step-exp", [1, 2], -1.0), "penalty"),
-        (lambda: weights.explicit([1.0, -1.0], 2), "add up"),
+        (lambda: weights.explicit([1.0, -1.0], 2), "sum of the weights"),
         (lambda: weights.explicit([1.0], 2), "one weight for each"),
-        (lambda: weights.ema([3, 3], 0.9), "one step"),
+        (lambda: weights.ema([3, 3], 0.9), "the same step"),
         (lambda: weights.ema([3, 4], 1.0), "below 1"),
         (lambda: weights.last([3, 4], 3), "last-k"),
     ],
 )
-def test_weights_that_cannot_be_meant_are_refused(call: Any, problem: str) -> None:
+def test_invalid_weights_are_refused(call: Any, problem: str) -> None:
     with pytest.raises(UsageError, match=problem):
         call()
 
@@ -98,12 +96,12 @@ def test_weights_that_cannot_be_meant_are_refused(call: Any, problem: str) -> No
 # ---- averages ---------------------------------------------------------------------------------------------------
 
 
-def test_the_average_is_of_the_master_copies_rounded_once(tmp_path: Path) -> None:
+def test_master_copies_are_averaged_and_rounded_once(tmp_path: Path) -> None:
     each = [models.states("w", (40, 30), seed) for seed in range(3)]
     found = models.load(Merged(readers(tmp_path, *each), weights.explicit([0.5, 0.3, 0.2], 3), masters=True))
     parts = [w * t["w", "fp32"].astype(np.float64) for w, t in zip([0.5, 0.3, 0.2], each, strict=True)]
     assert found.keys() == {("w", "weight"), ("w", "fp32")}
-    # Simple weights make sums that lie half way between two floats: there numpy's order may round the other way.
+    # Simple weights give sums exactly between two floats, which numpy's summation order may round the other way.
     expected = np.sum(parts, axis=0).astype(np.float32)
     assert np.mean(found["w", "fp32"] == expected) > 0.99
     assert np.allclose(found["w", "fp32"], expected, rtol=2.0**-23, atol=0)
@@ -128,7 +126,7 @@ def test_without_master_copies_everywhere_the_weights_themselves_are_averaged(tm
     ),
     st.lists(st.floats(0.01, 10), min_size=4, max_size=4),
 )
-def test_the_order_of_the_checkpoints_does_not_matter_to_a_bit(
+def test_the_result_is_bit_identical_for_any_order_of_checkpoints(
     tmp_path_factory: pytest.TempPathFactory, values: list[list[float]], raw: list[float]
 ) -> None:
     tmp_path = tmp_path_factory.mktemp("order")
@@ -142,13 +140,13 @@ def test_the_order_of_the_checkpoints_does_not_matter_to_a_bit(
     assert len(results) == 1
 
 
-def test_sums_that_lie_half_way_between_two_floats_are_rounded_the_same_way_in_any_order(tmp_path: Path) -> None:
+def test_rounding_ties_resolve_the_same_way_in_any_order(tmp_path: Path) -> None:
     each = [models.states("w", (200, 200), seed) for seed in range(3)]
     share = [0.5, 0.3, 0.2]
     orders = list(itertools.permutations(range(3)))
     terms = [w * t["w", "fp32"].astype(np.float64) for w, t in zip(share, each, strict=True)]
     naive = {sum(terms[i] for i in order).astype(np.float32).tobytes() for order in orders}
-    assert len(naive) > 1  # or this would show nothing
+    assert len(naive) > 1  # otherwise the test would be vacuous
     opened = readers(tmp_path, *each)
     results = {
         bytes(Merged([opened[i] for i in order], [share[i] for i in order], masters=True).read("w", "fp32"))
@@ -157,7 +155,7 @@ def test_sums_that_lie_half_way_between_two_floats_are_rounded_the_same_way_in_a
     assert len(results) == 1
 
 
-def test_checkpoints_that_agree_in_the_sample_are_told_apart_by_all_their_bytes(tmp_path: Path) -> None:
+def test_checkpoints_with_equal_samples_are_ordered_by_all_their_bytes(tmp_path: Path) -> None:
     chance = np.random.default_rng(0)
     base = chance.standard_normal(1 << 17).astype(np.float32)
     each = [{("w", "fp32"): base.copy()} for _ in range(3)]
@@ -171,7 +169,7 @@ def test_checkpoints_that_agree_in_the_sample_are_told_apart_by_all_their_bytes(
     assert len(results) == 1
 
 
-def test_what_is_read_in_pieces_is_what_is_read_at_once(tmp_path: Path) -> None:
+def test_reading_in_pieces_equals_reading_at_once(tmp_path: Path) -> None:
     size = MERGE_BYTES // 4 + 1000
     each = [{("w", "fp32"): np.random.default_rng(s).standard_normal(size).astype(np.float32)} for s in range(3)]
     merged = Merged(readers(tmp_path, *each), weights.explicit([1, 2, 4], 3))
@@ -180,13 +178,13 @@ def test_what_is_read_in_pieces_is_what_is_read_at_once(tmp_path: Path) -> None:
         assert bytes(merged.read("w", "fp32", (low, high))) == whole[4 * low : 4 * high]
 
 
-def test_a_weight_of_zero_brings_no_infinity_along(tmp_path: Path) -> None:
+def test_infinities_in_a_source_with_weight_zero_are_ignored(tmp_path: Path) -> None:
     each = [{("w", "fp32"): np.full(3, value, np.float32)} for value in (1.0, math.inf)]
     found = models.load(Merged(readers(tmp_path, *each), [1.0, 0.0]))
     assert found["w", "fp32"].tolist() == [1.0, 1.0, 1.0]
 
 
-def test_moments_are_left_out_unless_an_average_is_asked_for(tmp_path: Path) -> None:
+def test_optimizer_state_is_left_out_unless_an_average_is_requested(tmp_path: Path) -> None:
     each = [models.states("w", (3, 2), seed) for seed in range(2)]
     opened = readers(tmp_path, *each, details=models.details(each[0]))
     dropped = Merged(opened, [0.5, 0.5])
@@ -202,7 +200,7 @@ def test_moments_are_left_out_unless_an_average_is_asked_for(tmp_path: Path) -> 
 def test_integers_that_differ_need_a_policy(tmp_path: Path) -> None:
     each = [{("n", "buffer"): np.array([1, at, 5 - at])} for at in (2, 3)]
     opened = readers(tmp_path, *each)
-    with pytest.raises(LossyError, match="integers that differ"):
+    with pytest.raises(LossyError, match="integer tensors that differ"):
         Merged(opened, [0.25, 0.75]).read("n", "buffer")
     for policy, expected in (("max", [1, 3, 3]), ("min", [1, 2, 2]), ("heaviest", [1, 3, 2])):
         found = models.load(Merged(opened, [0.25, 0.75], int_policy=policy))
@@ -227,11 +225,11 @@ def test_checkpoints_of_different_models_are_refused(tmp_path: Path) -> None:
 def test_a_tie_in_some_of_the_checkpoints_only_is_refused(tmp_path: Path) -> None:
     tensors = models.states("a", (2, 3))
     tied = readers(tmp_path, tensors, details=Details(aliases={"b": "a"}))
-    with pytest.raises(MappingError, match="tied in some"):
+    with pytest.raises(MappingError, match="tied in only some"):
         Merged([*tied, *readers(tmp_path, tensors)], [0.5, 0.5])
 
 
-def test_low_rank_factors_are_remarked_upon(tmp_path: Path) -> None:
+def test_averaging_low_rank_factors_produces_a_note(tmp_path: Path) -> None:
     tensors = models.states("q.lora_A.weight", (2, 3)) | models.states("q.lora_B.weight", (3, 2))
     assert "average of A and of B" in lora_note(readers(tmp_path, tensors)[0].checkpoint)
     assert lora_note(readers(tmp_path, models.states("a", (2,)))[0].checkpoint) == ""

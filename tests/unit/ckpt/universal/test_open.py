@@ -1,4 +1,4 @@
-"""Hostile and broken folders: each is one clear error, and no offset, size or path of theirs is believed."""
+"""Malicious and broken folders each produce one clear error. Their offsets, sizes and paths are never trusted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from support import universal as helpers
 
 
 def rewritten(home: Path, change: Callable[[dict[str, Any]], None]) -> None:
-    """A manifest changed by somebody who also wrote a COMMIT for it."""
+    """Modify a manifest and write a matching COMMIT for it."""
     value = json.loads((home / "MANIFEST.json").read_bytes())
     change(value)
     data = canonical(value)
@@ -42,42 +42,45 @@ def slab_of(value: dict[str, Any], name: str = "embed", state: str = "exp_avg") 
 
 
 HOSTILE: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
-    ("leaves", lambda v: slab_of(v).update(file="../../secret")),
-    ("leaves", lambda v: slab_of(v).update(file="/secret")),
-    ("leaves", lambda v: v["files"].update({"a/../../b": {"bytes": 1, "rest": ""}})),
+    ("outside the checkpoint", lambda v: slab_of(v).update(file="../../secret")),
+    ("outside the checkpoint", lambda v: slab_of(v).update(file="/secret")),
+    ("outside the checkpoint", lambda v: v["files"].update({"a/../../b": {"bytes": 1, "rest": ""}})),
     ("beyond the end", lambda v: slab_of(v).update(offset=1 << 40)),
-    ("not one", lambda v: slab_of(v).update(offset=-1)),
-    ("not one", lambda v: slab_of(v).update(offset=1.5)),
-    ("not one", lambda v: slab_of(v).update(offset=True)),
-    ("not that of its elements", lambda v: slab_of(v).update(bytes=8)),
-    ("not one", lambda v: slab_of(v).update(box=[[0, 1 << 70]])),
-    ("both or neither", lambda v: slab_of(v).update(flat=[0, 4])),
-    ("missing", lambda v: slab_of(v).update(box=[[0, 96], [0, 128]], bytes=96 * 128 * 4, chunk=0, digests="")),
+    ("manifest is malformed", lambda v: slab_of(v).update(offset=-1)),
+    ("manifest is malformed", lambda v: slab_of(v).update(offset=1.5)),
+    ("manifest is malformed", lambda v: slab_of(v).update(offset=True)),
+    ("does not match its elements", lambda v: slab_of(v).update(bytes=8)),
+    ("manifest is malformed", lambda v: slab_of(v).update(box=[[0, 1 << 70]])),
+    ("either a box or a flat range", lambda v: slab_of(v).update(flat=[0, 4])),
+    (
+        "elements are missing",
+        lambda v: slab_of(v).update(box=[[0, 96], [0, 128]], bytes=96 * 128 * 4, chunk=0, digests=""),
+    ),
     ("do not cover", lambda v: slab_of(v).update(digests="0" * 32)),
-    ("that are none", lambda v: slab_of(v).update(digests="x" * 32)),
+    ("digests are malformed", lambda v: slab_of(v).update(digests="x" * 32)),
     ("chunk size", lambda v: slab_of(v).update(chunk=1 << 40)),
     ("chunk size", lambda v: slab_of(v).update(chunk=16383)),
     ("codec", lambda v: slab_of(v).update(codec="lzma")),
-    ("all listed", lambda v: slab_of(v).update(codec="zstd-planes")),
+    ("compressed chunks is incomplete", lambda v: slab_of(v).update(codec="zstd-planes")),
     ("share bytes", lambda v: slab_of(v, "layer.0").update(offset=slab_of(v)["offset"])),
     ("unknown dtype", lambda v: v["tensors"][0].update(dtype="F31")),
-    ("impossible shape", lambda v: v["tensors"][0].update(shape=[1 << 59, 1 << 59])),
-    ("impossible shape", lambda v: v["tensors"][0].update(shape=[1] * 99)),
+    ("invalid tensor shape", lambda v: v["tensors"][0].update(shape=[1 << 59, 1 << 59])),
+    ("invalid tensor shape", lambda v: v["tensors"][0].update(shape=[1] * 99)),
     ("role", lambda v: v["tensors"][0].update(role="root")),
-    ("listed twice", lambda v: v["tensors"].append(v["tensors"][0])),
-    ("not one", lambda v: v.update(tensors={})),
-    ("not one", lambda v: v.pop("groups")),
+    ("lists a tensor twice", lambda v: v["tensors"].append(v["tensors"][0])),
+    ("manifest is malformed", lambda v: v.update(tensors={})),
+    ("manifest is malformed", lambda v: v.pop("groups")),
     ("two groups", lambda v: v["groups"].append(v["groups"][0])),
-    ("not there", lambda v: v["groups"][0]["params"].append("ghost")),
-    ("owner is not there", lambda v: v["aliases"].update(head="ghost")),
+    ("names a missing parameter", lambda v: v["groups"][0]["params"].append("ghost")),
+    ("owner of a tied parameter is missing", lambda v: v["aliases"].update(head="ghost")),
     ("states of its own", lambda v: v["aliases"].update(embed="bias")),
     ("topics", lambda v: v["metadata"].append("../x")),
-    ("not listed", lambda v: v["metadata"].append("ghost")),
+    ("does not list", lambda v: v["metadata"].append("ghost")),
     ("completeness", lambda v: v["completeness"].update(rng="perhaps")),
-    ("another version", lambda v: v.update(version=2)),
-    ("not a manifest of ours", lambda v: v.update(format="x")),
-    ("has no base", lambda v: v.update(layout="dcp")),
-    ("not there", lambda v: v["files"].update(ghost={"bytes": 1, "rest": ""})),
+    ("unsupported manifest version", lambda v: v.update(version=2)),
+    ("not a Holdfast manifest", lambda v: v.update(format="x")),
+    ("must have a base if and only if", lambda v: v.update(layout="dcp")),
+    ("file of the checkpoint is missing", lambda v: v["files"].update(ghost={"bytes": 1, "rest": ""})),
 ]
 
 
@@ -94,7 +97,7 @@ def test_a_hostile_manifest_is_one_clear_error(
     assert verify(tmp_path / "c", "quick") != []
 
 
-def test_chunks_larger_than_a_run_are_verified_whole(tmp_path: Path) -> None:
+def test_chunks_larger_than_a_run_are_verified_completely(tmp_path: Path) -> None:
     """Other writers may have chunks of up to 64 MiB."""
     data = bytes(range(256)) * (9 << 12) + b"end!"
     (tmp_path / "f").write_bytes(data)
@@ -108,11 +111,11 @@ def test_chunks_larger_than_a_run_are_verified_whole(tmp_path: Path) -> None:
     assert [(f.start, f.stop) for f in verify(checkpoint)] == [(0, len(data))]
 
 
-def test_files_of_a_checkpoint_that_nobody_refers_to_are_closed(tmp_path: Path) -> None:
-    """A saver opens parts of checkpoints for months."""
+def test_files_of_an_unreferenced_checkpoint_are_closed(tmp_path: Path) -> None:
+    """A checkpoint saver keeps opening checkpoints for months, so it must not leak descriptors."""
     (tmp_path / "f").write_bytes(bytes(64))
     tensor = TensorState("w", "fp32", "F32", (16,), (Slab(Span("f", 0, 64), "F32", flat=(0, 16)),))
-    gc.collect()  # what other tests have left
+    gc.collect()  # collect files left by other tests
     before = set(os.listdir("/proc/self/fd"))
     reader = Reader(Checkpoint(tmp_path, "test", {tensor.key: tensor}))
     assert bytes(reader.read("w", "fp32")) == bytes(64)
@@ -141,7 +144,7 @@ def test_random_damage_with_a_valid_commit_is_a_checkpoint_error_and_nothing_els
     assert refused > 200
 
 
-def test_json_has_caps_and_one_spelling() -> None:
+def test_json_is_limited_and_canonical() -> None:
     value = {"b": [1, 0.1, float("inf"), float("-inf"), "ä"], "a": {"x": None}}
     data = canonical(value)
     assert data == '{"a":{"x":null},"b":[1,0.1,{"$float":"inf"},{"$float":"-inf"},"ä"]}\n'.encode()
@@ -190,7 +193,7 @@ def test_a_safetensors_header_is_read_as_it_was_built_and_hostile_ones_are_refus
         with pytest.raises(CorruptError):
             parse_header(data, 8 + len(data) + 4, "f")
     data = b'{"a":' + json.dumps(entry).encode() + b',"a":' + json.dumps(entry).encode() + b"}"
-    with pytest.raises(CorruptError, match="twice"):
+    with pytest.raises(CorruptError, match="duplicate JSON key"):
         parse_header(data, 8 + len(data) + 4, "f")
 
 
@@ -210,15 +213,15 @@ def test_a_cover_with_a_gap_an_overlap_or_another_dtype_is_named(tmp_path: Path)
         check(flat(0, 6), Slab(Span("f", 0, 32), "F32", box=((2, 4), (0, 4))))
     with pytest.raises(CorruptError, match="same elements"):
         check(flat(0, 9), flat(8, 16))
-    with pytest.raises(CorruptError, match="another dtype"):
+    with pytest.raises(CorruptError, match="dtype differs"):
         check(flat(0, 8), flat(8, 16, "BF16"))
-    with pytest.raises(CorruptError, match="outside of its tensor"):
+    with pytest.raises(CorruptError, match="outside its tensor"):
         check(flat(0, 17))
     with pytest.raises(CorruptError, match="order"):
         Checkpoint(tmp_path, "test", {}, groups=(ParamGroup(1, {}, ()),))
 
 
-def test_latest_is_swapped_and_never_points_to_what_was_not_committed(tmp_path: Path) -> None:
+def test_latest_is_replaced_atomically_and_points_only_to_committed_checkpoints(tmp_path: Path) -> None:
     with pytest.raises(IncompleteError, match="no checkpoint here yet"):
         read_latest(tmp_path)
     for name in ("step-1", "step-2"):
@@ -230,7 +233,7 @@ def test_latest_is_swapped_and_never_points_to_what_was_not_committed(tmp_path: 
         with pytest.raises(UsageError):
             write_latest(tmp_path, name)
     prune(tmp_path, ["step-2"])
-    with pytest.raises(IncompleteError, match="nothing that was committed"):
+    with pytest.raises(IncompleteError, match="does not point to a committed"):
         read_latest(tmp_path)
     assert leftovers(tmp_path) == []
     (tmp_path / "latest").write_text("../../etc\n")
@@ -259,7 +262,7 @@ def test_a_pipe_in_place_of_a_file_does_not_hang(tmp_path: Path) -> None:
     assert verify(tmp_path / "c") != []
 
 
-def test_the_document_s_reader_reads_what_we_write(tmp_path: Path) -> None:
+def test_the_reader_in_the_format_specification_reads_holdfast_checkpoints(tmp_path: Path) -> None:
     helpers.save(tmp_path / "c", scale=32, options=WriteOptions(fsync=False, tile=True))
     text = (Path(__file__).parents[4] / "docs/reference/checkpoint-format.md").read_text(encoding="utf-8")
     scope: dict[str, Any] = {}

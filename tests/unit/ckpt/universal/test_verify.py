@@ -1,4 +1,4 @@
-"""Faults of every kind, put into checkpoints on purpose: verification finds each, and names the place."""
+"""Verification finds every kind of injected fault and reports its location."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ARCHIVE = WriteOptions(fsync=False, archive=True)
 
 
 def flip(path: Path, bit: int) -> None:
-    """Flip one bit; again to take it back."""
+    """Flip one bit. A second call restores it."""
     with path.open("r+b") as file:
         file.seek(bit // 8)
         byte = file.read(1)[0] ^ (1 << bit % 8)
@@ -37,7 +37,7 @@ def flip(path: Path, bit: int) -> None:
 
 
 def owner(checkpoint: Checkpoint, file: str, offset: int) -> tuple[str, str]:
-    """Whose byte this is; ("", "") outside of all tensors."""
+    """Return the (name, state) of the tensor that contains this byte, or ("", "")."""
     for tensor in checkpoint.states.values():
         for slab in tensor.slabs:
             if slab.span.file == file and slab.span.offset <= offset < slab.span.stop:
@@ -75,7 +75,7 @@ def test_a_flipped_bit_never_reaches_a_reader(tmp_path: Path) -> None:
     flip(tmp_path / "c" / span.file, (span.offset + 50_000) * 8)
     with Reader(checkpoint) as reader:
         reader.read("embed", "exp_avg", (0, 1000))  # another chunk
-        with pytest.raises(CorruptError, match=rf"a digest differs \[name=embed state=exp_avg file={span.file} range="):
+        with pytest.raises(CorruptError, match=rf"digest mismatch \[name=embed state=exp_avg file={span.file} range="):
             reader.read("embed", "exp_avg", (12_400, 12_600))
         with pytest.raises(CorruptError, match="digest"):
             reader.read("embed", "exp_avg", ((48, 49), (10, 250)))
@@ -101,7 +101,7 @@ def test_structural_faults_are_found_without_reading_the_payload(tmp_path: Path)
     assert {kind for kind, _ in kinds(home, "quick")} == {"size", "missing"}
     named = [finding for finding in verify(home, "quick") if finding.name]
     assert [(f.name, f.state, f.stop - f.start) for f in named] == [("bias", "exp_avg", 1)]
-    with pytest.raises(CorruptError, match="another size"):
+    with pytest.raises(CorruptError, match="wrong size"):
         open_checkpoint(home)
 
     home = fresh()
@@ -122,7 +122,7 @@ def test_structural_faults_are_found_without_reading_the_payload(tmp_path: Path)
     (home / payload).unlink()
     (home / payload).symlink_to(tmp_path / "c" / payload)
     assert kinds(home, "quick") == {("structure", payload)}
-    with pytest.raises(CorruptError, match="a link that leaves"):
+    with pytest.raises(CorruptError, match="symbolic link points outside"):
         open_checkpoint(home)
 
     home = fresh()
@@ -133,7 +133,7 @@ def test_structural_faults_are_found_without_reading_the_payload(tmp_path: Path)
 
 
 @pytest.mark.parametrize("options", [WriteOptions(fsync=False), ARCHIVE], ids=["plain", "archive"])
-def test_a_file_of_another_step_is_found_even_by_the_quick_look(tmp_path: Path, options: WriteOptions) -> None:
+def test_a_file_from_another_step_is_found_in_quick_mode(tmp_path: Path, options: WriteOptions) -> None:
     home = tmp_path / "c"
     helpers.save(home, seed=0, options=options)
     helpers.save(tmp_path / "other", seed=1, options=options)
@@ -148,7 +148,7 @@ def test_a_file_of_another_step_is_found_even_by_the_quick_look(tmp_path: Path, 
 
 
 def foreign(folder: Path) -> Checkpoint:
-    """Two files of somebody else: flat ranges, a transposed box, and bytes that belong to no tensor."""
+    """Create two foreign files with flat ranges, a transposed box, and bytes that belong to no tensor."""
     folder.mkdir()
     array = np.arange(60_000, dtype=np.float32).reshape(300, 200)
     half = array.size // 2
@@ -164,7 +164,7 @@ def foreign(folder: Path) -> Checkpoint:
 
 
 @pytest.mark.parametrize("elsewhere", [False, True])
-def test_foreign_files_are_adopted_where_they_are(tmp_path: Path, elsewhere: bool) -> None:
+def test_foreign_files_are_adopted_in_place(tmp_path: Path, elsewhere: bool) -> None:
     checkpoint = foreign(tmp_path / "theirs")
     before = {path.name: path.read_bytes() for path in (tmp_path / "theirs").iterdir()}
     (tmp_path / "far").mkdir()
@@ -228,7 +228,7 @@ def test_progress_reaches_the_end(tmp_path: Path) -> None:
 
 
 def test_runs_hold_every_chunk_once_in_order_and_no_more_than_fits() -> None:
-    # Side by side, with a hole, and one chunk that is larger than a run.
+    # Contiguous slabs, a hole, and one chunk that is larger than a run.
     sizes = [(0, 5 << 20, 1 << 20), (5 << 20, 300_000, 16 << 10), (7 << 20, 9 << 20, 8 << 20)]
     slabs = [
         Slab(Span("f", offset, nbytes), "U8", box=((0, nbytes),), chunk_bytes=chunk) for offset, nbytes, chunk in sizes
@@ -252,13 +252,13 @@ def test_runs_hold_every_chunk_once_in_order_and_no_more_than_fits() -> None:
     assert found == expected
 
 
-def test_an_error_in_one_thread_ends_the_pass(tmp_path: Path) -> None:
+def test_an_error_in_one_thread_stops_the_pass(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(bytes(3 * scan.RUN_BYTES))
     size = 8 * scan.RUN_BYTES
     slab = Slab(Span("f", 0, size), "U8", box=((0, size),), chunk_bytes=scan.RUN_BYTES)
     seen: list[int] = []
     files = Files(tmp_path, links=True)
-    with ThreadPoolExecutor(2) as pool, pytest.raises(IncompleteError, match="too early"):
+    with ThreadPoolExecutor(2) as pool, pytest.raises(IncompleteError, match="truncated"):
         scan.scan(files, "f", [slab], pool, 2, lambda at, first, edges, found: seen.append(first), lambda n: None)
     files.close()
     assert set(seen) <= {0, 1, 2}

@@ -31,7 +31,7 @@ CALM = WriteOptions(fsync=False)
 
 
 def same(checkpoint: Checkpoint, seed: int = 0, scale: int = 1) -> None:
-    """Every tensor has the bits of tensors(seed)."""
+    """Check that every tensor has the bits of tensors(seed)."""
     with Reader(checkpoint, jobs=2) as reader:
         for (name, state), (_, array) in helpers.tensors(seed, scale).items():
             assert bytes(reader.read(name, state)) == array.tobytes(), (name, state)
@@ -97,15 +97,15 @@ def test_pieces_may_come_in_any_order_twice_and_from_several_threads(tmp_path: P
     assert verify(tmp_path / "c") == []
 
 
-def test_two_writers_that_disagree_are_found(tmp_path: Path) -> None:
+def test_conflicting_writes_are_detected(tmp_path: Path) -> None:
     with Writer(tmp_path / "c", CALM) as writer:
         writer.begin([TensorState("w", "fp32", "F32", (9,))])
         writer.put("w", "fp32", b"\1" * 36)
-        with pytest.raises(UsageError, match="disagree"):
+        with pytest.raises(UsageError, match="written twice with different data"):
             writer.put("w", "fp32", b"\2" * 36)
 
 
-def test_bytes_that_never_came_are_named_and_nothing_is_left(tmp_path: Path) -> None:
+def test_missing_ranges_are_named_and_nothing_is_left_behind(tmp_path: Path) -> None:
     with Writer(tmp_path / "c", CALM) as writer:
         writer.begin([TensorState("w", "fp32", "F32", (50_000,))])
         writer.put("w", "fp32", bytes(4 * 20_000), (0, 20_000))
@@ -116,7 +116,7 @@ def test_bytes_that_never_came_are_named_and_nothing_is_left(tmp_path: Path) -> 
 
 def test_an_existing_target_is_never_touched(tmp_path: Path) -> None:
     (tmp_path / "c").mkdir()
-    with pytest.raises(UsageError, match="there already"):
+    with pytest.raises(UsageError, match="already exists"):
         helpers.save(tmp_path / "c")
     assert list((tmp_path / "c").iterdir()) == []
 
@@ -163,16 +163,14 @@ helpers.save(Path(sys.argv[1]), disk=helpers.FaultyDisk(int(sys.argv[2]), die=Tr
 
 
 @pytest.mark.parametrize(("mode", "points"), [("plain", 50 if "HOLDFAST_LONG" in os.environ else 20), ("archive", 12)])
-def test_sigkill_at_any_write_leaves_the_whole_or_nothing_and_is_taken_up(
-    tmp_path: Path, mode: str, points: int
-) -> None:
+def test_sigkill_at_any_write_leaves_all_or_nothing_and_can_be_resumed(tmp_path: Path, mode: str, points: int) -> None:
     options = WriteOptions(resume=True, archive=mode == "archive", id="0" * 32)
     counting = helpers.FaultyDisk()
     helpers.save(tmp_path / "whole", disk=counting, options=options, piece=3000)
     places = sorted(random.Random(4).sample(range(2, counting.calls - 5), points - 6))
     places += list(range(counting.calls - 5, counting.calls + 1))
     killed = 0
-    for first in range(0, len(places), 2):  # as many at a time as the machine that tests may have cores
+    for first in range(0, len(places), 2):  # two at a time, because the test machine may have only two cores
         children = [_child(tmp_path / f"c{at}", at, mode) for at in places[first : first + 2]]
         killed += sum(child.wait(60) == -9 for child in children)
     assert killed == len(places)
@@ -195,12 +193,12 @@ def _child(target: Path, at: int, mode: str) -> subprocess.Popen[bytes]:
 
 
 def _refused(folder: Path) -> bool:
-    """A torn COMMIT: half of it was written when the process died."""
+    """Simulate a process that died after writing half of COMMIT."""
     found = verify(folder, "quick")
     return bool(found) and found[0].file == "COMMIT"
 
 
-def test_a_resumed_write_does_not_write_again_what_is_there(tmp_path: Path) -> None:
+def test_a_resumed_write_skips_finished_chunks(tmp_path: Path) -> None:
     options = replace(CALM, resume=True)
     array = np.random.default_rng(0).standard_normal((2000, 1000), np.float32)  # 7.6 MiB, chunks of 32 KiB
     plan = [TensorState("w", "fp32", "F32", array.shape)]
@@ -219,7 +217,7 @@ def test_a_resumed_write_does_not_write_again_what_is_there(tmp_path: Path) -> N
         assert bytes(reader.read("w", "fp32")) == array.tobytes()
 
 
-def test_a_journal_is_not_believed_when_the_bytes_are_others(tmp_path: Path) -> None:
+def test_journaled_chunks_are_rewritten_if_their_bytes_differ(tmp_path: Path) -> None:
     options = replace(CALM, resume=True)
     array = np.random.default_rng(0).standard_normal(100_000, np.float32)
     plan = [TensorState("w", "fp32", "F32", array.shape)]
@@ -227,7 +225,7 @@ def test_a_journal_is_not_believed_when_the_bytes_are_others(tmp_path: Path) -> 
         writer.begin(plan)
         writer.put("w", "fp32", array.tobytes())
     (payload,) = tmp_path.glob(".c.tmp-*/optim/*.safetensors")
-    with payload.open("r+b") as file:  # as a loss of power leaves it
+    with payload.open("r+b") as file:  # simulate a power loss
         file.seek(200_000)
         file.write(bytes(5000))
     with Writer(tmp_path / "c", options) as writer:
@@ -239,7 +237,7 @@ def test_a_journal_is_not_believed_when_the_bytes_are_others(tmp_path: Path) -> 
 
 
 class Waiting(Disk):
-    """Notes the files whose fsync it waited for."""
+    """Records the files that were fsynced."""
 
     def __init__(self) -> None:
         self.durable_files: set[str] = set()
@@ -250,7 +248,7 @@ class Waiting(Disk):
 
 
 @pytest.mark.parametrize("archive", [False, True])
-def test_what_was_written_without_waiting_is_waited_for_by_who_takes_it_up(tmp_path: Path, archive: bool) -> None:
+def test_a_resumed_write_syncs_files_that_were_written_without_fsync(tmp_path: Path, archive: bool) -> None:
     options = WriteOptions(resume=True, archive=archive)
     array = np.random.default_rng(0).standard_normal(100_000, np.float32)
     plan = [TensorState("w", "fp32", "F32", array.shape), TensorState("v", "weight", "F32", (3,))]
