@@ -232,7 +232,7 @@ class Half:
             SnapshotError: This object did not start the current fill.
         """
         if self._filling == 0 or self._words[HeaderWord.STATE] != self._filling:
-            raise SnapshotError("finish() was called for a fill that this writer did not start", **self._named())
+            raise SnapshotError("finish() was called for a fill that this writer did not start", **self._error_fields())
         assert self._placed is not None
         self._store(HeaderWord.EXTRA_DIGEST, self._extra_digest(self._placed[1]))
         self._words[HeaderWord.FROZEN_BLOCKS] = frozen.blocks
@@ -277,20 +277,20 @@ class Half:
             SnapshotCorrupt: The buffer's contents are inconsistent.
         """
         self.check()
-        with self._steady() as word:
+        with self._stable_fill() as word:
             table = self._parse(self._table_bytes())
-            said = (table.step, table.fill, table.plan_digest, table.incarnation)
+            recorded = (table.step, table.fill, table.plan_digest, table.incarnation)
             plan = self._raw(HeaderWord.PLAN, PLAN_DIGEST_BYTES)
-            if said != (self.step, word >> 8, plan, self._words[HeaderWord.INCARNATION]):
+            if recorded != (self.step, word >> 8, plan, self._words[HeaderWord.INCARNATION]):
                 raise SnapshotCorrupt(
-                    "the snapshot's header and table disagree", **self._named(), table_step=table.step
+                    "the snapshot's header and table disagree", **self._error_fields(), table_step=table.step
                 )
         if step is not None and table.step != step:
-            raise SnapshotIncomplete("the snapshot buffer holds another step", **self._named(), wanted=step)
+            raise SnapshotIncomplete("the snapshot buffer holds another step", **self._error_fields(), wanted=step)
         if plan_digest is not None and table.plan_digest != plan_digest:
-            ours, theirs = plan_digest.hex()[:12], table.plan_digest.hex()[:12]
+            wanted_plan, found_plan = plan_digest.hex()[:12], table.plan_digest.hex()[:12]
             raise SnapshotIncomplete(
-                "the snapshot buffer holds another plan", **self._named(), plan=theirs, wanted=ours
+                "the snapshot buffer holds another plan", **self._error_fields(), plan=found_plan, wanted=wanted_plan
             )
         return table
 
@@ -305,14 +305,14 @@ class Half:
             SnapshotIncomplete: The buffer is not sealed, or was overwritten during the check.
         """
         self.check()
-        with self._steady() as word:
+        with self._stable_fill() as word:
             if _state(word, self._words[HeaderWord.VERDICT]) is not HalfState.SEALED:
-                raise SnapshotIncomplete("the snapshot is not sealed yet", **self._named())
+                raise SnapshotIncomplete("the snapshot is not sealed yet", **self._error_fields())
             sealed = self._raw(HeaderWord.DATA_DIGEST, DIGEST_BYTES).hex()
             self._table_bytes()
             found = digest() if digest else digest_while(self.data(), lambda: self._words[HeaderWord.STATE] == word)
             if found is None or found.hex() != sealed:
-                named = {**self._named(), "sealed": sealed, "found": found.hex() if found else ""}
+                named = {**self._error_fields(), "sealed": sealed, "found": found.hex() if found else ""}
                 raise SnapshotCorrupt("the snapshot's data does not match its sealed digest", **named)
 
     def verify_extra(self, table: Table) -> None:
@@ -325,12 +325,12 @@ class Half:
             SnapshotCorrupt: The tensors changed after they were written.
             SnapshotIncomplete: The buffer was overwritten since `table` was read.
         """
-        with self._steady() as word:
+        with self._stable_fill() as word:
             if word >> 8 != table.fill:
                 raise SnapshotIncomplete("the snapshot was overwritten while it was read", step=table.step)
             if self._extra_digest(table.entries) != self._raw(HeaderWord.EXTRA_DIGEST, DIGEST_BYTES):
                 raise SnapshotCorrupt(
-                    "the tensors in the snapshot's metadata do not match their digest", **self._named()
+                    "the tensors in the snapshot's metadata do not match their digest", **self._error_fields()
                 )
 
     def table(self) -> Table:
@@ -419,13 +419,13 @@ class Half:
 
     def _place(self, entries: Sequence[Piece]) -> tuple[tuple[ArenaEntry, ...], int]:
         """Assign offsets to the entries. The result is cached, because a job has the same entries at every step."""
-        asked = tuple(entries)
-        if self._placed is None or self._placed[0] != asked:
-            self._placed = asked, *place(asked)
+        pieces = tuple(entries)
+        if self._placed is None or self._placed[0] != pieces:
+            self._placed = pieces, *place(pieces)
         return self._placed[1], self._placed[2]
 
     @contextlib.contextmanager
-    def _steady(self) -> Iterator[int]:
+    def _stable_fill(self) -> Iterator[int]:
         """Yield the STATE word of a complete, uncorrupted fill, and raise if it changes during the block.
 
         If a writer overwrites the buffer during the block, that replaces any error that the block raised, because a
@@ -435,19 +435,21 @@ class Half:
         word = self._words[HeaderWord.STATE]
         state = _state(word, self._words[HeaderWord.VERDICT])
         if state is HalfState.CORRUPT:
-            raise SnapshotCorrupt("the snapshot is marked corrupt", **self._named())
+            raise SnapshotCorrupt("the snapshot is marked corrupt", **self._error_fields())
         if state not in RESTORABLE:
-            raise SnapshotIncomplete(f"the snapshot buffer is {state.name}", **self._named())
+            raise SnapshotIncomplete(f"the snapshot buffer is {state.name}", **self._error_fields())
         try:
             yield word
         except SnapshotError as error:
             if self._words[HeaderWord.STATE] == word:
                 raise
-            raise SnapshotIncomplete("the snapshot was overwritten while it was read", **self._named()) from error
+            raise SnapshotIncomplete(
+                "the snapshot was overwritten while it was read", **self._error_fields()
+            ) from error
         if self._words[HeaderWord.STATE] != word:
-            raise SnapshotIncomplete("the snapshot was overwritten while it was read", **self._named())
+            raise SnapshotIncomplete("the snapshot was overwritten while it was read", **self._error_fields())
 
-    def _named(self) -> dict[str, int]:
+    def _error_fields(self) -> dict[str, int]:
         return {"step": self.step, "fill": self._words[HeaderWord.STATE] >> 8}
 
     def _span(self, offset_word: HeaderWord, bytes_word: HeaderWord) -> memoryview:
@@ -467,7 +469,7 @@ class Half:
         """Return a verified private copy of the table, so that the digested bytes are the ones that get parsed."""
         raw = bytes(self._span(HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES))
         if digest_of(raw) != self._raw(HeaderWord.TABLE_DIGEST, DIGEST_BYTES):
-            raise SnapshotCorrupt("the snapshot's table does not match its digest", **self._named())
+            raise SnapshotCorrupt("the snapshot's table does not match its digest", **self._error_fields())
         return raw
 
     def _parse(self, raw: bytes) -> Table:
@@ -476,7 +478,9 @@ class Half:
         try:
             return Table.decoded(raw, first, first + length)
         except (ValueError, KeyError, TypeError, RecursionError, HoldfastError) as error:
-            raise SnapshotCorrupt("the snapshot's table cannot be read", **self._named(), reason=str(error)) from error
+            raise SnapshotCorrupt(
+                "the snapshot's table cannot be read", **self._error_fields(), reason=str(error)
+            ) from error
 
     def _signed(self, word: HeaderWord) -> int:
         value = self._words[word]

@@ -94,9 +94,16 @@ class SmpClient(Client):
     ) -> None:
         self._job = job
         self._quick_s = min(timeout_s, QUICK_S)
-        who = {"job": job, "token": token, "role": role, "rank": rank, "incarnation": incarnation, "trainer": trainer}
+        identity = {
+            "job": job,
+            "token": token,
+            "role": role,
+            "rank": rank,
+            "incarnation": incarnation,
+            "trainer": trainer,
+        }
         super().__init__(
-            socket_name, "snapshot manager", limits=LIMITS, timeout_s=timeout_s, hello_s=self._quick_s, **who
+            socket_name, "snapshot manager", limits=LIMITS, timeout_s=timeout_s, hello_s=self._quick_s, **identity
         )
 
     # ---- ranks ------------------------------------------------------------------------------------------

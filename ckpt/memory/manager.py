@@ -42,7 +42,7 @@ from typing import IO, Any, Final
 from holdfast.proto import env
 from holdfast.proto.errors import ProtocolViolation
 
-from ..ipc import daemon as process
+from ..ipc import daemon
 from ..ipc.rpc import Call, Channel, Doorman, Operations, Server, integer
 from ..ipc.sockets import readable
 from .arena import SPARES
@@ -139,7 +139,7 @@ class Manager:
     def _store(self, call: Call) -> ArenaStore:
         return self._stores.of(call.caller["trainer"])
 
-    def _alone(self, call: Call) -> bool:
+    def _without_parity_service(self, call: Call) -> bool:
         """Whether no parity service is connected to digest the caller's snapshots."""
         store = self._store(call)
         protectors = [caller for caller in self._server.callers() if caller["role"] == "protector"]
@@ -158,7 +158,7 @@ class Manager:
         return {"line": self._store(call).admit(wait_s, report=call.header.get("report") is True)}
 
     def _copied(self, call: Call) -> dict[str, Any]:
-        self._store(call).copied(*_place(call), call.integer("step"), digest=self._alone(call))
+        self._store(call).copied(*_place(call), call.integer("step"), digest=self._without_parity_service(call))
         return {}
 
     def _watch(self, call: Call) -> dict[str, Any]:
@@ -197,7 +197,9 @@ class Manager:
         return {}
 
     def _adopt(self, call: Call) -> dict[str, Any]:
-        adopted = self._store(call).adopt(*_place(call), call.channel.take_fd(), digest=self._alone(call))
+        adopted = self._store(call).adopt(
+            *_place(call), call.channel.take_fd(), digest=self._without_parity_service(call)
+        )
         return {"adopted": adopted}
 
     def _drop(self, call: Call) -> dict[str, Any]:
@@ -247,9 +249,9 @@ def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
         if int(line) not in ranks:
             with contextlib.suppress(ProcessLookupError):
                 ranks[int(line)] = os.pidfd_open(int(line))
-    _end_sessions({pid for pid, pidfd in ranks.items() if not readable(pidfd)})
+    _kill_sessions({pid for pid, pidfd in ranks.items() if not readable(pidfd)})
     if announced:
-        _end_sessions(_started_with(f"{env.SMP}={name}".encode(), agent))
+        _kill_sessions(_started_with(f"{env.SMP}={name}".encode(), agent))
 
 
 def _started_with(variable: bytes, agent: bytes) -> set[int]:
@@ -263,10 +265,10 @@ def _started_with(variable: bytes, agent: bytes) -> set[int]:
             continue
         with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
             stack.callback(os.close, pidfd := os.pidfd_open(pid))
-            while (began := _environment(pid)) in (agent, b"") and time.monotonic() < deadline:
+            while (environment := _environment(pid)) in (agent, b"") and time.monotonic() < deadline:
                 if readable(pidfd, _EXEC_POLL_S):  # wait for its exit with a timeout; the kernel has no exec event
                     break
-            if variable in began.split(b"\0"):
+            if variable in environment.split(b"\0"):
                 found.add(pid)
     return found
 
@@ -280,7 +282,7 @@ def _environment(pid: int) -> bytes:
         return str(error).encode()  # the process has exited or belongs to another user
 
 
-def _end_sessions(leaders: set[int]) -> None:
+def _kill_sessions(leaders: set[int]) -> None:
     """Send SIGKILL to every process in the sessions of these leaders, which must be alive."""
     for _ in range(_KILL_ROUNDS if leaders else 0):
         found = [pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if _session(pid) in leaders]
@@ -317,14 +319,14 @@ def _remove(paths: Sequence[str]) -> None:
             log.warning("cannot remove %s: %s", path, error)
 
 
-def _follow(pidfd: int, manager: Manager) -> None:
+def _watch_launcher(pidfd: int, manager: Manager) -> None:
     while not readable(pidfd, 3600.0):
         pass
     manager.orphan()
 
 
 def _arguments(argv: Sequence[str]) -> argparse.Namespace:
-    parser = process.parser("holdfast.ckpt.memory.manager")
+    parser = daemon.parser("holdfast.ckpt.memory.manager")
     add = parser.add_argument
     add("--socket", required=True, metavar="NAME", help="abstract socket name, without the NUL")
     add("--ttl", required=True, type=float, metavar="SECONDS", help="exit after this long without a lease")
@@ -343,10 +345,10 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
 def main(argv: Sequence[str]) -> int:
     """Run a manager until its job is over."""
     arguments = _arguments(argv)
-    token = process.begin(arguments, "smp")
+    token = daemon.begin(arguments, "smp")
     if not 0 < arguments.ttl < math.inf:
-        process.fail(2, f"--ttl must be a number of seconds above 0, not {arguments.ttl:g}")
-    listener = process.own_socket(arguments.socket, "snapshot manager")
+        daemon.fail(2, f"--ttl must be a number of seconds above 0, not {arguments.ttl:g}")
+    listener = daemon.own_socket(arguments.socket, "snapshot manager")
     manager = Manager(listener, job=arguments.job, token=token, ttl_s=arguments.ttl)
     signal.signal(signal.SIGTERM, lambda number, frame: manager.stop("SIGTERM"))
     ranks = os.fdopen(0, "rb", closefd=False)  # the interpreter would close sys.stdin while the thread reads it
@@ -354,8 +356,10 @@ def main(argv: Sequence[str]) -> int:
         target=watch_ranks, args=(ranks, arguments.socket, _environment(os.getppid())), name="smp-ranks", daemon=True
     ).start()
     if arguments.life_fd is not None:
-        threading.Thread(target=_follow, args=(arguments.life_fd, manager), name="smp-life", daemon=True).start()
-    process.tell(arguments, {"pid": os.getpid()})
+        threading.Thread(
+            target=_watch_launcher, args=(arguments.life_fd, manager), name="smp-life", daemon=True
+        ).start()
+    daemon.tell(arguments, {"pid": os.getpid()})
     try:
         manager.run()
         log.info("ended: %s", manager.ended)
@@ -367,4 +371,4 @@ def main(argv: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    process.leave(main(sys.argv[1:]))
+    daemon.leave(main(sys.argv[1:]))

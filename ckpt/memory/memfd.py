@@ -62,14 +62,14 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) 
 
     Raises SnapshotError if less than `reserve_bytes` would remain available.
     """
-    have = room(root)
-    if nbytes > have.available_bytes - reserve_bytes:
+    available = room(root)
+    if nbytes > available.available_bytes - reserve_bytes:
         raise SnapshotError(
             "not enough memory for a snapshot",
             needed_bytes=nbytes,
-            available_bytes=have.available_bytes,
+            available_bytes=available.available_bytes,
             reserve_bytes=reserve_bytes,
-            limit=have.limit,
+            limit=available.limit,
         )
     fd = os.memfd_create("holdfast-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     try:
@@ -144,8 +144,8 @@ class MappedHalf:
 
     def same_memory(self, fd: int) -> bool:
         """Whether `fd` refers to the same memory."""
-        ours, theirs = os.fstat(self._fd), os.fstat(fd)
-        return (ours.st_dev, ours.st_ino) == (theirs.st_dev, theirs.st_ino)
+        own, other = os.fstat(self._fd), os.fstat(fd)
+        return (own.st_dev, own.st_ino) == (other.st_dev, other.st_ino)
 
     def close(self) -> None:
         """Close the descriptor and the mapping. Outstanding views keep the mapping alive until they are released."""

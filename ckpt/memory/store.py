@@ -161,7 +161,7 @@ class ArenaStore:
             self.counters.copied += 1
             self._change()
             if digest and state is HalfState.COPIED:
-                self.worker.submit(lambda: self._judge(slot, half))
+                self.worker.submit(lambda: self._digest_and_seal(slot, half))
 
     def adopt(self, slot: int, half: int, fd: int, *, digest: bool) -> bool:
         """Take over memory that a rank still maps. The store owns `fd` from this call on.
@@ -189,8 +189,8 @@ class ArenaStore:
                 if state in RESTORABLE:
                     mapped.half.read()
                 if held is not None:
-                    ours, our_step, *_ = held.mapped.half.peek()
-                    if ours in RESTORABLE and (state not in RESTORABLE or step < our_step):
+                    held_state, held_step, *_ = held.mapped.half.peek()
+                    if held_state in RESTORABLE and (state not in RESTORABLE or step < held_step):
                         mapped.close()
                         return False
             except BaseException:
@@ -199,7 +199,7 @@ class ArenaStore:
             self._put(slot, half, mapped)
             self.counters.adopted += 1
         if digest and state is HalfState.COPIED:
-            self.worker.submit(lambda: self._judge(slot, half))
+            self.worker.submit(lambda: self._digest_and_seal(slot, half))
         return True
 
     def drop(self, slot: int, half: int) -> None:
@@ -225,7 +225,7 @@ class ArenaStore:
         """Return a read-only descriptor of a SEALED buffer. A COPIED buffer is digested first."""
         with self._use(slot, half) as held:
             if held.mapped.half.state is HalfState.COPIED:
-                self.worker.submit(lambda: self._judge(slot, half), urgent=True).result()
+                self.worker.submit(lambda: self._digest_and_seal(slot, half), urgent=True).result()
             state, step, *_ = held.mapped.half.peek()
             named = {"slot": slot, "half": half, "step": step}
             if held.retired:
@@ -247,22 +247,22 @@ class ArenaStore:
         Returns True if the buffer is CORRUPT, and False if it is intact or already holds another snapshot.
         """
         with self._use(slot, half) as held:
-            mine = held.mapped.half
-            if mine.state is HalfState.COPIED:  # not digested yet
-                self.worker.submit(lambda: self._judge(slot, half), urgent=True).result()
-            state, found, fill, _ = mine.peek()
+            buffer = held.mapped.half
+            if buffer.state is HalfState.COPIED:  # not digested yet
+                self.worker.submit(lambda: self._digest_and_seal(slot, half), urgent=True).result()
+            state, found, fill, _ = buffer.peek()
             if state is not HalfState.SEALED or found != step:
                 return state is HalfState.CORRUPT and found == step
 
-            def wrong() -> bool:
+            def is_corrupt() -> bool:
                 try:
-                    mine.verify_extra(mine.read())
-                    mine.verify()
+                    buffer.verify_extra(buffer.read())
+                    buffer.verify()
                 except SnapshotError as error:
                     return isinstance(error, SnapshotCorrupt)
                 return False
 
-            if not self.worker.submit(wrong, urgent=True).result():
+            if not self.worker.submit(is_corrupt, urgent=True).result():
                 return False
             self._condemn(held, fill)
             return True
@@ -278,19 +278,19 @@ class ArenaStore:
         Raises SnapshotCorrupt or SnapshotIncomplete.
         """
         with self._use(slot, half) as held, held.digesting:
-            mine = held.mapped.half
+            buffer = held.mapped.half
 
             def needed() -> bool:
                 return held.verified[0] != fill or held.verified[1] < since_ns
 
             def digest() -> bytes | None:
-                found = digest_while(mine.data(), lambda: needed() and mine.holds(fill))
-                return found if needed() else mine.sealed_digest()  # a reader finished first
+                found = digest_while(buffer.data(), lambda: needed() and buffer.holds(fill))
+                return found if needed() else buffer.sealed_digest()  # a reader finished first
 
-            if not mine.holds(fill):
+            if not buffer.holds(fill):
                 raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, half=half)
             try:
-                mine.verify(digest)
+                buffer.verify(digest)
             except SnapshotCorrupt:
                 self._condemn(held, fill)
                 raise
@@ -314,14 +314,14 @@ class ArenaStore:
         was replaced, because fill numbers restart in new memory.
         """
         with self._use(slot, half) as held, self.changed:
-            mine = held.mapped.half
+            buffer = held.mapped.half
             if held.mapped.memory_number != memory:
                 raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, half=half)
-            if mine.holds(fill) and mine.state is HalfState.COPIED:
-                mine.seal(fill, digest)
+            if buffer.holds(fill) and buffer.state is HalfState.COPIED:
+                buffer.seal(fill, digest)
                 self.counters.sealed += 1
                 self._change()
-            return mine.holds(fill) and mine.state is HalfState.SEALED and mine.sealed_digest() == digest
+            return buffer.holds(fill) and buffer.state is HalfState.SEALED and buffer.sealed_digest() == digest
 
     # ---- queries ----- ------------------------------------------------------------------------------------
 
@@ -370,22 +370,22 @@ class ArenaStore:
             self.version += 1
             self.changed.notify_all()
 
-    def _judge(self, slot: int, half: int) -> None:
+    def _digest_and_seal(self, slot: int, half: int) -> None:
         """Digest a COPIED buffer and store the verdict. Runs in a worker thread."""
         with self._use(slot, half) as held, held.digesting:
-            mine = held.mapped.half
-            judged = mine.judge()
+            buffer = held.mapped.half
+            judged = buffer.judge()
             if judged is None:
                 return
             fill, found = judged
             with self.changed:
                 if isinstance(found, HoldfastError):
                     self.counters.corrupt += 1
-                    mine.condemn(fill)
+                    buffer.condemn(fill)
                 else:
-                    self.counters.sealed += not mine.judged(fill, HalfState.SEALED)
+                    self.counters.sealed += not buffer.judged(fill, HalfState.SEALED)
                     self.counters.digested_bytes += held.mapped.nbytes
-                    mine.seal(fill, found)
+                    buffer.seal(fill, found)
                 self._change()
 
 

@@ -118,14 +118,14 @@ def keeps_of(kind: str, masters: bool | None = None) -> Keeps:
 def kept(checkpoint: Checkpoint, keeps: Keeps) -> list[TensorState]:
     """Return the tensors that are written, in the form in which they are written."""
     checkpoint = checkpoint if keeps.apart else evened(checkpoint)
-    spoken = {name for _, name in tensors_in(_stored_values(checkpoint, keeps))}
+    referenced = {name for _, name in tensors_in(_stored_values(checkpoint, keeps))}
     grouped = {name for group in checkpoint.groups for name in group.params}
-    return [tensor for tensor in checkpoint.states.values() if _kept(tensor, keeps, checkpoint, spoken, grouped)]
+    return [tensor for tensor in checkpoint.states.values() if _kept(tensor, keeps, checkpoint, referenced, grouped)]
 
 
-def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, spoken: set[str], grouped: set[str]) -> bool:
+def _kept(tensor: TensorState, keeps: Keeps, checkpoint: Checkpoint, referenced: set[str], grouped: set[str]) -> bool:
     if is_private(tensor):
-        return keeps.rest or tensor.name in spoken
+        return keeps.rest or tensor.name in referenced
     if is_optimizer(tensor) and keeps.framework and _lost_an_optimizer(checkpoint):
         return False
     if is_unnamed(tensor.name):
@@ -320,17 +320,23 @@ def notes_of(checkpoint: Checkpoint) -> list[str]:
 def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     """Return one line for each kind of state that the target cannot store. The list is empty if nothing is lost."""
     written = {tensor.key for tensor in kept(checkpoint, keeps)}
-    gone = [tensor for tensor in checkpoint.states.values() if tensor.key not in written]
+    omitted = [tensor for tensor in checkpoint.states.values() if tensor.key not in written]
     uneven = () if keeps.apart else unevenness(checkpoint)
-    files = _left_files(checkpoint, keeps, unread=False)
-    return [*_tensors(gone, keeps), *_optimizer(checkpoint, keeps, gone), *uneven, *_values(checkpoint, keeps), *files]
+    files = _uncopied_files(checkpoint, keeps, unread=False)
+    return [
+        *_tensors(omitted, keeps),
+        *_optimizer(checkpoint, keeps, omitted),
+        *uneven,
+        *_values(checkpoint, keeps),
+        *files,
+    ]
 
 
 def lost_files(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     """List unread weight files and unreadable files. Losing them needs consent even in a weights-only conversion."""
     skipped = [f"{name} ({why})" for name, why in checkpoint.skipped.items() if why not in NO_LOSS]
     lines = [f"files that cannot be copied are left out: {', '.join(skipped)}"] if skipped else []
-    return [*_left_files(checkpoint, keeps, unread=True), *lines]
+    return [*_uncopied_files(checkpoint, keeps, unread=True), *lines]
 
 
 def ignored_files(checkpoint: Checkpoint) -> list[str]:
@@ -339,13 +345,15 @@ def ignored_files(checkpoint: Checkpoint) -> list[str]:
     return [f"{why}: {some(names)}" for why, names in by_reason.items() if names]
 
 
-def _left_files(checkpoint: Checkpoint, keeps: Keeps, *, unread: bool) -> list[str]:
+def _uncopied_files(checkpoint: Checkpoint, keeps: Keeps, *, unread: bool) -> list[str]:
     """Describe the files that are not copied: weights and companion files if `unread`, otherwise training state."""
     taken = set(copied(checkpoint, keeps))
     kinds = kinds_of(checkpoint.opaque)
-    gone = [name for name, kind in kinds.items() if name not in taken and (kind in ("tensors", "companion")) == unread]
-    folders = Counter(name.partition("/")[0] for name in gone if "/" in name)
-    names = [name for name in gone if folders[name.partition("/")[0]] <= SHOWN]
+    omitted = [
+        name for name, kind in kinds.items() if name not in taken and (kind in ("tensors", "companion")) == unread
+    ]
+    folders = Counter(name.partition("/")[0] for name in omitted if "/" in name)
+    names = [name for name in omitted if folders[name.partition("/")[0]] <= SHOWN]
     names += [f"{folder}/ ({count} files)" for folder, count in folders.items() if count > SHOWN]
     return [f"files are left out: {', '.join(names)}"] if names else []
 
@@ -381,15 +389,15 @@ def widened(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     return [f"the narrower dtypes of {', '.join(names)}: their values are stored in a wider dtype"] if names else []
 
 
-def _tensors(gone: list[TensorState], keeps: Keeps) -> Iterator[str]:
+def _tensors(omitted: list[TensorState], keeps: Keeps) -> Iterator[str]:
     """Describe the omitted tensors. Rounded weights are not listed, because they follow from their master copies."""
-    rng = [tensor for tensor in gone if tensor.state == "rng"]
-    private = [tensor.name for tensor in gone if is_private(tensor) and tensor.state != "rng"]
-    masters = [tensor.name for tensor in gone if tensor.state == "fp32" and not is_private(tensor)]
-    states = Counter(tensor.state for tensor in gone if is_optimizer(tensor))
+    rng = [tensor for tensor in omitted if tensor.state == "rng"]
+    private = [tensor.name for tensor in omitted if is_private(tensor) and tensor.state != "rng"]
+    masters = [tensor.name for tensor in omitted if tensor.state == "fp32" and not is_private(tensor)]
+    states = Counter(tensor.state for tensor in omitted if is_optimizer(tensor))
     if states:
         text = ", ".join(f"{state} ({count})" for state, count in sorted(states.items()))
-        unnamed = keeps.optimizer and any(is_unnamed(tensor.name) for tensor in gone)
+        unnamed = keeps.optimizer and any(is_unnamed(tensor.name) for tensor in omitted)
         why = " (the files do not say which parameter each belongs to; pass --param-names)" if unnamed else ""
         yield f"optimizer states are left out: {text}{why}"
     if masters:
@@ -400,9 +408,9 @@ def _tensors(gone: list[TensorState], keeps: Keeps) -> Iterator[str]:
         yield f"tensors that belong to no parameter are left out: {some(private)}"
 
 
-def _optimizer(checkpoint: Checkpoint, keeps: Keeps, gone: list[TensorState]) -> Iterator[str]:
+def _optimizer(checkpoint: Checkpoint, keeps: Keeps, omitted: list[TensorState]) -> Iterator[str]:
     """Describe omitted groups and steps, unless a line about omitted optimizer states already covers them."""
-    if any(is_optimizer(tensor) for tensor in gone):
+    if any(is_optimizer(tensor) for tensor in omitted):
         return
     if checkpoint.groups and not keeps.optimizer:
         yield f"the optimizer's groups are left out: {len(checkpoint.groups)}"

@@ -47,26 +47,26 @@ def agree(reader: Reader, *, allow_lossy: bool = False) -> None:
 
 def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
     """Each block of a tensor is read once for all of its copies."""
-    with contextlib.closing(Files(checkpoint.root, links=True)) as files, Reader(checkpoint, verify=False) as ours:
+    with contextlib.closing(Files(checkpoint.root, links=True)) as files, Reader(checkpoint, verify=False) as reference:
         for (name, state), slabs in sorted(checkpoint.copies.items()):
             tensor = checkpoint.tensor(name, state)
             if tensor.nbytes <= BLOCK_BYTES and all(slab.strides is None for slab in slabs):
-                yield from ((tensor, slab) for slab in _of_small(ours, files, tensor, slabs))
+                yield from ((tensor, slab) for slab in _differing_small(reference, files, tensor, slabs))
                 continue
             for box, group in groupby(sorted(slabs, key=_box), key=_box):
-                yield from ((tensor, slab) for slab in _others(ours, tensor, box, list(group)))
+                yield from ((tensor, slab) for slab in _differing_in_box(reference, tensor, box, list(group)))
 
 
-def _of_small(ours: Reader, files: Files, tensor: TensorState, slabs: Iterable[Slab]) -> Iterator[Slab]:
+def _differing_small(reference: Reader, files: Files, tensor: TensorState, slabs: Iterable[Slab]) -> Iterator[Slab]:
     """Compare the copies of a small tensor, reading it only once. There may be a copy per layer on a thousand ranks."""
     import numpy
 
     item = numpy.dtype((numpy.void, ITEM_BYTES[tensor.dtype]))
-    whole = numpy.frombuffer(ours.read(tensor.name, tensor.state), item).reshape(tensor.shape)
+    full = numpy.frombuffer(reference.read(tensor.name, tensor.state), item).reshape(tensor.shape)
     for slab in slabs:
         data = bytearray(slab.nbytes)
         files.read_into(slab.span.file, slab.span.offset, data)
-        if whole[tuple(slice(start, stop) for start, stop in _box(slab))].tobytes() != data:
+        if full[tuple(slice(start, stop) for start, stop in _box(slab))].tobytes() != data:
             yield slab
 
 
@@ -75,22 +75,22 @@ def _box(slab: Slab) -> Box:
     return slab.box
 
 
-def _others(ours: Reader, tensor: TensorState, box: Box, slabs: list[Slab]) -> list[Slab]:
+def _differing_in_box(reference: Reader, tensor: TensorState, box: Box, slabs: list[Slab]) -> list[Slab]:
     """Return those copies of one box whose bytes differ from the same box of the tensor."""
     shape = lengths_of(box)
-    alone = {
+    as_tensors = {
         (str(at), tensor.state): TensorState(
             str(at), tensor.state, slab.dtype, shape, (replace(slab, box=full_box(shape)),)
         )
         for at, slab in enumerate(slabs)
     }
-    checkpoint = ours.checkpoint
+    checkpoint = reference.checkpoint
     found: dict[int, Slab] = {}
-    with Reader(Checkpoint(checkpoint.root, checkpoint.format, alone), verify=False) as theirs:
+    with Reader(Checkpoint(checkpoint.root, checkpoint.format, as_tensors), verify=False) as replicas:
         for part in pieces_of(full_box(shape), BLOCK_BYTES // ITEM_BYTES[tensor.dtype]):
-            there = tuple((a + low, a + high) for (a, _), (low, high) in zip(box, part, strict=True))
-            data = bytes(ours.read(tensor.name, tensor.state, there))  # memoryviews compare per element
+            source_box = tuple((a + low, a + high) for (a, _), (low, high) in zip(box, part, strict=True))
+            data = bytes(reference.read(tensor.name, tensor.state, source_box))  # memoryviews compare per element
             for at, slab in enumerate(slabs):
-                if at not in found and bytes(theirs.read(str(at), tensor.state, part)) != data:
+                if at not in found and bytes(replicas.read(str(at), tensor.state, part)) != data:
                     found[at] = slab
     return [found[at] for at in sorted(found)]

@@ -222,13 +222,17 @@ class StridedCopy:
 def _copy(source: Tile, target: Tile, box: Box) -> StridedCopy:
 
     counts = zip(box, source.strides, target.strides, strict=True)
-    walked = [(stop - start, ours, theirs) for (start, stop), ours, theirs in counts if stop - start > 1]
+    walked = [
+        (stop - start, source_step, target_step)
+        for (start, stop), source_step, target_step in counts
+        if stop - start > 1
+    ]
     walked.sort(key=lambda dim: -dim[1])
     merged: list[tuple[int, int, int]] = []
-    for count, ours, theirs in walked:
-        if merged and merged[-1][1:] == (count * ours, count * theirs):
+    for count, source_step, target_step in walked:
+        if merged and merged[-1][1:] == (count * source_step, count * target_step):
             count *= merged.pop()[0]
-        merged.append((count, ours, theirs))
+        merged.append((count, source_step, target_step))
     return StridedCopy(source.at(box), target.at(box), tuple(merged))
 
 
@@ -243,17 +247,17 @@ def copies(sources: Sequence[Tile], targets: Sequence[Tile]) -> Iterator[Strided
 
 def taken(slab: Slab, region: Region | None, shape: Sequence[int]) -> list[StridedCopy]:
     """Return the copies from a slab into a dense buffer of the region."""
-    ours, theirs = _slab_flat(slab, shape), flat_of(region, shape)
-    if ours is not None and theirs is not None:
-        return _run(ours, theirs)
+    slab_range, region_range = _slab_flat(slab, shape), flat_of(region, shape)
+    if slab_range is not None and region_range is not None:
+        return _run(slab_range, region_range)
     return list(copies(slab_tiles(slab, shape), region_tiles(region, shape)[0]))
 
 
 def given(region: Region | None, slab: Slab, shape: Sequence[int]) -> list[StridedCopy]:
     """Return the copies from a dense buffer of the region into a slab."""
-    theirs, ours = flat_of(region, shape), _slab_flat(slab, shape)
-    if ours is not None and theirs is not None:
-        return _run(theirs, ours)
+    region_range, slab_range = flat_of(region, shape), _slab_flat(slab, shape)
+    if slab_range is not None and region_range is not None:
+        return _run(region_range, slab_range)
     return list(copies(region_tiles(region, shape)[0], slab_tiles(slab, shape)))
 
 

@@ -98,7 +98,7 @@ def binned(plans: list[TensorState], file_bytes_max: int) -> list[list[TensorSta
 
 def _tiles(plan: TensorState, tile: bool) -> list[Box]:
     """Return the boxes that store a tensor: one, or 2, 4, 8 or 16 along dim 1, each of at least 1 MiB."""
-    whole = full_box(plan.shape)
+    full = full_box(plan.shape)
     count = 1
     while (
         tile
@@ -109,9 +109,9 @@ def _tiles(plan: TensorState, tile: bool) -> list[Box]:
     ):
         count *= 2
     if count == 1:
-        return [whole]
+        return [full]
     width = plan.shape[1] // count
-    return [(whole[0], (at * width, (at + 1) * width), *whole[2:]) for at in range(count)]
+    return [(full[0], (at * width, (at + 1) * width), *full[2:]) for at in range(count)]
 
 
 def _place(

@@ -35,30 +35,30 @@ _HEX32: Final = re.compile(r"[0-9a-f]{32}\Z")
 
 def commit_bytes(manifest: bytes) -> bytes:
     """Return the deterministic content of COMMIT. It has its own digest, which shows which of the two is damaged."""
-    said = {
+    fields = {
         "format": FORMAT,
         "version": VERSION,
         "manifest_bytes": len(manifest),
         "manifest_sha256": hashlib.sha256(manifest).hexdigest(),
     }
-    return canonical({**said, "check": digest(canonical(said))})
+    return canonical({**fields, "check": digest(canonical(fields))})
 
 
 def check_commit(commit: bytes, manifest: bytes) -> None:
     """Raise an error that names the damaged file unless COMMIT matches this manifest."""
-    said = parse_canonical(commit, COMMIT)
-    if not isinstance(said, dict) or said.get("format") != FORMAT:
+    fields = parse_canonical(commit, COMMIT)
+    if not isinstance(fields, dict) or fields.get("format") != FORMAT:
         raise CorruptError("not a Holdfast COMMIT file", file=COMMIT)
-    if said.pop("check", None) != digest(canonical(said)):
+    if fields.pop("check", None) != digest(canonical(fields)):
         raise CorruptError("digest mismatch", file=COMMIT, range=(0, len(commit)))
-    if said.get("version") != VERSION:
-        raise UsageError("unsupported format version: use another version of holdfast", version=said.get("version"))
-    if said.get("manifest_bytes") != len(manifest):
+    if fields.get("version") != VERSION:
+        raise UsageError("unsupported format version: use another version of holdfast", version=fields.get("version"))
+    if fields.get("manifest_bytes") != len(manifest):
         raise CorruptError(
             "the manifest's length differs from the length in COMMIT",
             file=MANIFEST,
             bytes=len(manifest),
-            expected=said.get("manifest_bytes"),
+            expected=fields.get("manifest_bytes"),
         )
     if commit_bytes(manifest) != commit:
         raise CorruptError("digest mismatch", file=MANIFEST, range=(0, len(manifest)))
@@ -128,7 +128,7 @@ def _slab(slab: Slab) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def _expected() -> Iterator[None]:
+def _malformed_as_corrupt() -> Iterator[None]:
     """Report type and lookup errors in the block as a corrupt manifest."""
     try:
         yield
@@ -150,11 +150,11 @@ def topics(value: Any) -> tuple[tuple[str, ...], str, dict[str, FileFacts]]:
         raise CorruptError("the manifest's metadata topics are invalid", file=MANIFEST)
     if not isinstance(base, str) or "\0" in base:
         raise CorruptError("the manifest's base is not a path", file=MANIFEST)
-    with _expected():
+    with _malformed_as_corrupt():
         return tuple(listed), base, _decode_facts(value.get("own_files" if base else "files"))
 
 
-@_expected()
+@_malformed_as_corrupt()
 def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any]) -> Checkpoint:
     """Build the checkpoint from a parsed manifest. `metadata` holds the parsed state/*.json files by topic."""
     if (value["layout"] == "holdfast") == ("base" in value):

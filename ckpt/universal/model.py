@@ -149,8 +149,8 @@ class Slab:
             raise CorruptError("a slab's digests do not cover its span", file=self.span.file, digests=len(self.digests))
 
     def _sizes(self) -> Iterator[int]:
-        whole, rest = divmod(self.nbytes, self.chunk_bytes)
-        yield from [self.chunk_bytes] * whole
+        full_chunks, rest = divmod(self.nbytes, self.chunk_bytes)
+        yield from [self.chunk_bytes] * full_chunks
         if rest:
             yield rest
 

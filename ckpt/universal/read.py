@@ -63,21 +63,23 @@ def clip(copy: StridedCopy, low: int, high: int) -> Iterator[StridedCopy]:
     if low <= copy.source and copy.source + copy.extent <= high:
         yield copy
         return
-    count, ours, theirs = copy.dims[0]
+    count, source_step, target_step = copy.dims[0]
     rest = copy.dims[1:]
-    inner = copy.extent - (count - 1) * ours
-    if not ours:  # an expanded dim: every index reads the same elements
+    inner = copy.extent - (count - 1) * source_step
+    if not source_step:  # an expanded dim: every index reads the same elements
         first, last, begin, end = 0, count, 0, 0
     else:
-        first = max(0, (low - copy.source - inner) // ours + 1)
-        last = min(count, -(-(high - copy.source) // ours))
-        begin = min(max(first, -(-(low - copy.source) // ours)), last)
-        end = max(begin, min(last, (high - inner - copy.source) // ours + 1))
+        first = max(0, (low - copy.source - inner) // source_step + 1)
+        last = min(count, -(-(high - copy.source) // source_step))
+        begin = min(max(first, -(-(low - copy.source) // source_step)), last)
+        end = max(begin, min(last, (high - inner - copy.source) // source_step + 1))
     if begin < end:
-        dims = ((end - begin, ours, theirs), *rest) if end - begin > 1 else rest
-        yield StridedCopy(copy.source + begin * ours, copy.target + begin * theirs, dims)
+        dims = ((end - begin, source_step, target_step), *rest) if end - begin > 1 else rest
+        yield StridedCopy(copy.source + begin * source_step, copy.target + begin * target_step, dims)
     for index in [*range(first, begin), *range(max(end, begin), last)]:
-        yield from clip(StridedCopy(copy.source + index * ours, copy.target + index * theirs, rest), low, high)
+        yield from clip(
+            StridedCopy(copy.source + index * source_step, copy.target + index * target_step, rest), low, high
+        )
 
 
 class Reader:
@@ -121,7 +123,7 @@ class Reader:
         tensor = self.checkpoint.tensor(name, state)
         if dtype and dtype != tensor.dtype:
             return self._converted(tensor, region, out, dtype)
-        view = self._room(tensor, region, out)
+        view = self._output_buffer(tensor, region, out)
         self._run(self._tasks(tensor, region, view))
         return view
 
@@ -134,7 +136,7 @@ class Reader:
         tasks: list[Callable[[], None]] = []
         for name, state, region, out in wanted:
             tensor = self.checkpoint.tensor(name, state)
-            tasks += self._tasks(tensor, region, self._room(tensor, region, out))
+            tasks += self._tasks(tensor, region, self._output_buffer(tensor, region, out))
         self._run(tasks)
 
     def stream(self, name: str, state: str, block_bytes: int = BLOCK_BYTES) -> Iterator[tuple[int, int, memoryview]]:
@@ -176,7 +178,7 @@ class Reader:
 
     # ---- from regions to tasks ----------------------------------------------------------------------------
 
-    def _room(self, tensor: TensorState, region: Region | None, out: Any) -> memoryview:
+    def _output_buffer(self, tensor: TensorState, region: Region | None, out: Any) -> memoryview:
         """Return `out`, or a new buffer, for the elements of the region."""
         nbytes = region_size(region, tensor.shape, f"{tensor.name}:{tensor.state}") * ITEM_BYTES[tensor.dtype]
         with self._count:
@@ -194,8 +196,8 @@ class Reader:
             if not found:
                 continue
             held += sum(copy.elements for copy in found)
-            whole = (bool(slab.digests) and self._verify) or slab.codec != "raw"
-            for low, high in self._blocks(slab, found, item, whole=whole):
+            full_chunks = (bool(slab.digests) and self._verify) or slab.codec != "raw"
+            for low, high in self._blocks(slab, found, item, full_chunks=full_chunks):
                 inside = [c for c in found if c.source * item < high and (c.source + c.extent) * item > low]
                 tasks.append(partial(self._block, tensor, slab, inside, low, high, out))
         if held != size:
@@ -203,16 +205,16 @@ class Reader:
             raise IncompleteError(problem, name=tensor.name, state=tensor.state, region=region, held=held, wanted=size)
         return tasks
 
-    def _blocks(self, slab: Slab, found: list[StridedCopy], item: int, *, whole: bool) -> Iterator[Range]:
-        """Yield the byte ranges to read: each at most BLOCK_BYTES, and aligned to chunks if `whole`."""
-        chunk = slab.chunk_bytes if whole else item
-        ranges = needed(found, item, chunk if whole else GAP_BYTES)
+    def _blocks(self, slab: Slab, found: list[StridedCopy], item: int, *, full_chunks: bool) -> Iterator[Range]:
+        """Yield the byte ranges to read: each at most BLOCK_BYTES, and aligned to chunks if `full_chunks`."""
+        chunk = slab.chunk_bytes if full_chunks else item
+        ranges = needed(found, item, chunk if full_chunks else GAP_BYTES)
         step = max(BLOCK_BYTES // chunk, 1) * chunk
         reached = 0
         for low, high in ranges:
             low, high = max(low // chunk * chunk, reached), min(-(-high // chunk) * chunk, slab.nbytes)
             while low < high:
-                stop = min((low // step + 1) * step if whole else low + step, high)
+                stop = min((low // step + 1) * step if full_chunks else low + step, high)
                 yield low, stop
                 low = reached = stop
 

@@ -207,7 +207,7 @@ def _rule(item: Any, number: int, file: str, variables: Mapping[str, Any]) -> Ru
     for word in words:
         if not word.endswith("?") and word not in item:
             raise MappingError("the operation is missing a required key", rule=label, op=kind, missing=word)
-    told = {key: item[key] for key in (word.rstrip("?") for word in words) if key in item}
+    args = {key: item[key] for key in (word.rstrip("?") for word in words) if key in item}
     if match is None:
         raise MappingError("the rule has no match key", rule=label)
     sources = expand(match)
@@ -216,12 +216,12 @@ def _rule(item: Any, number: int, file: str, variables: Mapping[str, Any]) -> Ru
         label,
         sources,
         targets,
-        Op(kind, told),
+        Op(kind, args),
         over=str(item.get("over", "")),
         optional=_flag(item, "optional", label),
         lossy=_flag(item, "lossy", label),
     )
-    _check_told(rule, variables)
+    _check_args(rule, variables)
     _check_sides(rule)
     why = lossy(rule.op)
     if why and not rule.lossy:
@@ -236,9 +236,9 @@ def _flag(item: Mapping[str, Any], key: str, label: str) -> bool:
     return value
 
 
-def _check_told(rule: Rule, variables: Mapping[str, Any]) -> None:
+def _check_args(rule: Rule, variables: Mapping[str, Any]) -> None:
     """Check the types of the operation's arguments, and that their variables are declared."""
-    for key, value in rule.op.told.items():
+    for key, value in rule.op.args.items():
         listed = value if isinstance(value, list) else [value]
         if key in ("sizes", "view", "shape", "order") and (not isinstance(value, list) or not value):
             raise MappingError("the value must be a non-empty list", rule=rule.label, key=key, found=value)
@@ -256,9 +256,9 @@ def _check_told(rule: Rule, variables: Mapping[str, Any]) -> None:
                     )
                 for name in sorted(names(expression) - variables.keys()):
                     raise MappingError("a variable is not declared in [variables]", rule=rule.label, variable=name)
-    if rule.op.kind == "permute" and len(rule.op.told["view"]) != len(rule.op.told["order"]):
+    if rule.op.kind == "permute" and len(rule.op.args["view"]) != len(rule.op.args["order"]):
         raise MappingError("view and order have different lengths", rule=rule.label)
-    powers = rule.op.told.get("powers", {})
+    powers = rule.op.args.get("powers", {})
     if not isinstance(powers, dict) or not all(isinstance(power, int) for power in powers.values()):
         raise MappingError("powers must map state names to integers", rule=rule.label, found=powers)
 
@@ -281,12 +281,12 @@ def _check_sides(rule: Rule) -> None:
         raise MappingError("wrong number of names for this operation", rule=rule.label, op=kind, **counts)
     if kind == "drop":
         return
-    gaps = [pattern.placeholders for pattern in rule.sources]
-    wanted = [pattern.placeholders for pattern in rule.targets]
+    source_placeholders = [pattern.placeholders for pattern in rule.sources]
+    target_placeholders = [pattern.placeholders for pattern in rule.targets]
     if rule.over:
-        side = gaps if kind in JOIN else wanted
+        side = source_placeholders if kind in JOIN else target_placeholders
         if any(rule.over not in held for held in side) or any(
-            rule.over in held for held in (wanted if kind in JOIN else gaps)
+            rule.over in held for held in (target_placeholders if kind in JOIN else source_placeholders)
         ):
             raise MappingError(
                 "over must name a placeholder that is only on the side with several tensors",
@@ -294,6 +294,11 @@ def _check_sides(rule: Rule) -> None:
                 over=rule.over,
             )
     plain = {rule.over}
-    if len({frozenset(held - plain) for held in (*gaps, *wanted)}) > 1:
-        raise MappingError("match and to have different placeholders", rule=rule.label, match=gaps, to=wanted)
+    if len({frozenset(held - plain) for held in (*source_placeholders, *target_placeholders)}) > 1:
+        raise MappingError(
+            "match and to have different placeholders",
+            rule=rule.label,
+            match=source_placeholders,
+            to=target_placeholders,
+        )
     assert kind == "tie" or kind in INVERSES

@@ -111,7 +111,7 @@ class _Resolver:
         self._made: dict[Key, TensorState] = {}
         self._made_by: dict[str, str] = {}
         self._aliases: dict[str, str] = {}
-        self._became: dict[str, tuple[str, ...]] = {}
+        self._outputs_of: dict[str, tuple[str, ...]] = {}
         """Maps each source name to its output names."""
         self._of: dict[str, dict[str, TensorState]] = {}
         for tensor in self._checkpoint.states.values():
@@ -124,18 +124,18 @@ class _Resolver:
         """Return the checkpoint with the layout's names and shapes."""
         checkpoint = self._checkpoint
         sets, kept = match(layout, checkpoint)
-        shadows, ties = [], []
+        alias_sets, ties = [], []
         for found in sets:
             if found.rule.op.kind == "tie":
                 ties.append(found)
             elif all(name in checkpoint.aliases for name in found.names):
-                shadows.append(found)
+                alias_sets.append(found)
             else:
                 self.set(found)
         for name in kept:
             self.keep(name, sets)
-        for found in shadows:
-            self.shadow(found, sets)
+        for found in alias_sets:
+            self.map_aliases(found, sets)
         for found in ties:
             self.tie(found)
         groups, steps = self._optimizer({name: found.rule for found in sets for name in found.names})
@@ -153,7 +153,7 @@ class _Resolver:
         checkpoint = self._checkpoint
         steps = {name: step for name, step in checkpoint.steps.items() if is_unnamed(name)}
         for name, step in checkpoint.steps.items():
-            for target in self._became.get(name, ()):
+            for target in self._outputs_of.get(name, ()):
                 if steps.setdefault(target, step) != step:
                     refuse("cannot join parameters that are at different steps", name, target, steps[target], step)
         placed: dict[str, int] = {}
@@ -161,7 +161,7 @@ class _Resolver:
         for group in checkpoint.groups:
             members: dict[str, None] = {}
             for name in group.params:
-                for target in self._became.get(checkpoint.aliases.get(name, name), ()):
+                for target in self._outputs_of.get(checkpoint.aliases.get(name, name), ()):
                     at = placed.setdefault(target, group.index)
                     if at == group.index:
                         members[target] = None
@@ -202,7 +202,7 @@ class _Resolver:
                 targets = tuple(self._over(found, tensors[0], state))
             self._state(found, state, tensors, targets)
         for name in found.names:
-            self._became[name] = targets
+            self._outputs_of[name] = targets
 
     def _by_state(self, found: Set) -> Iterator[tuple[str, list[TensorState]]]:
         held = [self._states(name) for name in found.names]
@@ -227,9 +227,9 @@ class _Resolver:
     def _over(self, found: Set, tensor: TensorState, state: str) -> Iterator[str]:
         """Yield the output names of a split. Their number comes from the rule or from the tensor's shape."""
         rule = found.rule
-        count = evaluate(rule.op.told["parts"], self._values) if "parts" in rule.op.told else 0
+        count = evaluate(rule.op.args["parts"], self._values) if "parts" in rule.op.args else 0
         if not count and rule.op.kind == "unstack" and tensor.shape:
-            count = tensor.shape[rule.op.told.get("axis", 0)] * len(rule.targets)
+            count = tensor.shape[rule.op.args.get("axis", 0)] * len(rule.targets)
         if count <= 0 or count % len(rule.targets):
             where = {"rule": rule.label, "tensor": tensor.name, "state": state}
             raise MappingError("cannot determine the number of parts: set parts", **where)
@@ -248,7 +248,7 @@ class _Resolver:
             self._emit(name, tensor, done, rule.label)
             return
         if any(self._other_shape(tensor) for tensor in tensors):
-            made = self._whole(rule, tensors, parts, len(targets), context)
+            made = self._join_or_split_scalars(rule, tensors, parts, len(targets), context)
         else:
             made = apply(rule.op, parts, context)
         for name, part in zip(targets, made, strict=True):
@@ -260,7 +260,7 @@ class _Resolver:
         value = states.get("weight") or states.get("buffer") or states.get("fp32")
         return value is not None and value.shape != tensor.shape
 
-    def _whole(
+    def _join_or_split_scalars(
         self, rule: Rule, tensors: list[TensorState], parts: list[MappedTensor], count: int, context: Context
     ) -> list[MappedTensor]:
         if any(tensor.shape != () for tensor in tensors):
@@ -284,15 +284,15 @@ class _Resolver:
     def keep(self, name: str, sets: Sequence[Set]) -> None:
         """Pass through a tensor that matches no rule."""
         if name in self._checkpoint.aliases:  # its owner may have been renamed
-            self.shadow(Set(Rule("otherwise = keep", (), (), Op("rename")), {}, (name,), (name,)), sets)
+            self.map_aliases(Set(Rule("otherwise = keep", (), (), Op("rename")), {}, (name,), (name,)), sets)
             return
         for tensor in self._states(name).values():
             self._emit(name, tensor, self._leaf(tensor), "otherwise = keep")
-        self._became[name] = (name,)
+        self._outputs_of[name] = (name,)
 
     # ---- tied parameters --------------------------------------------------------------------------------------
 
-    def shadow(self, found: Set, sets: Sequence[Set]) -> None:
+    def map_aliases(self, found: Set, sets: Sequence[Set]) -> None:
         """Map a set of aliases, tying each output to the corresponding output of their owners."""
         if found.rule.op.kind == "drop":  # the owner keeps the value
             return
@@ -303,7 +303,7 @@ class _Resolver:
             source.rule.op.signature == op.signature or (op.kind in PLAIN and source.rule.op.kind in PLAIN)
         )
         if not same and op.kind in PLAIN:  # the owner was kept unchanged
-            same = all(self._became.get(owner) == (owner,) for owner in owners)
+            same = all(self._outputs_of.get(owner) == (owner,) for owner in owners)
         if not same:
             if not found.rule.lossy:
                 label = source.rule.label if source is not None else "no rule for its owner"
@@ -311,7 +311,7 @@ class _Resolver:
                 raise MappingError("the rule would untie a tied parameter", **where)
             self.set(found)
             return
-        made = dict.fromkeys(name for owner in owners for name in self._became.get(owner, ()))
+        made = dict.fromkeys(name for owner in owners for name in self._outputs_of.get(owner, ()))
         for alias, owner in zip(found.targets, made, strict=True):
             self._alias(alias, owner, found.rule.label)
 
@@ -324,13 +324,13 @@ class _Resolver:
     def tie(self, found: Set) -> None:
         """Turn a copy of another tensor into an alias. Their equality is checked when they are read."""
         rule, name = found.rule, found.names[0]
-        owner = str(rule.op.told["of"])
+        owner = str(rule.op.args["of"])
         for placeholder, text in found.bindings.items():
             owner = owner.replace(f"{{{placeholder}}}", text)
         if owner not in self._made_by:
-            owner = next(iter(self._became.get(owner, ())), owner)  # in reverse, `of` is a source name
-        mine = [key for key in self.nodes if key[0] == owner]
-        if not mine:
+            owner = next(iter(self._outputs_of.get(owner, ())), owner)  # in reverse, `of` is a source name
+        owner_keys = [key for key in self.nodes if key[0] == owner]
+        if not owner_keys:
             raise MappingError(
                 "cannot tie to a tensor that the mapping does not produce", rule=rule.label, tensor=name, of=owner
             )

@@ -225,12 +225,12 @@ class Unpadded(Slice):
 
     def read(self, box: Box) -> Array:
         if not self._checked:
-            whole = self._node.shape
-            row = max(1, math.prod(whole) // max(whole[self._axis], 1))
+            padded_shape = self._node.shape
+            row = max(1, math.prod(padded_shape) // max(padded_shape[self._axis], 1))
             step = max(1, BLOCK_BYTES // 8 // row)
-            for low in range(self.shape[self._axis], whole[self._axis], step):
-                high = min(low + step, whole[self._axis])
-                if self._node.read(_with(tuple((0, n) for n in whole), self._axis, (low, high))).any():
+            for low in range(self.shape[self._axis], padded_shape[self._axis], step):
+                high = min(low + step, padded_shape[self._axis])
+                if self._node.read(_with(tuple((0, n) for n in padded_shape), self._axis, (low, high))).any():
                     raise LossyError("the padding is not zero and would be lost", tensor=self._label, rows=(low, high))
             self._checked = True
         return super().read(box)

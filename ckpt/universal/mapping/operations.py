@@ -64,14 +64,14 @@ class Op:
     """An operation and its arguments."""
 
     kind: str
-    told: Mapping[str, Any] = field(default_factory=dict)
+    args: Mapping[str, Any] = field(default_factory=dict)
     backwards: bool = False
     """Marks the inverse of a cast or a scale, which has the same arguments."""
 
     @property
     def signature(self) -> tuple[object, ...]:
         """A value that is equal for equivalent operations."""
-        return self.kind, self.backwards, repr(sorted((key, repr(value)) for key, value in self.told.items()))
+        return self.kind, self.backwards, repr(sorted((key, repr(value)) for key, value in self.args.items()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,34 +100,34 @@ class Context:
 
 def inverse(op: Op) -> Op:
     """Return the operation that undoes `op`."""
-    told = dict(op.told)
-    if op.kind == "transpose" and "order" in told:
-        told["order"] = _argsort(told["order"])
+    args = dict(op.args)
+    if op.kind == "transpose" and "order" in args:
+        args["order"] = _argsort(args["order"])
     if op.kind == "permute":
-        told["view"] = [told["view"][at] for at in told["order"]]
-        told["order"] = _argsort(told["order"])
+        args["view"] = [args["view"][at] for at in args["order"]]
+        args["order"] = _argsort(args["order"])
     if op.kind == "replicate":
-        told["check"] = "equal"
+        args["check"] = "equal"
     if op.kind == "same":
-        told.pop("check", None)
-        told.pop("tolerance", None)
-    return Op(INVERSES[op.kind], told, backwards=(not op.backwards) if op.kind in ("cast", "scale") else False)
+        args.pop("check", None)
+        args.pop("tolerance", None)
+    return Op(INVERSES[op.kind], args, backwards=(not op.backwards) if op.kind in ("cast", "scale") else False)
 
 
 def lossy(op: Op) -> str:
     """Return why the operation cannot be undone exactly, or "". Only its arguments are examined, not the tensors."""
-    told = op.told
+    args = op.args
     if op.kind == "drop":
         return "drops tensors"
-    if op.kind == "pad" and "size" not in told:
+    if op.kind == "pad" and "size" not in args:
         return "pads without giving the original size (size)"
-    if op.kind == "unpad" and "padded" not in told:
+    if op.kind == "unpad" and "padded" not in args:
         return "removes padding without giving the padded size (padded)"
-    if op.kind == "same" and (told.get("check", "equal") != "equal" or told.get("tolerance", 0)):
+    if op.kind == "same" and (args.get("check", "equal") != "equal" or args.get("tolerance", 0)):
         return "keeps one of several tensors that may differ"
-    if op.kind == "cast" and not ("from" in told and lossless(str(told["from"]), str(told["dtype"]))):
+    if op.kind == "cast" and not ("from" in args and lossless(str(args["from"]), str(args["dtype"]))):
         return "casts without naming a source dtype that converts exactly (from)"
-    if op.kind == "scale" and not _power_of_two(told["by"]):
+    if op.kind == "scale" and not _power_of_two(args["by"]):
         return "scales by a factor that is not a power of two"
     return ""
 
@@ -153,11 +153,11 @@ def _join(op: Op, parts: Sequence[MappedTensor], context: Context) -> MappedTens
         raise context.fail("cannot join tensors of different dtypes", dtypes=[part.dtype for part in parts])
     dtype = parts[0].dtype
     nodes = [part.node for part in parts]
-    if "parts" in op.told and evaluate(op.told["parts"], context.values) != len(nodes):
-        raise context.fail("the number of parts differs from the rule's", expected=op.told["parts"], found=len(nodes))
+    if "parts" in op.args and evaluate(op.args["parts"], context.values) != len(nodes):
+        raise context.fail("the number of parts differs from the rule's", expected=op.args["parts"], found=len(nodes))
     if op.kind == "same":
         _alike(nodes, -1, context)
-        check, tolerance = op.told.get("check", "equal"), float(op.told.get("tolerance", 0))
+        check, tolerance = op.args.get("check", "equal"), float(op.args.get("tolerance", 0))
         return MappedTensor(Same(nodes, context.label, dtype, check, tolerance), dtype)
     if op.kind == "stack":
         _alike(nodes, -1, context)
@@ -180,7 +180,7 @@ def _join(op: Op, parts: Sequence[MappedTensor], context: Context) -> MappedTens
 def _grouping(op: Op, lengths: Sequence[int], context: Context) -> tuple[int, list[int]]:
     """Return the number of groups along the axis, and the length of each part within a group."""
     if op.kind == "interleave":
-        block = evaluate(op.told.get("block", 1), context.values)
+        block = evaluate(op.args.get("block", 1), context.values)
         if block <= 0 or lengths[0] % block or len(set(lengths)) > 1:
             raise context.fail(
                 "interleave needs parts of equal length, a multiple of block", found=list(lengths), block=block
@@ -189,7 +189,7 @@ def _grouping(op: Op, lengths: Sequence[int], context: Context) -> tuple[int, li
     sizes = _sizes(op, len(lengths), context)
     if op.kind == "concat_grouped":
         assert sizes is not None
-        return evaluate(op.told["groups"], context.values), sizes
+        return evaluate(op.args["groups"], context.values), sizes
     if sizes is None and len(set(lengths)) > 1 and not context.lossy:
         raise context.fail("parts of unequal length could not be split again: set sizes", found=list(lengths))
     return 1, list(lengths) if sizes is None else sizes
@@ -217,12 +217,12 @@ def _split(op: Op, part: MappedTensor, context: Context) -> list[MappedTensor]:
 
 def _ungrouping(op: Op, length: int, count: int, context: Context) -> tuple[int, list[int]]:
     if op.kind == "deinterleave":
-        block = evaluate(op.told.get("block", 1), context.values)
+        block = evaluate(op.args.get("block", 1), context.values)
         if block <= 0 or length % (block * count):
             raise context.fail("the length is not a multiple of block * parts", found=length, block=block, parts=count)
         return length // (block * count), [block] * count
     sizes = _sizes(op, count, context)
-    groups = evaluate(op.told["groups"], context.values) if op.kind == "split_grouped" else 1
+    groups = evaluate(op.args["groups"], context.values) if op.kind == "split_grouped" else 1
     if sizes is None:
         if length % count:
             raise context.fail(
@@ -233,9 +233,9 @@ def _ungrouping(op: Op, length: int, count: int, context: Context) -> tuple[int,
 
 
 def _sizes(op: Op, count: int, context: Context) -> list[int] | None:
-    if "sizes" not in op.told:
+    if "sizes" not in op.args:
         return None
-    sizes = [evaluate(size, context.values) for size in op.told["sizes"]]
+    sizes = [evaluate(size, context.values) for size in op.args["sizes"]]
     if len(sizes) != count or min(sizes, default=0) < 0:
         raise context.fail("sizes must have one non-negative entry per part", expected=count, found=sizes)
     return sizes
@@ -275,15 +275,15 @@ def _each(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
         case "rename":
             return part
         case "require":
-            if "shape" in op.told:
-                expected = tuple(evaluate(size, context.values) for size in op.told["shape"])
+            if "shape" in op.args:
+                expected = tuple(evaluate(size, context.values) for size in op.args["shape"])
                 if expected != node.shape:
                     raise context.fail(
                         "the tensor does not have the required shape", expected=expected, found=node.shape
                     )
             return part
         case "transpose":
-            order = op.told.get("order", [*range(len(node.shape))][::-1])
+            order = op.args.get("order", [*range(len(node.shape))][::-1])
             if sorted(order) != [*range(len(node.shape))]:
                 raise context.fail("order is not a permutation of the tensor's axes", order=order, shape=node.shape)
             return MappedTensor(Transpose(node, order), part.dtype)
@@ -300,7 +300,7 @@ def _each(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
 def _permuted(op: Op, node: Node, context: Context) -> Node:
     axis = _axis(op, len(node.shape), context)
     length = node.shape[axis]
-    view = [evaluate(size, context.values) for size in op.told["view"]]
+    view = [evaluate(size, context.values) for size in op.args["view"]]
     if view.count(-1) == 1:
         rest = -math.prod(view)
         view[view.index(-1)] = length // rest if rest > 0 else -1
@@ -308,7 +308,7 @@ def _permuted(op: Op, node: Node, context: Context) -> Node:
         raise context.fail("view does not match the length of the axis", view=view, found=length)
     for at in range(len(view) - 1):
         node = Factor(node, axis + at, view[at], math.prod(view[at + 1 :]))
-    order = [axis + at for at in op.told["order"]]
+    order = [axis + at for at in op.args["order"]]
     node = Transpose(node, [*range(axis), *order, *range(axis + len(view), len(node.shape))])
     for at in reversed(range(len(view) - 1)):
         node = Merge(node, axis + at)
@@ -318,8 +318,8 @@ def _permuted(op: Op, node: Node, context: Context) -> Node:
 def _padded(op: Op, node: Node, dtype: str, context: Context) -> Node:
     axis = _axis(op, len(node.shape), context)
     length = node.shape[axis]
-    size = evaluate(op.told["size"], context.values) if "size" in op.told else length
-    padded = evaluate(op.told["padded"], context.values) if "padded" in op.told else max(length, size)
+    size = evaluate(op.args["size"], context.values) if "size" in op.args else length
+    padded = evaluate(op.args["padded"], context.values) if "padded" in op.args else max(length, size)
     before, after = (size, padded) if op.kind == "pad" else (padded, size)
     if length != before or not 0 <= size <= padded:
         raise context.fail(
@@ -334,7 +334,7 @@ def _cast(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
     """Cast weights and buffers only. Optimizer state keeps its own precision."""
     if context.state not in ("weight", "buffer"):
         return part
-    source, target = (op.told.get("from", part.dtype), op.told["dtype"])
+    source, target = (op.args.get("from", part.dtype), op.args["dtype"])
     if op.backwards:
         source, target = target, source
     if part.dtype != source:
@@ -345,12 +345,12 @@ def _cast(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
 
 
 def _scaled(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
-    powers = {**POWERS, **op.told.get("powers", {})}
+    powers = {**POWERS, **op.args.get("powers", {})}
     if context.state not in powers:
-        raise context.fail("the scaling power of this state is unknown: add it to powers", by=op.told["by"])
+        raise context.fail("the scaling power of this state is unknown: add it to powers", by=op.args["by"])
     if part.dtype not in FLOATS:
         raise context.fail("only floats can be scaled", dtype=part.dtype)
-    by = op.told["by"]
+    by = op.args["by"]
     factor = float(by if isinstance(by, float) else evaluate(by, context.values))
     power = powers[context.state] * (-1 if op.backwards else 1)
     if factor == 0 or not math.isfinite(factor):
@@ -361,7 +361,7 @@ def _scaled(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
 
 
 def _axis(op: Op, dims: int, context: Context, missing: int | None = None) -> int:
-    axis = op.told.get("axis", missing)
+    axis = op.args.get("axis", missing)
     if not isinstance(axis, int) or not -dims <= axis < dims:
         raise context.fail("the tensor has no such axis", axis=axis, dims=dims)
     return axis % dims

@@ -21,7 +21,7 @@ from ..errors import MappingError
 
 ALTERNATIVES_MAX: Final = 256
 STARS_MAX: Final = 3
-GAPS_MAX: Final = 16
+PLACEHOLDERS_MAX: Final = 16
 TOUCHING_MAX: Final = 3
 """The limit on placeholders that directly follow another. Each one multiplies the ways to match a name."""
 LENGTH_MAX: Final = 4096
@@ -55,25 +55,25 @@ class Pattern:
         found.append((self.text[at:], False))
         if stars > STARS_MAX:
             raise MappingError("the pattern has too many stars", pattern=self.text)
-        between = [text for text, gap in found[1:-1] if not gap]
-        if len(between) >= GAPS_MAX or between.count("") > TOUCHING_MAX:
-            limit = f"{GAPS_MAX}, of which {TOUCHING_MAX} may directly follow another"
+        between = [text for text, is_placeholder in found[1:-1] if not is_placeholder]
+        if len(between) >= PLACEHOLDERS_MAX or between.count("") > TOUCHING_MAX:
+            limit = f"{PLACEHOLDERS_MAX}, of which {TOUCHING_MAX} may directly follow another"
             raise MappingError("the pattern has too many placeholders", pattern=self.text, limit=limit)
-        if any(set("{}") & set(text) for text, gap in found if not gap):
+        if any(set("{}") & set(text) for text, is_placeholder in found if not is_placeholder):
             raise MappingError("a brace is not closed", pattern=self.text)
         return tuple(found)
 
     @property
     def placeholders(self) -> set[str]:
-        return {text for text, gap in self.parts if gap}
+        return {text for text, is_placeholder in self.parts if is_placeholder}
 
     @cached_property
     def _compiled(self) -> tuple[re.Pattern[str], dict[str, str]]:
         """The regular expression, and the group name of each placeholder."""
         groups: dict[str, str] = {}
         out = []
-        for text, gap in self.parts:
-            if not gap:
+        for text, is_placeholder in self.parts:
+            if not is_placeholder:
                 out.append(re.escape(text))
             elif text in groups:
                 out.append(f"(?P={groups[text]})")
@@ -90,7 +90,7 @@ class Pattern:
 
     def substitute(self, bindings: Bindings) -> str:
         """Return the name with its placeholders filled in."""
-        return "".join(bindings[text] if gap else text for text, gap in self.parts)
+        return "".join(bindings[text] if is_placeholder else text for text, is_placeholder in self.parts)
 
 
 def expand(texts: str | list[str]) -> tuple[Pattern, ...]:

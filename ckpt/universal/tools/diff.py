@@ -254,12 +254,12 @@ def file_differences(a: Reader, b: Reader, *, common: bool = False) -> Iterator[
 def _groups(a: Checkpoint, b: Checkpoint) -> Iterator[str]:
     """Compare hyperparameters per parameter, because the checkpoints may group the parameters differently."""
     one, other = ({name: g.hyper for g in c.groups for name in g.params} for c in (a, b))
-    told: set[str] = set()
+    reported: set[str] = set()
     for name in sorted({*one, *other}):
         if one.get(name) != other.get(name):
             text = _where(one.get(name), other.get(name))
-            if text not in told:
-                told.add(text)
+            if text not in reported:
+                reported.add(text)
                 yield f"hyper-parameters of {name}: {text}"
 
 

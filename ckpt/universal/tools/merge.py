@@ -131,7 +131,7 @@ class Merged(View):
     def _fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
         state = self._from[tensor.key]
         if tensor.dtype not in FLOATS:
-            out[:] = self._whole(tensor, state, region)
+            out[:] = self._unaveraged(tensor, state, region)
             return
         total: np.ndarray[Any, Any] | None = None
         with np.errstate(invalid="ignore", over="ignore"):
@@ -160,27 +160,27 @@ class Merged(View):
             known = self._order.get(tensor.key)
         if known is not None:
             return known
-        keys = [(w, self._digest(i, tensor.name, state, whole=False)) for i, w in enumerate(self._weights)]
+        keys = [(w, self._digest(i, tensor.name, state, full=False)) for i, w in enumerate(self._weights)]
         order = sorted(range(len(keys)), key=lambda i: keys[i])
         if len(set(keys)) < len(keys):
             same = {key for key in keys if keys.count(key) > 1}
-            told = {i: self._digest(i, tensor.name, state, whole=True) for i in order if keys[i] in same}
-            order.sort(key=lambda i: (keys[i], told.get(i, "")))
+            full_digests = {i: self._digest(i, tensor.name, state, full=True) for i in order if keys[i] in same}
+            order.sort(key=lambda i: (keys[i], full_digests.get(i, "")))
         with self._order_lock:
             return self._order.setdefault(tensor.key, order)
 
-    def _digest(self, index: int, name: str, state: str, *, whole: bool) -> str:
+    def _digest(self, index: int, name: str, state: str, *, full: bool) -> str:
         reader = self.sources[index]
         tensor = reader.checkpoint.tensor(name, state)
         found = xxhash.xxh3_128(tensor.dtype.encode())
         size = tensor.elements
         part = SAMPLE_BYTES // ITEM_BYTES[tensor.dtype] // 4
         starts = [size * at // 4 for at in range(4)]
-        for low, high in blocks(tensor) if whole else [(low, min(low + part, size)) for low in starts]:
+        for low, high in blocks(tensor) if full else [(low, min(low + part, size)) for low in starts]:
             found.update(reader.read(name, state, (low, high)))
         return found.hexdigest()
 
-    def _whole(self, tensor: TensorState, state: str, region: Region) -> memoryview:
+    def _unaveraged(self, tensor: TensorState, state: str, region: Region) -> memoryview:
         """Return a region that cannot be averaged. It must be equal in all sources, or the policy chooses the value."""
         data = [reader.read(tensor.name, state, region) for reader in self.sources]
         if all(one == data[0] for one in data[1:]):

@@ -188,18 +188,18 @@ class _Pass:
                 check_file(self._checkpoint, path, facts)
             except CorruptError as error:
                 self._findings.append(_from_error(error, path))
-        cut = [(tensor, slab) for tensor, slab in held if slab.span.stop > size]
-        for tensor, slab in cut:
+        truncated = [(tensor, slab) for tensor, slab in held if slab.span.stop > size]
+        for tensor, slab in truncated:
             low, high = max(size, slab.span.offset), slab.span.stop
             self._add(path, low, high, tensor, "missing", "the file ends before these bytes")
-        whole = [slab for _, slab in held]
+        slabs = [slab for _, slab in held]
         if facts.rest and size == facts.nbytes:
-            rest = sum(high - low for low, high in gaps(whole, size))
-            if (self._full or rest <= QUICK_REST_BYTES_MAX) and rest_digest(files, path, whole, size) != facts.rest:
-                low, high = gaps(whole, size)[0] if rest else (0, size)
+            rest = sum(high - low for low, high in gaps(slabs, size))
+            if (self._full or rest <= QUICK_REST_BYTES_MAX) and rest_digest(files, path, slabs, size) != facts.rest:
+                low, high = gaps(slabs, size)[0] if rest else (0, size)
                 self._add(path, low, high, None, "digest", "digest mismatch in bytes outside all tensors")
             elif path.endswith(".safetensors") and self._checkpoint.home is None and path not in self._copied:
-                self._header(path, whole)
+                self._header(path, slabs)
         if facts.probe and size == facts.nbytes and probe(files, path, size) != facts.probe:
             self._add(path, 0, 0, None, "digest", "not the file that was adopted: its first or last bytes differ")
         if self._full:

@@ -29,7 +29,7 @@ Packed = list[tuple[int, int, tuple[int, ...], tuple[str, ...]]]
 
 
 @dataclass(slots=True)
-class Told:
+class JournalContents:
     """The unverified contents of a journal."""
 
     plan: str
@@ -66,7 +66,7 @@ def _line(value: Sequence[Any]) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode() + b"\n"
 
 
-def read_journal(folder: Path) -> Told | None:
+def read_journal(folder: Path) -> JournalContents | None:
     """Parse a folder's journal. Returns None if there is none or its first line is invalid."""
     try:
         lines = (folder / FILE_NAME).read_bytes().split(b"\n")
@@ -74,16 +74,18 @@ def read_journal(folder: Path) -> Told | None:
         return None
     match _value(lines[0]):
         case ["holdfast-journal", 1, str(plan), str(checkpoint_id)]:
-            told = Told(plan, checkpoint_id)
+            contents = JournalContents(plan, checkpoint_id)
         case _:
             return None
     for line in lines[1:]:
         match _value(line):
             case ["c", int(slab), int(chunk), str(digest)]:
-                told.chunks[slab, chunk] = digest
+                contents.chunks[slab, chunk] = digest
             case ["z", int(file), list(slabs)]:
-                told.packed[file] = [(at, size, tuple(stored), tuple(digests)) for at, size, stored, digests in slabs]
-    return told
+                contents.packed[file] = [
+                    (at, size, tuple(stored), tuple(digests)) for at, size, stored, digests in slabs
+                ]
+    return contents
 
 
 def _value(line: bytes) -> Any:

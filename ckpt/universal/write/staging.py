@@ -110,19 +110,19 @@ class SlabProgress:
             yield start, high
 
     def written(
-        self, low: int, data: memoryview, whole: dict[int, str], read_back: Callable[[int, int], bytes]
+        self, low: int, data: memoryview, complete: dict[int, str], read_back: Callable[[int, int], bytes]
     ) -> list[tuple[int, int, str]]:
         """Record that `data` was written at byte `low` of the slab, and return the chunks that this completes.
 
-        `whole` has the digests of the chunks that `data` covers completely. The caller computes them outside the lock.
+        `complete` has the digests of the chunks that `data` covers completely. They are computed outside the lock.
         """
         size, end = self.slab.chunk_bytes, self.slab.nbytes
         done: list[tuple[int, int, str]] = []
         for chunk in range(low // size, -(-(low + data.nbytes) // size)):
             first, last = chunk * size, min((chunk + 1) * size, end)
             known = self.digests[chunk]
-            if chunk in whole:
-                if known is not None and known != whole[chunk]:
+            if chunk in complete:
+                if known is not None and known != complete[chunk]:
                     raise UsageError(
                         "the same bytes were written twice with different data",
                         name=self.tensor.name,
@@ -130,7 +130,7 @@ class SlabProgress:
                         file=self.slab.span.file,
                         range=(first, last),
                     )
-                found = whole[chunk]
+                found = complete[chunk]
             else:
                 if known is not None:
                     continue
@@ -188,20 +188,20 @@ class StagedFiles:
 
     def _begin(self, plan: str, states: Sequence[TensorState]) -> None:
         options = self._options
-        told = read_journal(self.folder) if options.resume else None
-        if told is not None and told.plan != plan:
-            told = None
-        self.id = told.id if told is not None else options.id or os.urandom(16).hex()
+        journaled = read_journal(self.folder) if options.resume else None
+        if journaled is not None and journaled.plan != plan:
+            journaled = None
+        self.id = journaled.id if journaled is not None else options.id or os.urandom(16).hex()
         self.layout = make_layout(
             states, tile=options.tile, file_bytes_max=options.file_bytes_max, checkpoint_id=self.id
         )
-        self._clear({JOURNAL, *(file.path for file in self.layout.files)} if told is not None else set())
+        self._clear({JOURNAL, *(file.path for file in self.layout.files)} if journaled is not None else set())
         self._track()
         with explained(self.folder, "reserving space for a checkpoint"):
-            self._journal = Journal(self._disk, self.folder, plan, self.id, fresh=told is None)
-            self._open_files(told.packed if told is not None else {})
-            if told is not None:
-                self._believe(told.chunks)
+            self._journal = Journal(self._disk, self.folder, plan, self.id, fresh=journaled is None)
+            self._open_files(journaled.packed if journaled is not None else {})
+            if journaled is not None:
+                self._reuse_chunks(journaled.chunks)
         for index, members in enumerate(self._by_file):
             if index not in self._packed and all(member.left == 0 for member in members):
                 self._finish(index)
@@ -252,14 +252,14 @@ class StagedFiles:
             self._fds.append(fd)
             if self._options.direct and not self._options.archive:  # compression reads the file again
                 self._direct.append(DirectFile(self._disk, self.folder / file.path, fd, local))
-            if index in packed and self._believe_packed(index, packed[index]):
+            if index in packed and self._reuse_packed(index, packed[index]):
                 continue
             self._disk.allocate(fd, file.nbytes)
             self._disk.pwrite(fd, memoryview(file.header), 0)
 
     # ---- resuming an interrupted write - -------------------------------------------------------------------
 
-    def _believe(self, chunks: Mapping[tuple[int, int], str]) -> None:
+    def _reuse_chunks(self, chunks: Mapping[tuple[int, int], str]) -> None:
         """Read back the journaled chunks. Those whose digests do not match are written again."""
         for index, members in enumerate(self._by_file):
             for member in members if index not in self._packed else ():
@@ -271,7 +271,7 @@ class StagedFiles:
                     if known and digest(os.pread(self._fds[index], size, slab.span.offset + start)) == known:
                         member.settle(chunk, known)
 
-    def _believe_packed(self, index: int, packed: Packed) -> bool:
+    def _reuse_packed(self, index: int, packed: Packed) -> bool:
         members = self._by_file[index]
         if len(packed) != len(members) or not packed:
             return False
@@ -367,11 +367,11 @@ class StagedFiles:
         while start < low + data.nbytes:
             stop = min((start // BLOCK_BYTES + 1) * BLOCK_BYTES, low + data.nbytes)
             block = data[start - low : stop - low]
-            whole = {}
+            complete = {}
             for chunk in range(-(-start // size), -(-stop // size)):
                 first, last = chunk * size, min((chunk + 1) * size, end)
                 if last <= stop:
-                    whole[chunk] = digest(block[first - start : last - start])
+                    complete[chunk] = digest(block[first - start : last - start])
             with self._lock:
                 wanted = list(member.fresh(start, stop))
             for first, last in wanted:
@@ -381,7 +381,7 @@ class StagedFiles:
                 else:
                     self._disk.pwrite(fd, part, at)
             with self._lock:
-                self._settle(member, member.written(start, block, whole, read_back), wanted)
+                self._settle(member, member.written(start, block, complete, read_back), wanted)
             start = stop
 
     def _settle(self, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]) -> None:
