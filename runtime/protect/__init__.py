@@ -1,1 +1,1 @@
-"""What makes any script one that survives."""
+"""Implementation of `holdfast.protect()`, which makes a user's own training loop fault-tolerant."""

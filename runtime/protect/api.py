@@ -1,12 +1,12 @@
-"""`holdfast.protect()`: a training loop of the user's own goes on at the last committed step after any failure.
+"""The machinery behind `holdfast.protect()`: joins the job, restores the state, and commits each step.
 
-    protect(model, optimizer, ...) ──▶ join ▸ Form: the newest step that all hold ▸ restore
-    for step, batch in run.batches(loader, until)
-        the user's step ── optimizer.step() waits until the state before it is copied
-        commit ──▶ the new state is copied behind the next step (snapshots.py)
+    construction ──▶ join the job ──▶ agree on the newest step that all ranks have ──▶ restore it
+    for step, batch in batches(loader, until)
+        the user's step ── optimizer.step() waits until the previous state has been copied
+        commit ──▶ the new state is copied while the next step runs (snapshots.py)
 
-No collective and no call of ours waits in the loop. A process does not outlive its generation: if one rank is lost, all
-start anew and come here again. Not here: what the state is (state.py), the data's position (batches.py).
+The loop adds no collectives. A process does not outlive its generation: if one rank is lost, all ranks restart and run
+the script from the top. Scripts use the facade in api.py; the framework integrations use this class directly.
 """
 
 from __future__ import annotations
@@ -51,58 +51,61 @@ from .state_adapters import layers_of
 from .unprotected_state import COMMITS, overlooked
 
 FEW_MODULES: Final = 100
-"""So many are imported in a tenth of a second."""
-ALONE: Final = "nothing keeps the state of this process: start the script with `holdfast run`"
+"""This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""
+ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 UNCOMMITTED: Final = 100
-"""Updates after which a loop that has not committed any step is taken for one that never will."""
+"""A loop that has not committed a step after this many optimizer updates gets a warning."""
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
 
 
 class Protected:
-    """What protect() returns: where the job is, and the loop over its steps. Main thread only."""
+    """The protected state of one rank, and the loop over its steps. Main thread only."""
 
     def __init__(self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None) -> None:
-        """See protect()."""
+        """Join the job and restore `objects`. See holdfast.protect() for the arguments and errors."""
         self.memory: dict[str, Any] = {}
-        """What the loop remembers from step to step: numbers, text, tensors, lists and dictionaries of them."""
+        """Values that the user's loop carries from step to step."""
         self.fences: list[RemovableHandle] = []
-        """Hooks that call fence() when optimizer.step() begins: whoever removes them calls it in time."""
+        """Optimizer hooks that wait for the snapshot copy. Code that removes them must wait before each update itself.
+        """
         self.source = "fresh"
-        """What the state at the start came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
+        """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         self._session = session = Session.from_environment(together=True)
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
         self.other_loaders = OtherLoaders()
-        self._formed: Form | None = None  # what the state was restored by, until the loop goes on
-        self._given: list[Any] = []  # to protect(), until we have looked for what was not
+        self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
+        self._given: list[Any] = []  # The arguments of protect(), until the search for unprotected state.
         self._loop: Iterator[tuple[int, Any]] | None = None
         self._overlooked: Iterator[list[str]] = iter(())
-        self._at_first: dict[str, Any] = {}  # `memory` as the loop began
+        self._at_first: dict[str, Any] = {}  # `memory` when the loop began.
         self._uncommitted = 0
-        self._ranks_before = 0  # world size of the state that was loaded
-        self._inexact_since = 0  # first step that is known to differ from an unbroken run's; 0: none
+        self._ranks_before = 0  # The world size of the restored state.
+        self._inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
         self._within: int | None = None
-        """The epoch that the loop over epochs() is in."""
+        """The current epoch of a loop over epochs()."""
         self._last = 0
-        """Where that loop ends."""
+        """The epoch count at which that loop ends."""
         self._position: Any = None
         self._generators: Any = None
-        """Where the random generators are as the loop goes on."""
+        """The RNG state with which the loop must resume."""
         self._turn: Any = None
-        """Where they were as the epoch began, in a loop over epochs."""
+        """The RNG state at the start of the epoch, in a loop over epochs()."""
         self._told = False
-        """Whether we hear when the loop begins; of one that only calls commit() we do not."""
+        """Whether the loop announces its start. A loop that only calls commit() does not."""
         self._updated = True
-        """Whether an optimizer has stepped since the last state that was kept, if there are any."""
+        """Whether an optimizer has stepped since the last snapshot. Always true without optimizer hooks."""
         session.guarded(lambda: self._set_up(objects, every, disk or CheckpointRequest()))
 
     def _set_up(self, objects: dict[str, Any], every: int, disk: CheckpointRequest) -> None:
         """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
         session = self._session
         if session.trainer > 1:
-            raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
+            raise ConfigError(
+                "protect() was already called: pass all modules, optimizers and other objects in one call"
+            )
         self._device = device = choose_device(None, session.identity.local_rank)
         self._others = others = self._meet(disk)
         session.check_faults()
@@ -127,45 +130,40 @@ class Protected:
         self._join(built)
 
     def _kept(self, keep: Keep) -> None:
-        """The coordinator's answer to a snapshot (any thread). What it found goes into checkpoints with the state."""
+        """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
         self._inexact_since = self._inexact_since or keep.inexact_since
         self._snapshots.kept(keep)
 
     def _hook(self, objects: list[Any]) -> None:
-        """Hear of updates and wrappers, and keep torch from doing in a process' first steps what it does not later."""
+        """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
         register_module_module_registration_hook(self._wrapped)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
-        # A wrapper may have no hooks, or never call them.
+        # An optimizer wrapper may have no hooks, or never call them.
         layers = [layer for one in optimizers for layer in layers_of(one) if "_optimizer_step_pre_hooks" in vars(layer)]
         self.fences = [layer.register_step_pre_hook(self.fence) for layer in layers]
         self._updated = not self.fences
 
     def _meet(self, disk: CheckpointRequest) -> Foreign | None:
-        """Find who keeps the state in memory and on disk. Raises ConfigError."""
+        """Configure checkpoints, and connect to the other ranks if there is no agent. Raises ConfigError."""
         session = self._session
         given, session.identity = session.identity, disk.applied_to(session.identity)
-        self._own_resume = session.identity.resume != given.resume  # else the launcher tells of it
+        self._own_resume = session.identity.resume != given.resume  # Otherwise the launcher logs the resume.
         session.checkpoints(disk.every)
         return None if session.managed else connect(session, self._device.device, disk.every)
 
     @property
     def step(self) -> int:
-        """Steps committed so far: 0 at a fresh start."""
+        """See Protected.step."""
         return self._state.step
 
     @property
     def safe_step(self) -> int:
-        """Newest step that is not lost with this host, or with any process if the job has one host; -1 for none."""
+        """See Protected.safe_step."""
         return self._snapshots.durability.reached()
 
     def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
-        """(number of the step, batch) for each step that is still to be done, up to `until` steps in all.
-
-        Goes through `loader` again and again, with set_epoch() for samplers that have it, and on from the very next
-        batch after a failure. A step is committed when the next one is asked for. Without `until`, in a loop over
-        epochs(), it gives what is left of the epoch.
-        """
+        """See Protected.batches()."""
         self._loop = self._left_of_epoch(loader) if until is None else self._until(loader, until)
         return self._loop
 
@@ -175,11 +173,7 @@ class Protected:
             yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
 
     def epochs(self, until: int) -> Iterator[int]:
-        """The number of each epoch that is not over, up to `until` in all; batches(loader) gives what is left of it.
-
-        What follows an epoch's batches (a validation, a scheduler's step) is kept with the first step of the next one:
-        after a failure before that it is done again, from the same state.
-        """
+        """See Protected.epochs()."""
         if self._turn is not None:
             rng.restore(self._turn, self._device.device)
         self._last = until
@@ -213,30 +207,30 @@ class Protected:
 
     def _end_epoch(self, epoch: int) -> None:
         if self._first:
-            self.say(f"epoch {epoch} has no batch left: of its loop's variables only run.memory is there")
+            self.say(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._last:
-            self._snapshots.fence()  # what follows may change the state
+            self._snapshots.fence()  # The code after the epoch may change the state.
         else:
             self._snapshots.complete()
 
     def reads(self, make: Callable[[], AnyBatches]) -> AnyBatches:
-        """Keep the position in the batches that `make` gives, and set it to where the job is."""
+        """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
         if self._batches is not None:
             self._session.refuse(
                 ConfigError(
-                    "run.batches() was called before: a script has one loop over its steps, with one loader. Over "
-                    "epochs it is `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
+                    "run.batches() was already called: a script can have only one training loop and one loader. For"
+                    "epochs, write `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
                 )
             )
         batches: AnyBatches = self._session.guarded(make)
         self._batches = batches
         if self._position is not None:
             if isinstance(batches, Epochs) and self._ranks_before != self._session.identity.world_size:
-                self._position["own"] = None  # of another share of the data
+                self._position["own"] = None  # It belongs to a different shard of the data.
             self._session.guarded(lambda: batches.load_state_dict(self._position))
             if batches.exact:
                 report = self._session.doubt if batches.exact.endswith(READ_AGAIN) else self._session.inexact
-                report(self.step, f"other data may come after step {self.step}: {batches.exact}")
+                report(self.step, f"the data may differ after step {self.step}: {batches.exact}")
         return batches
 
     def note_batch(self, batch: Batch) -> Batch:
@@ -245,18 +239,18 @@ class Protected:
         return batch
 
     def inexact(self, why: str) -> None:
-        """Have the log and the event record say that what follows the restored step may differ from an unbroken run."""
+        """Report that the steps after the restored one may differ from an uninterrupted run."""
         self._session.inexact(self.step, why)
 
     def rewind(self) -> None:
-        """A script that goes on has run the lines before its loop, whose effect the state has already: undo that."""
+        """Undo changes made by the setup code after a restart: the restored state already includes their effect."""
         formed, self._formed = self._formed, None
         if formed is None:
             return
         if changed := self._state.changed():
             if shown := [name for name in changed if not self._state.is_implicit(name)]:
                 names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
-                self.say(f"changed before the loop went on, and set back to step {self.step}: {names}")
+                self.say(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
@@ -265,10 +259,10 @@ class Protected:
 
     def _unkept(self, names: list[str]) -> None:
         if names:
-            self.inexact(f"kept by no snapshot: {'; '.join(names)}")
+            self.inexact(f"not included in any snapshot: {'; '.join(names)}")
 
     def draw_on(self) -> None:
-        """A script that goes on has drawn what one that never stopped has not: undo that."""
+        """Undo the setup code's changes, and restore the RNG state to discard the random numbers that it drew."""
         self.rewind()
         if self._generators is not None:
             rng.restore(self._generators, self._device.device)
@@ -276,32 +270,32 @@ class Protected:
             self._tracer.resumed()
 
     def fence(self, *_: Any) -> None:
-        """An optimizer is about to change the state: returns when it is copied."""
+        """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated = True
         self._snapshots.fence()
         if self._first and not self._told:
             self._uncommitted += 1
             if self._uncommitted == UNCOMMITTED:
                 self.say(
-                    f"nothing is kept: {UNCOMMITTED} updates, and no step committed. Loop over run.batches(), or call "
-                    "run.commit() after each step"
+                    f"nothing is protected: no step was committed in {UNCOMMITTED} optimizer updates. Loop over"
+                    "run.batches(), or call run.commit() after each step"
                 )
 
     @property
     def epoch(self) -> int:
-        """Of the batch that run.batches() gave last, from 0."""
+        """See Protected.epoch."""
         if self._batches is not None:
             return self._batches.epoch
         return int(self._position["epoch"]) if self._position is not None else 0
 
     @property
     def batch(self) -> int:
-        """Its number in that epoch, from 0: enumerate() would begin at 0 again after a failure."""
+        """See Protected.batch."""
         return self._batches.taken - 1 if self._batches is not None else -1
 
     def steps(self, until: int) -> Iterator[int]:
-        """The number of each step that is still to be done; committed when the next one is asked for."""
-        if self.step > until:  # the job is in a later loop of the script, if there is one
+        """See Protected.steps()."""
+        if self.step > until:  # The job is already in a later loop of the script, if there is one.
             self._session.done()
             return
         self._begins()
@@ -311,7 +305,7 @@ class Protected:
         self.end()
 
     def _begins(self) -> None:
-        """The loop goes on; later ones of the script go on from it."""
+        """Resume from the restored state. Later loops of the script continue from this one."""
         self._session.done(over=False)
         self._at_first = dict(self.memory)
         self.other_loaders.loop_begins()
@@ -325,30 +319,36 @@ class Protected:
             self._commit(math.nan, keep=self._updated)
 
     def end(self) -> None:
-        """No step follows: the last one is kept, and what the script does now may take as long as it likes."""
-        self._overlooked = iter(())  # takes its hooks along
+        """See Protected.end()."""
+        self._overlooked = iter(())  # Dropping the generator removes its hooks.
         self._snapshots.complete()
         self._session.done()
 
     def commit(self, loss: float = math.nan) -> None:
-        """The state as it is now is that after the next step. `loss` is for `holdfast status`, top and report."""
+        """See Protected.commit()."""
         self._commit(loss, keep=True)
 
     def _commit(self, loss: float, *, keep: bool) -> None:
-        """`keep`: gradients that wait for more of them are no part of the state, so their steps are done again."""
+        """Count a step, and snapshot it if `keep` is true.
+
+        `keep` is false for steps that only accumulate gradients. Such steps are recomputed after a failure.
+        """
         session, state, snapshots = self._session, self._state, self._snapshots
         session.injector.at("commit", state.step + 1)
         if self._first:
             self._first_commit()
         if others := [name for name in next(self._overlooked, ()) if name not in state.outside.names]:
-            self.say(f"protect() was not given {', '.join(others)}: begins anew after a failure, with other results")
+            self.say(
+                f"protect() was not given {', '.join(others)}: this state resets after a failure, which changes the "
+                "results"
+            )
             state.outside.names += others
         if (line := differences.line()) and not (self._first and self.source in ("memory", "parity")):
             self.say(line)
         state.outside.look()
         if keep:
-            snapshots.fence()  # it is copied, unless nothing has changed since
-            session.lease.owe(True)  # before the step is told: who sees it waits for the copy
+            snapshots.fence()  # Normally already copied, unless no optimizer has stepped since.
+            session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
         state.step, state.born = state.step + 1, session.generation
         now = time.monotonic()
         session.lease.committed(state.step, loss, now - self._began, 0)
@@ -363,33 +363,33 @@ class Protected:
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
         state.gradients.next_step()
-        session.stopping.border()  # not before: another rank's loop may have gone on from this step
+        session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
         session.lease.renew(Phase.SCRIPT)
         session.injector.at("user", state.step + 1)
 
     def _first_commit(self) -> None:
-        """The script has made all that it trains with."""
+        """Start the search for unprotected state, now that the script has created everything that it trains with."""
         self._formed, given, self._given = None, self._given, []
         self._state.unmark()
         if given:
             self._overlooked = overlooked(given, self.memory, self._loop, self._batches)
 
     def _wrapped(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
-        """A wrapper that comes later would put rank 0's buffers over those that were kept, and cut buckets anew."""
+        """Refuse a later DDP wrapper, which would overwrite restored buffers with rank 0's and rebuild buckets."""
         if isinstance(wrapper, DistributedDataParallel) and any(module is one for one in self._modules):
             self._session.refuse(
-                ConfigError("protect() comes after DistributedDataParallel(model): give it the wrapped model")
+                ConfigError("call protect() after DistributedDataParallel(model), and pass it the wrapped model")
             )
 
     def say(self, text: str) -> None:
-        """Tell the user, once for all ranks."""
+        """Print a message for the user, on rank 0 only."""
         if not self._session.identity.rank:
             print(f"holdfast: {text}", file=sys.stderr)
 
-    # ---- kept with the state --------------------------------------------------------------------------
+    # ---- the loop's own state -------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """What the loop remembers, and where it is in the data."""
+        """`memory`, the position in the data, and the loop's bookkeeping."""
         data = self._batches.state_dict() if self._batches is not None else self._position
         loop = {"told": self._told, "turn": self._turn, "inexact_since": self._inexact_since}
         loop["worker_seeds"] = self.other_loaders.state_dict()
@@ -397,17 +397,17 @@ class Protected:
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Undo state_dict()."""
+        """Restore the result of state_dict()."""
         for name, kept in state["memory"].items():
             self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
         self.other_loaders.load_state_dict(state.get("worker_seeds"))
         self._told, self._turn = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
-        if before != now and self._position is not None:  # each had a share of the data
+        if before != now and self._position is not None:  # Each rank had a shard of the data.
             self._position["taken"] = self._position["taken"] * before // now
 
-    # ---- a generation (rejoin.StatefulRank) -----------------------------------------------------------
+    # ---- joining a generation (session.StatefulRank) --------------------------------------------------
 
     def _join(self, built: list[Built]) -> None:
         identity, found = self._session.identity, rng.capture(self._device.device)
@@ -420,16 +420,16 @@ class Protected:
         else:
             self.say(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
-        if not self._ranks_before:  # no state was loaded
+        if not self._ranks_before:  # No state was restored.
             for model in built:
                 model.initialize(self._state.replicated)
-        for wrapper in self._state.replicated:  # after the join, so that no rank waits long in its collective
+        for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
             fix_buckets(wrapper)
         if self.source == "disk" and self._own_resume:
             self.say(f"resuming from step {self.step} in {identity.checkpoints}")
         if self.step:
             self._generators = rng.capture(self._device.device)
-            if self._told:  # what the script draws before its loop, a split of the data say, is as the first time
+            if self._told:  # Setup code, such as a data split, must draw the same numbers as in the first run.
                 rng.restore(found, self._device.device)
             self._unkept(
                 [*self._state.outside.names, *([] if self._told or self._position else self._state.set_attributes())]
@@ -441,13 +441,13 @@ class Protected:
         self._began = time.monotonic()
 
     def _go_on(self, others: Foreign) -> None:
-        """Without an agent. Raises SnapshotError if it cannot be: the launcher starts all anew, for another step."""
+        """Restore without an agent. On SnapshotError the launcher restarts all ranks, which then try another step."""
         held = self._snapshots.held().get(0, {})
         whole = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
         step = others.resume_step(whole.union(self._checkpoints.steps()))
         identity, source = self._session.identity, Source("snapshot" if step in whole else "disk" if step else "live")
         if step not in whole and identity.rank == min(others.near):
-            for slot in held.keys() - others.near:  # of ranks that are on other hosts now
+            for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
                 self._snapshots.drop(slot)
         try:
             self.enter(Form(1, (Participant(identity.rank, 0, 0, source),), step, fresh=not step), None)
@@ -456,7 +456,7 @@ class Protected:
             raise
 
     def report(self) -> Join:
-        """What this process can go on from: its own state only if the job begins."""
+        """Describe the states that this process can resume from. Its live state counts only when the job starts."""
         identity, snapshots = self._session.identity, self._snapshots
         begins = identity.incarnation == 0 and not self._checkpoints.resumes
         held = snapshots.held()
@@ -475,7 +475,7 @@ class Protected:
         )
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
-        """Become the state that all go on from."""
+        """Restore the state that the generation resumes from."""
         self._snapshots.redundancy.placement = formed.placement
         self._state.partition = formed.partition.number
         if formed.fresh:
@@ -531,7 +531,7 @@ def protect(
 
 
 def labelled(objects: Iterable[Any]) -> dict[str, Any]:
-    """By the names of their classes, with a number from the second of a class on."""
+    """Name objects after their classes. The second and later objects of a class get a number."""
     found: dict[str, Any] = {}
     for thing in objects:
         name = _name_of(thing)
@@ -540,16 +540,16 @@ def labelled(objects: Iterable[Any]) -> dict[str, Any]:
 
 
 def _name_of(thing: Any) -> str:
-    """The class of what is inside of wrappers."""
+    """The class name of the object inside any wrappers."""
     while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
         thing = inner
     return type(thing).__name__
 
 
 def imported(before: int) -> list[str]:
-    """Installed modules that the script has loaded, in order, after the first `before` ones; few are as good as none.
+    """The installed modules that the script has imported after the first `before`, in order; empty if there are few.
 
-    Not the user's own files, which may be others next time.
+    The user's own modules are left out, because they may change before the next start.
     """
     loaded = list(sys.modules.copy().items())[before:]
     found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]

@@ -1,11 +1,11 @@
-"""`holdfast.build()`: a restarted process does not draw initial weights that protect() is about to overwrite.
+"""`holdfast.build()`: a restarted process skips the weight initialization that protect() is about to overwrite.
 
-    build(make) ── parameters are guarded ──▶ protect() restores them        the draws are never made
-                                          ├─▶ protect() has no snapshot      they are made then
-                                          └─▶ the script uses their values   they are made first
+    build(make) ── parameters are guarded ──▶ protect() restores them        initialization never runs
+                                          ├─▶ protect() has no snapshot      it runs inside protect()
+                                          └─▶ the script uses their values   it runs just before that
 
-Invariant: the script sees the same values in every process, whether or not its draws were deferred. So the generators
-are reseeded after every build(), and every process has the guard, which refuses a mistake in the first run already.
+Invariant: the script sees the same values in every process, whether or not initialization was deferred. The generators
+are therefore reseeded after every build(). Every process has the guard, so that a mistake shows in the first run.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ _READ_NO_VALUES: Final = frozenset(
         *("register_hook", "register_post_accumulate_grad_hook"),
     }
 )
-"""At most they return another view of the tensor, which is then guarded too."""
+"""Operations that read no values. At most they return a view of the tensor, which is then guarded too."""
 _CONSTRUCTORS: Final = frozenset({"tensor", "as_tensor", "asarray", "new_tensor", "new", "sparse_coo_tensor"})
-"""They copy a tensor that they are given without calling its class's __torch_function__."""
+"""Functions that copy a tensor argument without calling its class's __torch_function__."""
 _guarded: list[Built] = []
 
 
 class _Constructors(TorchFunctionMode):
-    """Active from the first build() until protect()."""
+    """Detects uses of guarded tensors by _CONSTRUCTORS. Active from the first build() until protect()."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__name__", "") in _CONSTRUCTORS:
@@ -121,14 +121,17 @@ class Built:
         return type(kind.__name__, (kind,), {"__torch_function__": classmethod(intercept), **copying})
 
     def release(self, restorable: set[torch.Tensor], wrapped: set[torch.Tensor]) -> bool:
-        """Remove the guard. Returns whether drawing can wait for protect(); otherwise the values are drawn now.
+        """Remove the guard.
 
         Args:
-            restorable: The parameters that protect() was given.
-            wrapped: Those of them that are inside a DDP wrapper that protect() was given.
+            restorable: The parameters that were passed to protect().
+            wrapped: The subset that is inside a DDP wrapper that was passed to protect().
+
+        Returns:
+            Whether initialization can wait for protect(). If it cannot, it has been run.
 
         Raises:
-            ConfigError: The values are needed now, but DDP has already broadcast what was in their place.
+            ConfigError: The values are needed now, but DDP has already broadcast the uninitialized ones.
         """
         with torch._C.DisableTorchFunctionSubclass():
             # The guard sees every write from Python, so a new version is DDP's broadcast.
@@ -137,7 +140,7 @@ class Built:
         if self._broadcast and not can_wait:
             raise ConfigError(
                 f"{self._name} comes from holdfast.build(), so its weights may be missing between "
-                "DistributedDataParallel(model) and protect(): give the wrapper to protect(), and use or copy the "
+                "DistributedDataParallel(model) and protect(): pass the wrapper to protect(), and use or copy the "
                 "weights before wrapping or after protect()"
             )
         _guarded.remove(self)
@@ -148,13 +151,13 @@ class Built:
         return can_wait
 
     def use(self) -> None:
-        """The script is about to use the values. Raises ConfigError, see release()."""
+        """Initialize the values, because the script is about to use them. Raises ConfigError as release() does."""
         if self in _guarded:
             self.release(set(), set())
 
     def initialize(self, wrappers: Iterable[DistributedDataParallel]) -> None:
-        """Make the deferred draws, and repeat the broadcast of each wrapper. Collective if there are wrappers."""
-        # Unchanged versions keep protect() from taking frozen parameters for ones that change during training.
+        """Run the deferred initialization, and repeat each wrapper's broadcast. Collective if there are wrappers."""
+        # With changed versions, protect() would mistake frozen parameters for ones that change during training.
         with rng.preserved(self._device), _unsafe_preserve_version_counter(tuple(self._versions)):
             self._draw()
         for wrapper in wrappers:
@@ -171,7 +174,7 @@ def _same_storage(tensor: torch.Tensor, other: object) -> bool:
 
 
 def claim(modules: Iterable[nn.Module]) -> list[Built]:
-    """End all guards. Returns what build() made of `modules`, which the caller must restore or initialize."""
+    """Remove all guards, and return the built models in `modules`. The caller must restore or initialize them."""
     _watch_constructors(on=False)
     if not _guarded:
         return []
@@ -189,20 +192,27 @@ def _may_restore() -> bool:
 
 
 def build(make: Callable[[], AnyModule]) -> AnyModule:
-    """Construct a model for protect(), without drawing its initial weights in a process that restores them.
+    """Construct a model for protect(), and skip its weight initialization in a process that will restore the weights.
 
+    The initial weights are the ones that `make()` produces. Afterwards torch's generators are reseeded from their
+    earlier state. Later random numbers are therefore the same in every restart, but differ from those of a script
+    without build().
+
+    Example:
+        ```python
         model = DistributedDataParallel(holdfast.build(lambda: Net().to(device)))
         run = holdfast.protect(model, optimizer)
-
-    The initial weights are those that `make()` gives. Afterwards torch's generators are reseeded from their earlier
-    state, so later random numbers are the same in every restart, but not those of a script without build().
+        ```
 
     Args:
         make: Returns the model, on its device and in its dtype, but not wrapped or sharded. It may be called twice.
 
+    Returns:
+        The model. Wrap it as usual, then pass it to protect().
+
     Raises:
-        ConfigError: `make` returns something else. Also raised later, if the script uses the weights between
-            DistributedDataParallel(model) and protect().
+        ConfigError: `make` does not return an unwrapped module with plain parameters on the CPU or this rank's GPU.
+            Also raised later, if the script uses the weights between DistributedDataParallel(model) and protect().
     """
     device = choose_device(None, identity_from_environment(together=True).local_rank).device
     before, first_seed = rng.capture(device), torch.initial_seed()

@@ -28,9 +28,9 @@ def fix_buckets(wrapper: DistributedDataParallel) -> None:
     if ddp._use_python_reducer or ddp._delay_all_reduce_all_params:
         return  # These modes have no buckets.
     if ddp.find_unused_parameters and not ddp.static_graph:
-        return  # Its first buckets already have the configured size, and torch never rebuilds them.
+        return  # The initial buckets already have the configured size, and torch never rebuilds them.
     if any(not isinstance(state, (type(None), ProcessGroup)) for _, state in ddp._comm_hooks):
-        # A hook's state is kept by bucket, also in checkpoints, and PowerSGD on gloo hangs with several buckets.
+        # A hook stores its state per bucket, also in checkpoints, and PowerSGD on gloo hangs with several buckets.
         _keep_buckets(ddp)
         differences.note("DDP keeps its initial gradient bucket, because its communication hook has state")
         return
@@ -64,7 +64,10 @@ class _NoRebuild:
 
 
 def _keep_buckets(ddp: Any) -> None:
-    """torch's C++ code accepts only the real reducer, so it is replaced only while a forward begins."""
+    """Stop DDP from rebuilding its buckets.
+
+    torch's C++ code accepts only the real reducer, so it is swapped out only for the duration of `_pre_forward`.
+    """
     reducer, begin = ddp.reducer, ddp._pre_forward
 
     def before_forward(*inputs: Any, **named: Any) -> Any:
@@ -78,7 +81,10 @@ def _keep_buckets(ddp: Any) -> None:
 
 
 def _replace_reducer(ddp: Any) -> None:
-    """A reducer can only be told to rebuild in the order of its parameter list, so a new one gets the reversed list."""
+    """Give DDP its final buckets now, with the parameters in reverse order. Collective.
+
+    A reducer can be forced to rebuild only in the order of its parameter list, so a new one gets the reversed list.
+    """
     logged = ddp._get_ddp_logging_data()
     # Listing the parameters also lists the buffers again, but DDP must keep broadcasting the same ones.
     buffers = ddp.modules_buffers, ddp.named_module_buffers
@@ -110,8 +116,8 @@ def _original_requires_grad(ddp: Any) -> Iterator[None]:
 
 
 def _reduced_parameters(ddp: Any) -> set[torch.Tensor]:
-    """The parameters that the current reducer knows."""
-    count = len(ddp.reducer.get_backward_stats())  # One entry for each of them.
+    """The parameters whose gradients the current reducer reduces."""
+    count = len(ddp.reducer.get_backward_stats())  # One entry per parameter.
     if count == len(everything := set(ddp.module.parameters())):
         return everything
     with suppress(RuntimeError):  # torch cannot list the buckets if one of them is sparse.

@@ -1,6 +1,6 @@
 """Reasons why a protected run differs from the script without Holdfast, even if nothing fails.
 
-The reasons belong to the process, because some arise before protect(). run.py prints them as one line.
+The reasons are global to the process, because some arise before protect(). loop.py prints them as one line.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ _new: list[str] = []
 
 
 def note(reason: str) -> None:
-    """Add a reason, unless it was given before."""
+    """Add a reason, unless it was already added."""
     if reason not in _reported and reason not in _new:
         _new.append(reason)
 
 
 def line() -> str:
-    """The reasons that no earlier line had; empty if there are none."""
+    """A message with the reasons that have not been reported yet; empty if there are none."""
     if not _new:
         return ""
     text = f"{HEADLINE}: {'; '.join(_new)}"

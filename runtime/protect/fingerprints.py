@@ -26,8 +26,9 @@ from ..state.owner import Entry
 from ..state.tensor_views import DTYPES, bytes_of
 
 WINDOWS: Final = 256
-"""The weights and optimizer state are read in so many contiguous windows, and at least one in each tensor. torch.cat()
-copies contiguous views with one kernel, but strided ones one by one."""
+"""The weights and optimizer state are sampled in this many contiguous windows, at least one per tensor. torch.cat()
+copies contiguous views with one kernel, but strided ones one by one.
+"""
 MIN_SAMPLES: Final = 64
 SMALL_BYTES: Final = 8192
 """Other tensors up to this size are read completely. The state of a random generator is smaller."""
@@ -40,7 +41,7 @@ Samples = dict[str, list[torch.Tensor]]
 
 
 def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """A one-dimensional view of about `count` evenly spaced elements; of all, if there are no more."""
+    """A one-dimensional view of about `count` evenly spaced elements, or of all elements of a smaller tensor."""
     if not tensor.is_contiguous():
         tensor = tensor.permute(*sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
         while not tensor.is_contiguous():
@@ -51,7 +52,7 @@ def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
 
 
 def windows(tensor: torch.Tensor, count: int) -> list[torch.Tensor]:
-    """`count` evenly spaced views of MIN_SAMPLES elements each; one of all elements, if there are no more."""
+    """`count` evenly spaced views of MIN_SAMPLES elements each, or one view of all elements of a smaller tensor."""
     flat = sample(tensor, tensor.numel() + 1)
     if len(flat) <= count * MIN_SAMPLES:
         return [flat]
@@ -87,7 +88,7 @@ class Fingerprinter:
             self._batches.append(sample(tensor, 4 * MIN_SAMPLES).clone(memory_format=torch.contiguous_format))
 
     def skip(self) -> None:
-        """This step gets no fingerprint."""
+        """Discard the noted batches, because this step gets no fingerprint."""
         self._batches = []
 
     def take(
@@ -126,7 +127,7 @@ class Fingerprinter:
 
 
 def _by_index(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """As sample(), but the same for every memory layout: an object may get its tensors back in another one."""
+    """Like sample(), but independent of the memory layout, which may change when an object is restored."""
     if tensor.is_contiguous():
         return sample(tensor, count)
     return tensor.take(torch.arange(0, tensor.numel(), tensor.numel() // count | 1, device=tensor.device))
@@ -162,7 +163,7 @@ def _tensors(batch: Any, depth: int = 3) -> Iterator[torch.Tensor]:
 
 
 def _items(container: Any) -> Iterator[Any]:
-    """By the methods of the built-in base class: those of a subclass may compute, or raise."""
+    """Iterate with the methods of the built-in base class, because those of a subclass may compute or raise."""
     container = container.data if isinstance(container, UserDict) else container
     if isinstance(container, dict):
         yield from (item for _, item in sorted(dict.items(container), key=lambda pair: str(pair[0])))

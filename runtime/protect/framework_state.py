@@ -28,12 +28,12 @@ log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 16 << 20
 WIDE: Final = 32
-"""A longer list or dictionary is data, and is not searched."""
+"""A longer list or dictionary is assumed to be data, and is not searched."""
 Extra = Mapping[str, Any] | Sequence[Any]
 
 
 def named_extra(objects: Sequence[Any], extra: Extra) -> dict[str, Any]:
-    """The further objects that a user has passed to a framework's entry, each with a name."""
+    """Name the additional objects that a user has passed to a framework integration."""
     if isinstance(extra, Mapping):
         return {**named_extra(objects, ()), **extra}
     listed = [*objects, *(extra if isinstance(extra, (list, tuple)) else [extra])]
@@ -46,13 +46,13 @@ def with_held(
     owners: Callable[[], Mapping[str, Any]],
     elsewhere: Sequence[Any] = (),
 ) -> dict[str, Any]:
-    """What a framework's entry protects.
+    """Collect everything that a framework integration protects, by name.
 
     Args:
         kept: The trainer's main model, optimizers and so on, by name.
-        extra: What the user has passed in addition.
+        extra: The additional objects that the user has passed.
         owners: Returns the trainer and its callbacks, by name. Their attributes are searched.
-        elsewhere: Objects of theirs that the entry snapshots by itself.
+        elsewhere: Attributes of the owners that the integration snapshots itself.
 
     Raises:
         ConfigError: An extra object has the name of a main one.
@@ -71,7 +71,7 @@ def with_held(
 
 
 class HeldObjects(Implicit):
-    """See the module's docstring."""
+    """The combined state of the stateful attributes of the owners that are not protected otherwise."""
 
     def __init__(self, owners: Callable[[], Mapping[str, Any]], protected: Collection[Any]) -> None:
         self._owners = owners
@@ -98,30 +98,30 @@ class HeldObjects(Implicit):
         return self._modules[name]
 
     def growth_bytes(self) -> int:
-        """What optimizers will keep, and the large modules of callbacks, which are mostly moving averages."""
+        """Estimate the future optimizer state, plus the large modules of callbacks, mostly moving averages."""
         found = self._found()
         trained = sum(trained_bytes(parameters_of(one)) for one in found.values() if isinstance(one, Optimizer))
         copies = [one for name, one in self._modules.items() if not name.startswith(("trainer ", "accelerator "))]
         return 3 * trained + sum(one.unstored_bytes() for one in copies)
 
     def state_dict(self) -> dict[str, Any]:
-        """By the attribute that holds each."""
+        """The packed objects, keyed by the attribute that holds each."""
         packed = {name: _packed(name, thing) for name, thing in self._found().items()}
         return {name: one for name, one in packed.items() if one is not None and not is_empty(one)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """An object that a callback creates later is restored when the loop resumes."""
+        """Restore the objects. One that a callback creates later is restored when the loop resumes."""
         unpacker, found = Unpacker(), self._found()
         for name, packed in state.items():
             try:
                 unpacker.unpack(packed, found.get(name), name)
-            except Exception as error:  # The user has not asked for this object, so it must not end the job.
+            except Exception as error:  # The user did not ask to protect this object, so it must not fail the job.
                 unpacker.missing.append(f"{name} ({error!r})")
         self.missing = unpacker.missing
 
 
 def _packed(name: str, thing: Any) -> Any:
-    """None if its state_dict() is not the usual one. Verification then finds out whether its state matters."""
+    """Pack `thing`, or return None if its state_dict() is nonstandard. Verification then shows if that matters."""
     try:
         return Packer().pack(thing)
     except Exception as error:
@@ -140,15 +140,15 @@ def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_stateful(thing: Any) -> bool:
-    """The position in a dataset or a loader is kept by the loop."""
+    """Iterables are excluded, because the loop snapshots the position in datasets and loaders."""
     return isinstance(thing, (nn.Module, *GENERATORS)) or (has_state(thing) and not isinstance(thing, Iterable))
 
 
 class _HeldModule:
-    """The parameters and persistent buffers of a module that no protected module has."""
+    """The parameters and persistent buffers of a module that do not belong to any protected module."""
 
     def __init__(self, module: nn.Module, known: Collection[int], *, replaces: bool) -> None:
-        """`replaces`: another module was in its place, so a restarted script would not recreate this one."""
+        """`replaces` is true if the module replaced another one, so a restarted script would not recreate it."""
         self.module = module
         self._places = {
             f"{path}.{key}": (part, key)
@@ -169,7 +169,7 @@ class _HeldModule:
         return 0 if self._first is None else sum(tensor.nbytes for tensor in self._tensors().values())
 
     def _samples(self) -> torch.Tensor:
-        """Updates through `.data`, as moving averages make them, leave no trace but the values."""
+        """Sample the values: moving averages update through `.data`, which does not change the version counter."""
         views = [sample(tensor, MIN_SAMPLES) for tensor in self._tensors().values()]
         return torch.cat([view.to(views[0].device, torch.float32) for view in views]).view(torch.int32)
 
@@ -180,7 +180,7 @@ class _HeldModule:
         return self._tensors()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Raises LookupError or RuntimeError if the module is of another shape."""
+        """Raises LookupError or RuntimeError if the module has a different structure or shape."""
         self._first = None
         for name, kept in state.items():
             part, key = self._places[name]
@@ -188,6 +188,6 @@ class _HeldModule:
             if is_lazy(there):
                 there.materialize(kept.shape)
             if key in part._buffers and (there is None or local_of(there).shape != kept.shape):
-                setattr(part, key, kept)  # a buffer may start as None, or grow
+                setattr(part, key, kept)  # A buffer may start as None, or grow.
             else:
                 local_of(there).detach().copy_(kept)

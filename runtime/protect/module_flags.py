@@ -1,7 +1,7 @@
-"""What no state_dict() holds and the next step depends on: settings of modules, frozen parameters, waiting gradients.
+"""State that no state_dict() includes but the next step depends on: module settings, frozen parameters, gradients.
 
-Scripts change these as they go: a backbone thaws in epoch 3, batch norm is fixed for the last one, one of two
-optimizers steps with every fourth batch. Not here: the rest of the state (state.py).
+Scripts change these during training: a backbone is unfrozen in epoch 3, batch norm is fixed for the last epoch, or one
+of two optimizers steps only on every fourth batch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NUMBERS: Final = (bool, int, float, np.float64)
 
 
 class Flags:
-    """A boolean attribute of many objects. Only what differs from protect() is kept: the script sets up the rest."""
+    """A boolean attribute of many objects. Only changes since protect() are stored; the script sets up the rest."""
 
     def __init__(self, owners: Iterable[Any], attribute: str) -> None:
         self._owners, self._attribute = list(owners), attribute
@@ -32,23 +32,23 @@ class Flags:
         return list(map(attrgetter(self._attribute), self._owners))
 
     def capture(self) -> str:
-        """A character for each object, "." where it is as it was; empty if all are."""
+        """One character per object, with "." for unchanged; empty if nothing has changed."""
         if (now := self._now()) == self._first:
             return ""
         return "".join("." if one == first else "01"[one] for one, first in zip(now, self._first, strict=True))
 
     def restore(self, kept: str) -> None:
-        """Undo capture(). What was kept of another number of objects is of another script, and is ignored."""
+        """Restore the result of capture(). One of a different length is from another script, and is ignored."""
         kept = kept if len(kept) == len(self._owners) else "." * len(self._owners)
         for owner, first, value in zip(self._owners, self._first, kept, strict=True):
             setattr(owner, self._attribute, first if value == "." else value == "1")
 
 
 class Attributes:
-    """Public numbers of modules that the script has set since protect(): a rate of dropout, a temperature.
+    """Public numeric attributes of modules that changed since protect(), such as a dropout rate or a temperature.
 
-    Floats come back, and all that torch's own modules have. Another integer or flag may describe a cache that is gone,
-    so it is only compared.
+    Floats are restored, and so are all such attributes of torch's own modules. Any other integer or flag may describe a
+    cache that no longer exists, so it is only compared.
     """
 
     def __init__(self, modules: Iterable[torch.nn.Module]) -> None:
@@ -60,7 +60,7 @@ class Attributes:
         }
 
     def capture(self) -> dict[str, Any]:
-        """Those that are not what they were."""
+        """The attributes that have changed."""
         return {
             name: float(now) if isinstance(now, float) else now
             for name, (module, key, first) in self._first.items()
@@ -68,7 +68,7 @@ class Attributes:
         }
 
     def restore(self, kept: Mapping[str, float]) -> list[str]:
-        """Undo capture(); returns the names of those that stay different."""
+        """Restore the result of capture(), and return the names of the attributes that still differ."""
         for name in (kept.keys() | self.capture().keys()) & self._first.keys():
             module, key, first = self._first[name]
             if isinstance(kept.get(name, first), float) or type(module).__module__.startswith("torch.nn."):
@@ -80,7 +80,7 @@ class Attributes:
 class WaitingGradients:
     """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none.
 
-    Of the others only that they are there is kept: zeros make an optimizer step where None does not.
+    For gradients that were used, only their presence is stored: an optimizer steps on zeros, but not on None.
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
@@ -93,34 +93,35 @@ class WaitingGradients:
         self._used[id(optimizer)] = self._versions(optimizer)
 
     def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, ...]]:
-        """They change with a backward after the step. Not id(): a new gradient may get that of the one before it."""
+        """Values that change with any backward pass. id() would not work, because a new gradient may reuse an id."""
         found = [one for group in optimizer.param_groups for p in group["params"] if (one := p.grad) is not None]
         serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
         return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
 
     def next_step(self) -> None:
-        """A step is committed."""
+        """Reset the record of used gradients after a commit."""
         self._used.clear()
 
     def capture(self, optimizers: Iterable[OptimizerState], untrained: Tensors) -> dict[str, torch.Tensor]:
-        """This rank's elements of them, by the names of their parameters.
+        """This rank's shards of the unused gradients, by parameter name.
 
-        `untrained`: parameters of no optimizer. Their gradients pile up, and count where all are clipped together.
+        `untrained` are the parameters that belong to no optimizer. Their gradients accumulate, which matters when all
+        gradients are clipped together.
         """
         waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
         named = itertools.chain(untrained.items(), *(one.trained.items() for one in waiting))
         found = {name: local_of(p.grad) for name, p in named if p.grad is not None and not p.grad.is_sparse}
         counts = {name: gradient.count_nonzero() for name, gradient in found.items()}
-        return {name: found[name] for name, count in counts.items() if count}  # a GPU is waited for only now
+        return {name: found[name] for name, count in counts.items() if count}  # The only GPU synchronization.
 
     @staticmethod
     def present(parameters: Tensors) -> str:
-        """A character for each, "1" where it has a dense gradient; none for the last ones that have not."""
+        """One character per parameter, "1" if it has a dense gradient. Trailing zeros are dropped."""
         return "".join("01"[p.grad is not None and not p.grad.is_sparse] for p in parameters.values()).rstrip("0")
 
     @staticmethod
     def restore(kept: Tensors, present: str, parameters: Tensors) -> None:
-        """Undo capture() and present(). A part that was cut for another number of ranks is left out."""
+        """Restore the results of capture() and present(). Shards from a different world size are skipped."""
         for number, (name, parameter) in enumerate(parameters.items()):
             part = local_of(parameter)
             waits = name in kept and kept[name].shape == part.shape

@@ -1,11 +1,11 @@
-"""Parameters and buffers of wrapped modules, by the model's own names.
+"""Names the parameters and buffers of wrapped modules as the unwrapped model would.
 
     DDP(compile(model))     "module._orig_mod.h.0.weight"  ─▶  "h.0.weight"
     checkpoint_wrapper      "h.0._checkpoint_wrapped_module.weight"  ─▶  "h.0.weight"
 
-A wrapper's step is left out of the name where the wrapper is, not wherever the word stands: a model may have a part
-that it calls `module`. So what one process kept another finds, however each wrapped its model. What state_dict() leaves
-out (`persistent=False`) is left out. Not here: which elements of a tensor are on this rank (sharded.py).
+A process can therefore restore another's snapshot, however each has wrapped its model. A name component is dropped only
+where there really is a wrapper, because a model may have its own submodule called `module`. As in state_dict(), buffers
+with `persistent=False` are left out.
 """
 
 from __future__ import annotations
@@ -28,40 +28,41 @@ _WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_w
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """Where a module has a parameter or buffer: scripts, and FSDP, put others there."""
+    """The place where a module registers a parameter or buffer. Scripts and FSDP may replace the tensor there."""
 
     held: dict[str, Any]
     key: str
 
     def get(self) -> torch.Tensor | None:
-        """What is there now."""
+        """The tensor that is currently registered."""
         return self.held.get(self.key)
 
 
 @dataclass(slots=True)
 class Named:
-    """What some modules have."""
+    """The contents of a set of modules, by unwrapped name."""
 
     parameters: dict[str, Registered] = field(default_factory=dict)
     buffers: dict[str, Registered] = field(default_factory=dict)
-    """Those that belong to the state; some may be None."""
+    """The persistent buffers. Some may be None."""
     modules: list[nn.Module] = field(default_factory=list)
-    """All but wrappers."""
+    """All submodules except wrappers."""
     speaking: dict[str, nn.Module] = field(default_factory=dict)
-    """Modules that keep more than tensors, and say what (get_extra_state)."""
+    """The modules that define get_extra_state()."""
     ties: list[tuple[str, str]] = field(default_factory=list)
-    """First and other name of each tensor that has several: it is listed by the first."""
+    """(first name, other name) for each tied tensor. The tensor is listed under its first name."""
     replicated: list[DistributedDataParallel] = field(default_factory=list)
     config: str = ""
-    """config.json of a Hugging Face model, if that is all there is: with it an exported checkpoint is one, too."""
+    """The config.json of a Hugging Face model that is the only module, so that an export is such a model too."""
 
 
 def named(modules: Mapping[str, nn.Module]) -> Named:
-    """One module's own names; with several, each name begins with that of its module. Raises ConfigError."""
+    """List the contents of `modules`. With several modules, names start with their label. Raises ConfigError."""
     found = Named()
     first: dict[int, str] = {}
     for label, module in modules.items():
-        found.modules += dict(_parts(module, "")).values()  # what is wrapped has its wrapper's path, and comes later
+        # A wrapped module overwrites its wrapper, whose path it has.
+        found.modules += dict(_parts(module, "")).values()
         for path, part in _parts(module, label if len(modules) > 1 else ""):
             _check(part, label)
             config: Any = vars(part).get("config")
@@ -88,7 +89,7 @@ def named(modules: Mapping[str, nn.Module]) -> Named:
 
 
 def _parts(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
-    """Every module in it with the path to it; one that is in two places comes twice."""
+    """Every submodule with its path. A module that is registered in two places is yielded twice."""
     yield path, module
     for name, child in module._modules.items():
         if child is not None:
@@ -101,17 +102,17 @@ def _joined(path: str, name: str) -> str:
 
 
 def _check(part: nn.Module, label: str) -> None:
-    """FSDP (1) may leave whole tensors in place after a forward; FSDP2 is told to take them back."""
+    """Reshard FSDP2 modules, and refuse FSDP1, which may leave unsharded tensors in place after a forward pass."""
     if is_a(part, "FSDPModule"):
         part.reshard()  # type: ignore[operator]
     if is_a(part, "FullyShardedDataParallel"):
         cuts = getattr(part.sharding_strategy, "name", "") != "NO_SHARD"
         if cuts or not part._use_orig_params:
             raise ConfigError(
-                f"{label} is wrapped in FullyShardedDataParallel, whose parts are not kept: fully_shard() it"
+                f"{label} is wrapped in FullyShardedDataParallel, whose shards cannot be snapshotted: use fully_shard()"
             )
 
 
 def is_a(thing: object, name: str) -> bool:
-    """Whether it is of torch's class of that name, which takes seconds to import."""
+    """isinstance() for a torch class by name, which avoids an import that takes seconds."""
     return any(kind.__name__ == name and kind.__module__.startswith("torch.") for kind in type(thing).__mro__)

@@ -32,14 +32,14 @@ def verifies() -> bool:
 
 
 class Reporter:
-    """Main thread only."""
+    """Reports one rank's snapshots and fingerprints. Main thread only."""
 
     def __init__(self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None]) -> None:
-        """`send` must not wait. Raises ConfigError."""
+        """`send` must not block. Raises ConfigError."""
         self._state, self._session, self._send = state, session, send
         self._enabled = verifies() and session.managed and session.identity.snapshots
         self._fingerprinter = Fingerprinter(device)
-        self._updates = 0  # since the last snapshot
+        self._updates = 0  # Since the last snapshot.
         waits = self._enabled and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
 
@@ -49,7 +49,7 @@ class Reporter:
             self._fingerprinter.note_batch(batch)
 
     def holds(self, holds: Holds) -> None:
-        """Report the snapshots alone."""
+        """Report the snapshots without a fingerprint."""
         self._in_order(lambda: self._send(holds))
 
     def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:

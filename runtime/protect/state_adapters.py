@@ -1,8 +1,8 @@
-"""state_dict() and load_state_dict() for state that has a standard interface of another form.
+"""Adapters that give state_dict() and load_state_dict() to state with a different standard interface.
 
-Random generators and tensors that a script passes to protect() get an adapter. Two more are added without being asked
-for: what an optimizer's own state_dict() returns beyond its per-parameter tensors, and the state of DDP's communication
-hooks.
+Random generators and tensors that a script passes to protect() get an adapter. Two more are added automatically: one
+for whatever an optimizer's state_dict() returns beyond its per-parameter tensors, and one for the state of DDP's
+communication hooks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Implicit:
     """State that Holdfast finds by itself. Checkpoints of earlier releases lack it, and still load."""
 
     missing: Sequence[str] = ()
-    """What the last load_state_dict() could not restore."""
+    """Descriptions of the state that the last load_state_dict() could not restore."""
 
     def growth_bytes(self) -> int:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
@@ -37,7 +37,7 @@ def trained_bytes(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Of all its groups."""
+    """The parameters of all its groups."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
@@ -82,7 +82,7 @@ def layers_of(optimizer: Any) -> list[Any]:
 
 
 def active_layers(optimizer: Any) -> list[Any]:
-    """As layers_of(), without Accelerate's wrapper, which only forwards calls."""
+    """Like layers_of(), but without Accelerate's wrapper, which only forwards calls."""
     return [one for one in layers_of(optimizer) if not type(one).__module__.startswith("accelerate.")]
 
 
@@ -93,7 +93,7 @@ def bare(optimizer: Any) -> Optimizer:
 
 
 class OptimizerExtras(Implicit):
-    """What an optimizer's own state_dict() returns. The per-parameter tensors are stored elsewhere, and only named."""
+    """The result of an optimizer's state_dict(). Per-parameter tensors are stored elsewhere, and only referenced."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._layers = active_layers(optimizer)
@@ -128,7 +128,7 @@ class OptimizerExtras(Implicit):
         return {"state": Packer(references).pack(self._layers[0].state_dict())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Call it after the per-parameter state is restored."""
+        """Must be called after the per-parameter state has been restored."""
         if not state:
             return
         tensors, outer, inner = self._tensors(), self._layers[0], self._layers[-1]
@@ -139,7 +139,7 @@ class OptimizerExtras(Implicit):
         self.missing = unpacker.missing
         for layer, groups, kept in shared:
             _put_back(layer, groups, kept)
-        for parameter, values in exact.items():  # torch has cast them to the parameter's dtype
+        for parameter, values in exact.items():  # torch has cast them to the parameter's dtype.
             inner.state[parameter].update(values)
 
 
@@ -172,13 +172,13 @@ class HookStates(Implicit):
         return [state for wrapper in self._wrappers for _, state in getattr(wrapper, "_comm_hooks", ())]
 
     def growth_bytes(self) -> int:
-        """An error as large as the gradients, and their compressed form."""
+        """Allow for an error-feedback tensor as large as the gradients, and for their compressed form."""
         if all(isinstance(state, (type(None), ProcessGroup)) for state in self._states()):
             return 0
         return 2 * sum(trained_bytes(wrapper.parameters()) for wrapper in self._wrappers)
 
     def state_dict(self) -> dict[str, Any]:
-        """Empty without hooks."""
+        """Empty if there are no hooks."""
         return {"states": [Packer().pack(state) for state in states]} if (states := self._states()) else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -27,14 +27,14 @@ from ..state.tensor_views import DTYPES
 GENERATORS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 OBJECT_DEPTH: Final = 3
 OBJECT_VALUES: Final = 10_000
-"""An object with more values than this is taken for a vocabulary or a dataset, and is not stored."""
+"""An object with more values than this is assumed to be a vocabulary or a dataset, and is not stored."""
 _NOT_STATE: Final = (type, ModuleType, Enum, PurePath, logging.Logger, torch.dtype, torch.device)
 _SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset, "deque": deque}
 _UNCHANGED: Final = ("unchanged",)
 
 
 class _TooLarge(Exception):
-    """See OBJECT_VALUES."""
+    """An object has more than OBJECT_VALUES values."""
 
 
 def has_state(thing: Any) -> bool:
@@ -60,7 +60,7 @@ def generator_state(generator: Any) -> Any:
 
 
 def set_generator_state(generator: Any, state: Any) -> None:
-    """Undo generator_state()."""
+    """Restore the result of generator_state()."""
     if isinstance(generator, random.Random):
         generator.setstate((state[0], tuple(state[1].tolist()), state[2]))
     elif isinstance(generator, np.random.Generator):
@@ -73,12 +73,12 @@ class Packer:
     """Converts one value. Every tuple in the result is a tag followed by its data."""
 
     def __init__(self, references: Mapping[int, Any] | None = None) -> None:
-        """`references`: by id(), objects that are stored elsewhere, and a key for each."""
+        """`references` maps the id() of each object that is stored elsewhere to a key for it."""
         self._references = references or {}
         self._left: int | None = None
 
     def pack(self, value: Any, depth: int = 0) -> Any:
-        """`value` as a snapshot can store it. Tensors are not copied."""
+        """Convert `value` to a form that a snapshot can store. Tensors are not copied."""
         if self._left is not None:
             self._left -= 1
             if self._left < 0:
@@ -130,16 +130,16 @@ def _attributes(thing: Any) -> dict[str, Any]:
 
 
 class Unpacker:
-    """Undoes a Packer."""
+    """Restores values that a Packer has converted."""
 
     def __init__(self, resolve: Callable[[Any], Any] = lambda key: None) -> None:
         """`resolve` returns the object for the key of a reference."""
         self._resolve = resolve
         self.missing: list[str] = []
-        """Paths of objects that could not be restored, because nothing was there to restore them into."""
+        """Paths of objects that could not be restored, because no existing object could receive their state."""
 
     def unpack(self, packed: Any, there: Any = None, path: str = "") -> Any:
-        """The value that was packed. `there` is the present value: its objects are updated and reused."""
+        """Return the original value. `there` is the current value, whose objects are updated and reused."""
         if type(packed) is not tuple:
             return packed
         match packed:
@@ -167,7 +167,7 @@ class Unpacker:
         return there
 
     def _dict(self, pairs: list[Any], there: Any, path: str) -> dict[Any, Any]:
-        """A dictionary that is there is filled in place: it may be a subclass, or be shared."""
+        """Fill an existing dictionary in place, because it may be a subclass or be shared."""
         filled = there if isinstance(there, dict) else {}
         keys = [self.unpack(key, None, path) for key, _ in pairs]
         items = [

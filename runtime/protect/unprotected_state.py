@@ -1,11 +1,11 @@
-"""What has a state and was not given to protect(): after a failure it would begin anew, and nobody would notice.
+"""Detects state that was not passed to protect(), and that would silently reset after a failure.
 
-    commit 1    optimizers, schedulers and scalers that are alive; an enumerate() around the loop's batches
-    commit 2    a DataLoader that the loop reads by itself
-    commit 3    a variable whose tensor step 2 made and step 3 gave to a model: a prefetched batch, a recurrent state
+    commit 1    live optimizers, schedulers and scalers; an enumerate() around the loop's batches
+    commit 2    a DataLoader that the loop reads directly
+    commit 3    a tensor variable set in step 2 and passed to a model in step 3: a prefetched batch, a recurrent state
 
-Later steps cost nothing. Not found: what is made later, numbers that the loop counts, and a model's average, which is a
-module like any other.
+Later steps cost nothing. The search misses objects that are created later, counters in the loop, and an averaged model,
+which looks like any other module.
 """
 
 from __future__ import annotations
@@ -33,18 +33,22 @@ from .state_adapters import bare
 
 COMMITS: Final = 3
 WIDE: Final = 32
-"""A longer list is taken for a dataset or a log, and is not searched."""
+"""A longer container is assumed to be a dataset or a log, and is not searched."""
 _CONTAINERS: Final[dict[Any, Any]] = {dict: dict.values, list: list.__iter__, tuple: tuple.__iter__}
-"""By the base's methods: those of a subclass may shuffle, or import."""
+"""Containers are read with the base class's methods, because those of a subclass may shuffle or import."""
 Variables = WeakKeyDictionary[torch.UntypedStorage, str]
 
 
 def overlooked(given: Collection[Any], memory: dict[str, Any], loop: Any, batches: Any) -> Iterator[list[str]]:
-    """Names of what is found at each of the first commits.
+    """Yield the names of the unprotected state found at each of the first commits.
 
-    `memory` is run.memory; `loop` the generator that run.batches() gave and `batches` what it reads, or None.
+    Args:
+        given: The objects that were passed to protect().
+        memory: `run.memory`.
+        loop: The generator that run.batches() returned, or None.
+        batches: The Batches that it reads from, or None.
     """
-    gc.collect()  # a scheduler and its optimizer know each other: those that the script has dropped may still be there
+    gc.collect()  # Schedulers and optimizers form reference cycles, so discarded ones may still be alive.
     kept = {id(part) for thing in given for part in (thing, *_parts(thing))}
     counted = loop is not None and any(type(one) is enumerate for one in gc.get_referrers(loop))
     read, old = _loaders(kept, batches), _variables()
@@ -69,7 +73,7 @@ def _objects(kept: set[int]) -> list[str]:
 
 
 def _parts(thing: Any) -> Iterator[Any]:
-    """Of an object of the user's all that it has; of a scheduler those that it is made of, but not its optimizer."""
+    """The objects protected along with `thing`: its attributes, or a scheduler's parts other than its optimizer."""
     if isinstance(thing, Optimizer):
         yield bare(thing)
         return
@@ -82,11 +86,11 @@ def _parts(thing: Any) -> Iterator[Any]:
 
 
 def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
-    """Iterators of DataLoaders whose position nobody keeps, and how many batches each has given."""
+    """The DataLoader iterators whose position is not protected, and the number of batches that each has yielded."""
     found = WeakKeyDictionary[Any, int]()
     for one in living(_BaseDataLoaderIter):
         if not hasattr(one, "_num_yielded"):
-            continue  # another thread is making it
+            continue  # Another thread is still constructing it.
         ours = batches is not None and batches.may_read(one._dataset)
         if not ours and kept.isdisjoint(map(id, (one, one._dataset, *nested(one._index_sampler)))):
             found[one] = one._num_yielded
@@ -94,14 +98,15 @@ def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
 
 
 def _variables() -> Variables:
-    """The memory of the tensors that the callers have names for."""
+    """The storages of the tensors in the callers' variables, with the variables' names."""
     found = Variables()
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if not frame.f_globals.get("__name__", "").startswith("holdfast."):
             scope = frame.f_locals
             held = {one: name for name, value in [*scope.items()] for one in _storages(value)}
             found.update(held)
-            # Python < 3.13 keeps a function's copy, and so these tensors. The script may have it too, from locals().
+            # Before Python 3.13 the frame caches this copy of its locals, and so these tensors. Clear the copy, unless
+            # the script also holds it through locals().
             if type(scope) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(scope) <= 3:
                 scope.clear()
     return found
@@ -121,7 +126,7 @@ def _is_eager(thing: Any) -> bool:
 
 
 class _Inputs:
-    """A hook for one forward, which adds to `found` the variables that the model is given."""
+    """A one-shot forward hook that adds the variables passed to the model to `found`."""
 
     def __init__(self, wanted: Variables | dict[Any, str], found: set[str]) -> None:
         self._wanted, self._found = wanted, found
@@ -133,5 +138,5 @@ class _Inputs:
             self.handle.remove()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A model that is copied or pickled just then gets a hook that does nothing."""
+        """A model that is copied or pickled while the hook is registered gets a hook that does nothing."""
         return _Inputs, ({}, set())

@@ -1,9 +1,9 @@
-"""Holdfast: training that goes on when its processes or machines are lost, with the bits of an unbroken run.
+"""Holdfast: distributed training that survives the loss of processes and hosts, with bit-identical results.
 
-    run = holdfast.protect(model, optimizer)      a loop of your own goes on at the last committed step
-    holdfast.Trainer(layers=..., ...)             pipelines in which only the lost rank is replaced
+    run = holdfast.protect(model, optimizer)      your own training loop resumes at the last committed step
+    holdfast.Trainer(layers=..., ...)             pipeline training in which only the failed rank is replaced
 
-Both are started with `holdfast run`, which takes torchrun's arguments. Nothing is imported before it is asked for.
+Start either with `holdfast run`, which accepts torchrun's arguments. Names are imported lazily, on first use.
 """
 
 from __future__ import annotations

@@ -1,15 +1,7 @@
-"""A loop with Hugging Face Accelerate goes on at the last committed step after any failure.
+"""Fault tolerance for training loops that use Hugging Face Accelerate.
 
-    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-    run = holdfast.accelerate.protect(accelerator)
-    for step, batch in run.batches(loader, until=10_000):
-        with accelerator.accumulate(model):
-            accelerator.backward(loss_of(model, batch))
-            optimizer.step(); scheduler.step(); optimizer.zero_grad()
-
-A loop over epochs is `for epoch in run.epochs(N): for step, batch in run.batches(loader):`.
-What prepare() and register_for_checkpointing() were given is kept, and the gradient scaler. Start the script with
-`holdfast run` instead of `accelerate launch`. Not here: DeepSpeed and Megatron-LM, whose engines own their state.
+Start the script with `holdfast run` instead of `accelerate launch`. DeepSpeed and Megatron-LM are not supported,
+because their engines own the training state.
 """
 
 from __future__ import annotations
@@ -35,9 +27,36 @@ if TYPE_CHECKING:
 
 
 def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: Any) -> ProtectedAccelerator:
-    """Call it once, after prepare(). The other arguments are those of holdfast.protect(): what else to keep, and where.
+    """Protect an Accelerate training loop, so that it resumes at the last committed step after a failure.
 
-    Raises ConfigError, which is one line and exit code 2 under `holdfast run`.
+    Call this once, after `accelerator.prepare()`. It protects everything that was passed to `prepare()` and
+    `register_for_checkpointing()`, and the gradient scaler. With gradient accumulation, one step spans several batches.
+
+    Example:
+        ```python
+        model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+        run = holdfast.accelerate.protect(accelerator)
+        for step, batch in run.batches(loader, until=10_000):
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, batch))
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+        ```
+
+    Args:
+        accelerator: The Accelerator that prepared the model, optimizer and loader.
+        *objects: Additional objects to protect, as for holdfast.protect().
+        every: Steps between snapshots. A failure repeats the steps since the last one.
+        **named: Additional objects by name, and `checkpoint_dir` and `checkpoint_every` as for holdfast.protect().
+
+    Returns:
+        The handle for the training loop. Its `batches()` requires a loader returned by `prepare()`. Calling its
+        `commit()` inside that loop makes the current batch the last one of the step.
+
+    Raises:
+        ConfigError: As for holdfast.protect(). Under `holdfast run`, the error is printed as one line and the job exits
+            with code 2.
     """
     prepared = [
         *accelerator._models,
@@ -54,10 +73,9 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
 
 
 class ProtectedAccelerator(Protected):
-    """A Protected whose steps are the Accelerator's: one that accumulates gradients has several batches."""
+    """A loop whose steps are the Accelerator's: with gradient accumulation, one step has several batches."""
 
     def __init__(self, accelerator: Accelerator, objects: dict[str, Any], **options: Any) -> None:
-        """See protect()."""
         self._accelerator, self._counter = accelerator, _Counter(accelerator)
         self._epochs: Epochs | None = None
         self._in_batch = False
@@ -66,7 +84,7 @@ class ProtectedAccelerator(Protected):
 
     @property
     def batch(self) -> int:
-        """See Protected. Here a batch is counted once it is used."""
+        """See Protected.batch. This loop counts a batch only once it has been used."""
         return super().batch + self._in_batch
 
     def _until(self, loader: Any, until: int) -> Iterator[tuple[int, Any]]:
@@ -95,12 +113,12 @@ class ProtectedAccelerator(Protected):
         return self._epochs
 
     def _restore_generators(self) -> None:
-        """Once more, because Accelerate may copy rank 0's generators to all ranks when an epoch begins."""
+        """Restore the RNG state again, because Accelerate may copy rank 0's to all ranks when an epoch begins."""
         if self._restored_generators is not None:
             rng.restore(self._restored_generators, self._device.device)
 
     def _epoch_of(self, loader: Any, epochs: Epochs, until: int | None) -> Iterator[tuple[int, Any]]:
-        """What is left of the epoch, or of it up to step `until`."""
+        """Iterate over the rest of the epoch, stopping early at step `until`."""
         self._counter.iteration = loader.iteration
         given = iter(loader)
         # Only this iterator follows the position: the script may also read the loader itself, for an evaluation.
@@ -110,7 +128,7 @@ class ProtectedAccelerator(Protected):
         finally:
             loader.base_dataloader = base
         if batch is END and not epochs.used:
-            self._session.refuse(ConfigError(f"the loader has nothing for epoch {epochs.epoch}"))
+            self._session.refuse(ConfigError(f"the loader yields no batches in epoch {epochs.epoch}"))
         if batch is END:  # Accelerate does not count an epoch that seems empty.
             loader.iteration += 1
         while batch is not END:
@@ -118,13 +136,13 @@ class ProtectedAccelerator(Protected):
             yield step, self.note_batch(batch)
             self._use_batch()
             if self._accelerator.sync_gradients and self.step == step:
-                self._commit(math.nan, keep=self._updated)  # the script may add up gradients by hand
+                self._commit(math.nan, keep=self._updated)  # The script may accumulate gradients itself.
             if until is not None and self.step >= until:
                 return
             batch = next(given, END)
 
     def commit(self, loss: float = math.nan) -> None:
-        """See Protected. In a loop over batches(), the current batch is the last one of the step."""
+        """See Protected.commit(). In a loop over batches(), the current batch becomes the last one of the step."""
         self._use_batch()
         super().commit(loss)
 
@@ -135,12 +153,12 @@ class ProtectedAccelerator(Protected):
 
 
 def follow(loader: Any, draw_on: Callable[[], None], device: torch.device = CPU) -> Epochs:
-    """Make every pass over a loader that Accelerate has prepared continue from a known position, and return that.
+    """Make every pass over a prepared loader resume from a tracked position, and return that position.
 
     See Epochs for the arguments.
 
     Raises:
-        ConfigError: It is another kind of loader, or gives nothing.
+        ConfigError: The loader was not prepared by Accelerate, or is empty.
     """
     epochs = _position_in(loader, draw_on, device)
     loader.base_dataloader = epochs.loader
@@ -149,12 +167,12 @@ def follow(loader: Any, draw_on: Callable[[], None], device: torch.device = CPU)
 
 def _position_in(loader: Any, draw_on: Callable[[], None], device: torch.device) -> Epochs:
     if not issubclass(type(loader), DataLoaderShard):
-        raise ConfigError(f"batches come from a loader that accelerator.prepare() gave, not from a {type(loader)}")
+        raise ConfigError(f"the loader must come from accelerator.prepare(), got a {type(loader)}")
     return Epochs(loader.base_dataloader, draw_on, device)
 
 
 class _Counter:
-    """Which batch of a step it is, and which pass over the loader by Accelerate's count."""
+    """Accelerate's counters: the batch within the step, and the pass over the loader."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator

@@ -1,14 +1,8 @@
-"""lightning's Trainer goes on at the last committed step after any failure.
+"""Fault tolerance for Lightning's Trainer. A callback connects the fit loop to Holdfast:
 
-    trainer = lightning.Trainer(max_epochs=3, devices=2, accelerator="cpu")
-    holdfast.lightning.fit(trainer, module, loader)               # instead of trainer.fit(module, loader)
-
-    a batch is read        the step before is committed: it has been logged, validated and saved
-    on_train_start         after a failure: weights, moments, the loops' counters and the callbacks' state come back
-    on_run_start           what on_train_epoch_start did to that state is undone; the epoch goes on at the next batch
-
-Start the script with `holdfast run` instead of torchrun. Not kept: a mean that Lightning makes over a whole epoch of
-training (`self.log(on_epoch=True)`), which is of the steps since the failure; metrics that are not `persistent`.
+a batch is read        commits the previous step, which has been logged, validated and saved by then
+on_train_start         after a failure, restores weights, optimizer state, loop counters and callback state
+on_run_start           undoes the changes of on_train_epoch_start to that state, and resumes at the next batch
 """
 
 from __future__ import annotations
@@ -45,25 +39,38 @@ def fit(
     checkpoint_hooks: bool = True,
     **options: Any,
 ) -> None:
-    """Run `trainer.fit(module, *loaders, **options)` so that it resumes from memory after a failure.
+    """Run `trainer.fit(module, *loaders, **options)` so that it resumes at the last committed step after a failure.
 
-    The modules, optimizers and random generators that the callbacks hold are protected, and so is what the module and
-    the callbacks add in on_save_checkpoint().
+    Start the script with `holdfast run` instead of torchrun. The modules, optimizers and random generators that the
+    callbacks hold are protected, and so is whatever the module and the callbacks add in on_save_checkpoint(). Metrics
+    that are not `persistent` are not protected. A training mean from `self.log(on_epoch=True)` covers only the steps
+    since the failure.
+
+    Example:
+        ```python
+        trainer = lightning.Trainer(max_epochs=3, devices=2, accelerator="cpu")
+        holdfast.lightning.fit(trainer, module, loader)  # instead of trainer.fit(module, loader)
+        ```
 
     Args:
         trainer: A lightning.Trainer.
         module: The module to train.
-        loaders: Passed to `trainer.fit()`, like `options`.
-        every: Steps between snapshots. A failure redoes the steps since.
-        extra: Further objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
-        checkpoint_hooks: Whether to call on_save_checkpoint() at snapshots. Turn it off for hooks that write files.
+        *loaders: Passed to `trainer.fit()`.
+        every: Steps between snapshots. A failure repeats the steps since the last one.
+        extra: Additional objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
+        checkpoint_hooks: Whether to call on_save_checkpoint() for snapshots. Turn it off for hooks that write files.
+        **options: Passed to `trainer.fit()`.
+
+    Raises:
+        ConfigError: As for holdfast.protect(). Also if there are several training loaders, or if the name of an extra
+            object is already in use.
     """
     trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra), checkpoint_hooks))
     trainer.fit(module, *loaders, **options)
 
 
 class _Keeper(Callback):  # type: ignore[misc]
-    """Tells holdfast where the Trainer is, and the Trainer where the job is."""
+    """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
     def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], calls_hooks: bool) -> None:
         self._trainer, self._every, self._extra, self._calls_hooks = trainer, every, extra, calls_hooks
@@ -74,7 +81,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         self._load_states, loop._load_combined_loader_states = loop._load_combined_loader_states, self._before_iter
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Everything is wrapped and on its device, and no step is done."""
+        """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
         loop, scaler = trainer.fit_loop, getattr(trainer.precision_plugin, "scaler", None)
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
@@ -87,40 +94,40 @@ class _Keeper(Callback):  # type: ignore[misc]
         if self._starts_twice:
             differences.note("the training loader is started a second time when Lightning continues an earlier fit")
         elif run.step and not self._epochs.epoch:
-            self._epochs.open()  # As the first time: before the hooks of the first epoch.
+            self._epochs.open()  # As in the first run, this precedes the hooks of the first epoch.
         self._committed = trainer.global_step
         self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
         self._convert, trainer.precision_plugin.convert_input = trainer.precision_plugin.convert_input, self._on_batch
         if run.step and trainer.reload_dataloaders_every_n_epochs:
-            run.inexact("the position in a loader that reload_dataloaders_every_n_epochs makes is not kept")
-        if pl_module.automatic_optimization:  # forward and backward run inside of optimizer.step()
+            run.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
+        if pl_module.automatic_optimization:  # Forward and backward run inside optimizer.step(), so wait later.
             for hook in run.fences:
                 hook.remove()
 
     def _owners(self) -> dict[str, Any]:
-        """Lightning's own callbacks have all their state in state_dict() and _averages()."""
+        """The objects to search for state. state_dict() and _averages() cover Lightning's own callbacks."""
         callbacks = [one for one in self._trainer.callbacks if one is not self and not _is_lightnings(type(one))]
         return {"module": self._trainer.lightning_module, **labelled(callbacks)}
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
-        """The gradients are there."""
+        """Wait for the snapshot copy, now that the gradients have been computed."""
         self._run.fence()
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """No batch of the epoch is read."""
+        """Start the epoch, before any of its batches is read."""
         self._epochs.begin(trainer.current_epoch)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        """For a training_step() that takes the iterator: it has no _on_batch()."""
+        """Commit for a training_step() that takes the iterator, in which case _on_batch() is not called."""
         self._commit()
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
-        """A batch is used."""
+        """Count the batch as used."""
         self._loss += (outputs or {}).get("loss", nan) if pl_module.automatic_optimization else nan
         self._epochs.used += 1
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """No step follows."""
+        """Commit the last step and finish the run."""
         self._commit()
         self._run.end()
 
@@ -131,14 +138,14 @@ class _Keeper(Callback):  # type: ignore[misc]
             self._run.commit(float(loss))
 
     def _on_batch(self, batch: Any) -> Any:
-        """Instead of the first that the Trainer does to a batch: hooks around its transfer may draw, to augment it."""
+        """Commit at the Trainer's first operation on a batch, because transfer hooks may draw random augmentations."""
         batches = self._trainer.fit_loop.epoch_loop.batch_progress.current
-        if self._trainer.training and batches.ready == batches.completed:  # a training_step() may call it too
+        if self._trainer.training and batches.ready == batches.completed:  # training_step() may call this too.
             self._commit()
         return self._convert(batch)
 
     def _before_iter(self) -> None:
-        """Instead of the fit loop's last method before it calls iter() for the first epoch, which draws."""
+        """Replaces the fit loop's last call before the first epoch's iter(), which draws random numbers."""
         loop = self._trainer.fit_loop
         del loop._load_combined_loader_states
         self._load_states()
@@ -149,43 +156,43 @@ class _Keeper(Callback):  # type: ignore[misc]
             self._early.open()
 
     def _follow(self) -> Epochs:
-        """Put a loader whose position is known in the place of the user's. Raises ConfigError."""
+        """Replace the user's loader with one whose position is tracked. Raises ConfigError."""
         loaders = self._trainer.fit_loop._combined_loader
         if len(loaders.flattened) != 1:
-            raise ConfigError(f"batches come from one loader, not from {len(loaders.flattened)}")
+            raise ConfigError(f"only one training loader is supported, got {len(loaders.flattened)}")
         epochs = Epochs(loaders.flattened[0], lambda: self._run.draw_on(), self._trainer.strategy.root_device)
         loaders.flattened = [epochs.loader]
         return epochs
 
     def _on_run_start(self, fetcher: Any) -> None:
-        """Instead of the epoch loop's own method, which follows on its reset() for a new epoch."""
+        """Replaces the epoch loop's on_run_start(), which follows its reset() for a new epoch."""
         if self._waits:
             self._waits = False
             if self._counts is not None:
                 self._count()
                 self._run.rewind()
             if self._counts is not None or self._starts_twice:
-                iter(fetcher)  # over our loader
+                iter(fetcher)  # Now over Holdfast's loader.
         self._begin(fetcher)
 
     def state_dict(self) -> dict[str, Any]:
-        """What the Trainer knows beside module, optimizers and schedulers."""
+        """The Trainer's state other than the module, optimizers and schedulers."""
         trainer, loop = self._trainer, self._trainer.fit_loop
         return {
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if one is not self},
             "averages": [module.state_dict() for module in self._averages()],
-            "metrics": dict(trainer._logger_connector._callback_metrics),  # what schedulers monitor
+            "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
         }
 
     def _averages(self) -> list[AveragedModel]:
-        """Callbacks leave them out of their state_dict()."""
+        """The averaged models of callbacks, which leave them out of their state_dict()."""
         return [m for one in self._trainer.callbacks for m in vars(one).values() if isinstance(m, AveragedModel)]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Undo state_dict()."""
+        """Restore the result of state_dict()."""
         trainer, self._counts = self._trainer, state
         self._count()
         for callback in trainer.callbacks:
@@ -197,14 +204,14 @@ class _Keeper(Callback):  # type: ignore[misc]
         trainer.should_stop = state["stops"]
 
     def _count(self) -> None:
-        """Set the loops' counters, without their flags: those are for checkpoints, which may be of any moment."""
+        """Restore the loops' counters but not their restart flags, which serve checkpoints taken at any moment."""
         assert self._counts is not None
         loop = self._trainer.fit_loop
         loop.epoch_progress.load_state_dict(self._counts["epochs"])
         loop.epoch_loop.load_state_dict(self._counts["loops"])
         for one in (loop.epoch_loop, *(each for each in vars(loop.epoch_loop).values() if isinstance(each, _Loop))):
             one.on_iteration_done()
-        batches = loop.epoch_loop.batch_progress  # the next one may have been there already
+        batches = loop.epoch_loop.batch_progress  # The next batch may already have been fetched.
         batches.total.reset_on_restart()
         batches.current.reset_on_restart()
         batches.is_last_batch = False
@@ -230,12 +237,12 @@ class _CheckpointHooks(Implicit):
         self._commits = self._due = 0
 
     def committing(self) -> None:
-        """A step is about to be committed."""
+        """Count a step that is about to be committed."""
         self._commits += 1
         self._due = self._due or 1
 
     def growth_bytes(self) -> int:
-        """Hooks mostly store the tensors and modules that their owners have as plain attributes."""
+        """Estimate from the owners' plain tensor and module attributes, which is what hooks mostly store."""
         if not self._active:
             return 0
         owners = [self._trainer.lightning_module, *self._callbacks]
@@ -276,7 +283,7 @@ class _CheckpointHooks(Implicit):
             weights = {key: one for key, one in after.get("state_dict", {}).items() if key not in before["state_dict"]}
             added = {key: one for key, one in after.items() if key not in before}
             state = {"added": Packer().pack(added), "weights": Packer().pack(weights)} if added or weights else {}
-        except Exception as error:  # A hook that expects more of a checkpoint must not end the training.
+        except Exception as error:  # A hook that expects a fuller checkpoint must not stop the training.
             state = {"failed": f"what on_save_checkpoint() adds (it raised {error!r})"}
         self._adds = self._adds or bool(state)
         return state
@@ -288,7 +295,7 @@ class _CheckpointHooks(Implicit):
             return
         trainer, module, unpacker = self._trainer, self._trainer.lightning_module, Unpacker()
         checkpoint, self._adds = self._checkpoint(), True
-        # This gives the objects to restore into. The hooks may read attributes that only training creates.
+        # The hooks provide the objects to restore into. They may read attributes that only training creates.
         with suppress(AttributeError, LookupError, TypeError, ValueError, RuntimeError):
             checkpoint = self._saved(checkpoint)
         try:

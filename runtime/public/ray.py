@@ -1,9 +1,9 @@
-"""`holdfast run` on a Ray cluster: one actor a node, each with one agent. Needs the extra `holdfast[ray]`.
+"""Runs `holdfast run` on a Ray cluster, with one actor and one agent per node. Requires the extra `holdfast[ray]`.
 
-    launch() ──▶ placement group, one bundle a node ──▶ actor ──▶ holdfast run --rdzv-file STORAGE/... script
+    launch() ──▶ placement group, one bundle per node ──▶ actor ──▶ holdfast run --rdzv-file STORAGE/... script
     a node is lost ──▶ Ray moves its bundle and restarts the actor there ──▶ the same command joins the job
 
-Ray starts and replaces agents, and nothing else: no state and no decision of the job passes through it.
+Ray only starts and replaces agents. None of the job's state or decisions pass through it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from holdfast.proto.inputs.values import parse_path
 
 POLL_S: Final = 0.2
 ANSWER_S: Final = 10.0
-"""At the end of the job an actor that does not answer for so long has no node, and is not waited for."""
+"""At the end of the job, an actor that does not answer within this time is assumed to have no node."""
 PAUSE_MOST_S: Final = 120.0
 KILLS_MAX: Final = 10
-"""An agent that is killed so often on one node, for its memory perhaps, fails the job."""
+"""The job fails if the agent on one node is killed this many times, for example for using too much memory."""
 
 
 class _Agent:
-    """The actor. The agent is a process of its own: it needs a main thread for signals, and reaps all its children."""
+    """The actor. It runs the agent as a subprocess, which needs a main thread for signals and reaps all children."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -50,7 +50,8 @@ class _Agent:
             with self._lock:
                 if self._stopped.is_set():
                     return exits.AGAIN
-                # Signals to the worker's process group are not for it; when its actor ends it gets SIGTERM.
+                # A new session shields the agent from signals to the worker's process group. It gets SIGTERM when its
+                # actor exits.
                 self._process = subprocess.Popen(
                     ["setpriv", "--pdeathsig", "TERM", *command], stdin=subprocess.DEVNULL, start_new_session=True
                 )
@@ -60,7 +61,7 @@ class _Agent:
             if self._stopped.is_set() and code not in (exits.AGAIN, -signal.SIGTERM):
                 break
             kills += code < 0
-            # While a stop notice stands, each agent leaves as soon as it has joined.
+            # Back off: while a preemption notice is active, each agent leaves as soon as it has joined.
             pause_s = min(2 * pause_s + 1, PAUSE_MOST_S) if time.monotonic() - began < PAUSE_MOST_S else 0.0
             self._stopped.wait(pause_s)
         return exits.FAILED
@@ -86,14 +87,27 @@ def launch(
     resources: Mapping[str, float] | None = None,
     options: Sequence[str] = (),
 ) -> int:
-    """Run `script` with `arguments` on `nnodes` nodes, and return the exit code of `holdfast run`.
+    """Run a training script on a Ray cluster, and wait for it to finish.
 
-    `storage` is a folder that all nodes share, for checkpoints, the event record and the rendezvous; a later call
-    with the same folder resumes. `spares` more nodes stand by. `resources` are Ray's, of each node (default: one CPU
-    a rank), such as {"CPU": 32, "GPU": 8}. `options` are further ones of `holdfast run`.
+    Waits until Ray has the nodes. SIGTERM or Ctrl-C saves the last committed step and stops the job.
 
-    Waits until Ray has the nodes. SIGTERM or Ctrl-C saves the last committed step and returns 75. Raises ConfigError
-    for counts that make no sense.
+    Args:
+        script: Path of the training script.
+        arguments: Command-line arguments for the script.
+        storage: A folder shared by all nodes, for checkpoints, the event log and the rendezvous. A later call with the
+            same folder resumes the job.
+        nnodes: Number of nodes that train.
+        nproc_per_node: Number of ranks on each node.
+        spares: Number of additional nodes that wait to replace lost ones. Requires `nnodes` of at least 2.
+        resources: Ray resources of each node, such as `{"CPU": 32, "GPU": 8}`. The default is one CPU per rank.
+        options: Additional options for `holdfast run`.
+
+    Returns:
+        The exit code of `holdfast run`: 0 if the job finished, 1 if it failed, 2 for a usage error, and 75 if it was
+        stopped and can be resumed.
+
+    Raises:
+        ConfigError: `nnodes`, `nproc_per_node`, `spares` or `storage` is invalid.
     """
     if min(nnodes, nproc_per_node) < 1 or spares < 0 or (spares and nnodes < 2):
         counts = {"nnodes": nnodes, "nproc_per_node": nproc_per_node, "spares": spares}
@@ -112,7 +126,7 @@ def launch(
         agents = [_actor(group, index, bundle) for index in range(nnodes + spares)]
         return _wait(agents, [agent.run.remote(command) for agent in agents])
     finally:
-        ray.util.remove_placement_group(group)  # with its actors
+        ray.util.remove_placement_group(group)  # This also stops its actors.
 
 
 def _actor(group: Any, index: int, bundle: Mapping[str, float]) -> Any:
@@ -124,18 +138,18 @@ def _actor(group: Any, index: int, bundle: Mapping[str, float]) -> Any:
         resources=custom,
         max_restarts=-1,
         max_task_retries=-1,
-        max_concurrency=2,  # stop() beside run()
+        max_concurrency=2,  # stop() runs concurrently with run().
         scheduling_strategy=ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(group, index),
     )(_Agent).remote()
 
 
 def _wait(agents: list[Any], runs: list[Any]) -> int:
-    """Until the job has ended; the exit code that says most about it."""
+    """Wait until the job has ended, and return the most informative of the agents' exit codes."""
     with _stop_requests() as stop:
         while not stop.is_set() and not ray.wait(runs, timeout=POLL_S)[0]:
             pass
         done = not stop.is_set() and ray.get(ray.wait(runs)[0]) == [exits.DONE]
-        # The first to end may be a spare: the others write the last checkpoint for as long as it takes.
+        # The first agent to exit may be a spare, while the others still write the last checkpoint.
         codes: set[int] = set()
         pending = dict(zip(runs, agents, strict=True))
         while pending:
@@ -143,7 +157,7 @@ def _wait(agents: list[Any], runs: list[Any]) -> int:
             ended, left = ray.wait(list(pending), num_returns=len(pending), timeout=ANSWER_S)
             codes.update(ray.get(ended))
             pending = {run: pending[run] for run in left if ray.wait([asked[run]], timeout=0)[0]}
-    if exits.DONE in codes and exits.FAILED not in codes:  # a spare does not know whether the last checkpoint failed
+    if exits.DONE in codes and exits.FAILED not in codes:  # A spare cannot know if the last checkpoint failed.
         return exits.DONE
     return exits.USAGE if exits.USAGE in codes else exits.AGAIN if codes == {exits.AGAIN} else exits.FAILED
 

@@ -1,13 +1,8 @@
-"""transformers.Trainer goes on at the last committed step after any failure.
+"""Fault tolerance for transformers.Trainer. A callback connects the training loop to Holdfast:
 
-    trainer = Trainer(model=model, args=arguments, train_dataset=data)
-    holdfast.transformers.train(trainer)                          # instead of trainer.train()
-
-    on_step_begin      the step before is committed: it has been logged, evaluated and saved
-    on_train_begin     after a failure: weights, moments, what the Trainer counts and its callbacks' state come back
-    epoch              those that are over are left out; the first one goes on at the very next batch
-
-Start the script with `holdfast run` instead of torchrun. Not here: DeepSpeed, whose engine owns its state.
+on_step_begin      commits the previous step, which has been logged, evaluated and saved by then
+on_train_begin     after a failure, restores weights, optimizer state, the Trainer's counters and callback state
+each epoch         finished epochs are skipped, and the current one resumes at the next batch
 """
 
 from __future__ import annotations
@@ -32,27 +27,38 @@ _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
 
 
 def train(trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), **options: Any) -> Any:
-    """Run `trainer.train(**options)` so that it resumes from memory after a failure.
+    """Run `trainer.train(**options)` so that it resumes at the last committed step after a failure.
 
-    The modules, optimizers, schedulers and random generators that the trainer and its callbacks hold are protected.
-    After a failure callbacks receive on_train_begin again, and on_epoch_begin for all epochs so far.
+    Start the script with `holdfast run` instead of torchrun. The modules, optimizers, schedulers and random generators
+    that the trainer and its callbacks hold are protected. After a failure, callbacks receive on_train_begin again, and
+    on_epoch_begin for all epochs so far. DeepSpeed is not supported, because its engine owns the training state.
+
+    Example:
+        ```python
+        trainer = Trainer(model=model, args=arguments, train_dataset=data)
+        holdfast.transformers.train(trainer)  # instead of trainer.train()
+        ```
 
     Args:
         trainer: A transformers.Trainer, or an instance of a subclass.
-        objects: Further objects to protect, as for holdfast.protect().
-        every: Steps between snapshots. A failure redoes the steps since.
-        extra: Further objects as a list, or as a dictionary by name.
-        options: Passed to `trainer.train()`.
+        *objects: Additional objects to protect, as for holdfast.protect().
+        every: Steps between snapshots. A failure repeats the steps since the last one.
+        extra: Additional objects as a list, or as a dictionary by name.
+        **options: Passed to `trainer.train()`.
 
     Returns:
-        What `trainer.train()` returns.
+        The result of `trainer.train()`.
+
+    Raises:
+        ConfigError: As for holdfast.protect(). Also if the training loader is not supported, or if the name of an extra
+            object is already in use.
     """
     trainer.add_callback(_Keeper(trainer, every, named_extra(objects, extra)))
     return trainer.train(**options)
 
 
 class _Keeper(TrainerCallback):  # type: ignore[misc]
-    """Tells holdfast where the Trainer is, and the Trainer where the job is."""
+    """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
     def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
         self._trainer, self._every, self._extra = trainer, every, extra
@@ -64,7 +70,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         trainer.callback_handler.on_step_begin = self._on_step_begin
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Everything is wrapped and on its device, and no step is done."""
+        """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
         trainer = self._trainer
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
@@ -85,15 +91,15 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         return {"trainer": trainer, **callbacks, "accelerator": SimpleNamespace(**prepared)}
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """A batch is used."""
+        """Count the batch as used."""
         self._epochs.used += 1
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """The last batch of a step is used."""
+        """Count the last batch of the step as used."""
         self._epochs.used += 1
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """No step follows."""
+        """Commit the last step and finish the run."""
         self._commit()
         self._run.end()
 
@@ -103,15 +109,16 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             logged = [one for one in self._trainer.state.log_history[-3:] if one.get("step") == self._committed]
             self._run.commit(next((float(one["loss"]) for one in logged if "loss" in one), math.nan))
 
-    # ---- instead of the Trainer's own methods ---------------------------------------------------------
+    # ---- replacements for the Trainer's own methods ---------------------------------------------------
 
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
-        """The epoch, or what is left of it."""
+        """Run the rest of the epoch, or skip it if it is already finished."""
         epochs, trainer = self._epochs, self._trainer
         if trainer.control.should_training_stop or (self._run.step and epoch < epochs.epoch):
             return
         if self._run.step:
-            # It skips nothing for a checkpoint with which the job began, and looks for no generators' state there.
+            # Stop the Trainer from skipping batches for, or loading RNG state from, the checkpoint that the job began
+            # with.
             used = epochs.used if epoch == epochs.epoch else 0
             named |= {"resume_from_checkpoint": os.devnull if used else None, "epochs_trained": epoch}
             named["steps_trained_in_current_epoch"] = used
@@ -121,19 +128,19 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             self._commit()
 
     def _on_step_begin(self, *given: Any, **named: Any) -> Any:
-        """The step before has been logged, evaluated and saved, and no callback has heard of the next one."""
+        """Commit the previous step after it is logged, evaluated and saved, and before callbacks see the next one."""
         self._commit()
         return self._tell_step_begin(*given, **named)
 
     def _go_on(self, dataloader: Any, num_batches: int) -> Any:
-        """Without reading what is skipped."""
+        """Skip `num_batches` batches without reading them."""
         self._epochs.used = num_batches
         return dataloader
 
-    # ---- kept with the state --------------------------------------------------------------------------
+    # ---- the Trainer's state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """What the Trainer knows beside model, optimizer and scheduler."""
+        """The Trainer's state other than the model, optimizer and scheduler."""
         trainer, state = self._trainer, self._trainer.state
         for entry in state.log_history[self._logged :]:
             self._log += json.dumps(entry) + "\n"
@@ -148,7 +155,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Undo state_dict()."""
+        """Restore the result of state_dict()."""
         trainer, self._log = self._trainer, state["log"]
         history = [json.loads(line) for line in self._log.splitlines()]
         self._logged = len(history)
@@ -159,5 +166,5 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         trainer.control.should_training_stop = state["stops"]
 
     def _callbacks(self) -> list[Any]:
-        """Those with a state."""
+        """The callbacks that have state."""
         return [one for one in self._trainer.callback_handler.callbacks if isinstance(one, ExportableState)]

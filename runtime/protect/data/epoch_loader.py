@@ -1,9 +1,9 @@
-"""The position in the data of a framework's loop, which asks for an epoch at a time and may read ahead.
+"""The data position of a framework's loop, which iterates one epoch at a time and may read ahead.
 
-    framework ─▶ iter(epochs.loader) ─▶ what is left of the epoch ─▶ batch ─▶ step ─▶ epochs.used += 1
+    framework ─▶ iter(epochs.loader) ─▶ the rest of the epoch ─▶ batch ─▶ step ─▶ epochs.used += 1
 
 A step may be committed after later batches were read. A restarted process reads those again with the generator states
-that they had the first time (draws.py). The framework calls set_epoch() itself.
+that they had the first time (rng_log.py). The framework calls set_epoch() itself.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class Epochs(Batches):
         super().__init__(loader, device, ahead=True)
         self._draw_on, self._resumes = draw_on, False
         self.loader = _Loader(self, loader)
-        """What the framework gets instead of `loader`."""
+        """The object that the framework iterates over in place of `loader`."""
 
     @property
     def used(self) -> int:
-        """Batches of this epoch that the loop is done with; the owner of the loop counts them."""
+        """The number of batches of this epoch that the loop has finished. The loop's owner updates it."""
         return self.taken
 
     @used.setter
@@ -47,8 +47,8 @@ class Epochs(Batches):
         self._given = self._source.batches(self.epoch, self.taken, early=True)
 
     def __iter__(self) -> Iterator[Any]:
-        """What is left of the epoch."""
-        if self._resumes:  # What a framework draws while it prepares was drawn before the restored step.
+        """Iterate over the rest of the epoch."""
+        if self._resumes:  # The restored RNG state already includes the draws of the framework's setup.
             self._resumes = False
             self._draw_on()
             self._continue()
@@ -57,7 +57,7 @@ class Epochs(Batches):
 
 
 class _Loader:
-    """Whatever the user's loader is, but for what it gives."""
+    """A proxy for the user's loader that replaces only its iteration."""
 
     def __init__(self, epochs: Epochs, loader: Any) -> None:
         self._epochs, self._loader = epochs, loader
@@ -69,6 +69,6 @@ class _Loader:
         return len(self._loader)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("_epochs", "_loader"):  # not there yet: a copy is being made
+        if name in ("_epochs", "_loader"):  # Not set yet while the proxy is being copied.
             raise AttributeError(name)
         return getattr(self._loader, name)

@@ -1,4 +1,4 @@
-"""What can be learned about a user's loader without reading from it."""
+"""Inspects a user's loader without reading from it."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from ...data.stream import CPU
 from .rng_log import KINDS, of_process
 
 READ_AGAIN: Final = (
-    "does not tell its position: its epoch is read again up to there, and goes on as before if it gives the same each "
-    "time"
+    "does not expose its position: the epoch is read again up to that point, which is exact only if the loader yields "
+    "the same batches each time"
 )
 """The one doubt that an equal batch settles. A lost generator may change only one sample in a thousand."""
 LOOKED_AT_MOST: Final = 5000
@@ -29,7 +29,7 @@ WRAPPERS_MAX: Final = 4
 
 
 def layers(loader: Any) -> list[Any]:
-    """`loader` and the wrappers inside it, down to the one DataLoader that they hold; else only `loader`."""
+    """`loader` and the wrappers inside it, down to their single DataLoader. Just `loader` if there is no such chain."""
     is_accelerates = "base_dataloader" in getattr(loader, "__dict__", {})  # It claims to be a DataLoader.
     if type(loader) in (list, tuple, range) or (isinstance(loader, DataLoader) and not is_accelerates):
         return [loader]
@@ -65,7 +65,7 @@ def own_generators(loader: Any) -> dict[str, Any]:
 
 
 def has_history(loader: DataLoader[Any]) -> bool:
-    """Whether its order may depend on earlier epochs: a user's sampler without set_epoch() may count them itself."""
+    """Whether the order may depend on earlier epochs: a custom sampler without set_epoch() may count them itself."""
     samplers = nested(items_of(loader))
     return not all(map(of_torch, samplers)) and not any(hasattr(one, "set_epoch") for one in samplers)
 
@@ -73,7 +73,7 @@ def has_history(loader: DataLoader[Any]) -> bool:
 def length_of(loader: Any) -> int | None:
     """Its length, if it has one."""
     if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
-        return None  # After len(), torch warns if the dataset gives more than it guessed.
+        return None  # After len(), torch warns if the dataset yields more than that estimate.
     try:
         return len(loader)
     except (TypeError, NotImplementedError):
@@ -81,25 +81,25 @@ def length_of(loader: Any) -> int | None:
 
 
 def check(loader: Any) -> None:
-    """Raise ConfigError if `loader` cannot give batches."""
+    """Raise ConfigError if `loader` is empty or not iterable."""
     if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
-        raise ConfigError(f"batches come from a DataLoader or another iterable, not from {name_of(loader)}")
+        raise ConfigError(f"the loader must be a DataLoader or another iterable, got {name_of(loader)}")
     if isinstance(getattr(loader, "dataset", None), IterableDataset):
-        return  # torch would compare its length, which is a guess, with what it gives
+        return  # Its length is only an estimate, which torch would then check.
     with suppress(TypeError, NotImplementedError):
         if len(loader) == 0:
             raise ConfigError(
-                f"the {name_of(loader)} gives no batch: it is empty, or drops all it has as an incomplete one"
+                f"the {name_of(loader)} yields no batches: it is empty, or drop_last discards its only batch"
             )
 
 
 def name_of(value: Any) -> str:
-    """Of its class."""
+    """The name of the value's class."""
     return type(value).__qualname__
 
 
 def is_plain_loader(loader: Any) -> bool:
-    """Whether it gives batches as torch's DataLoader does, and not in a way that a subclass has made up."""
+    """Whether it iterates exactly as torch's DataLoader does, without a subclass's overrides."""
     names = ("__iter__", "_get_iterator", "_index_sampler", "_auto_collation")
     return isinstance(loader, DataLoader) and all(getattr(type(loader), n) is getattr(DataLoader, n) for n in names)
 
@@ -121,10 +121,10 @@ def set_epoch(thing: Any, epoch: int) -> None:
 
 
 def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
-    """Names a random generator that only the dataset, its transforms, the collator or parts of wrappers know."""
-    anew, collator = "is a random generator of its own, which begins anew with the process", loader.collate_fn
+    """Describe an unprotected random generator in the dataset, its transforms, the collator or a wrapper; or ""."""
+    resets, collator = "is a random generator that is not protected, and resets at a restart", loader.collate_fn
     if (named := dict(_parts(collator))).get(".seed") is not None and named.get(".generator", "") is None:
-        return f"{name_of(collator)}.generator {anew}"  # those of transformers make it at their first batch
+        return f"{name_of(collator)}.generator {resets}"  # The collators of transformers create it lazily.
     kept = [*of_process(CPU).values(), *own_generators(loader).values(), *nested(loader)]
     roots = [(name_of(one) + name, part) for one in wrappers for name, part in _parts(one)]
     seen, queue = set(map(id, kept)), deque[tuple[str, Any]]([("", loader.dataset), ("", collator), *roots])
@@ -135,14 +135,14 @@ def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
         if id(thing) not in seen:
             seen.add(id(thing))
             if isinstance(thing, KINDS):
-                return f"{name} {anew}"
+                return f"{name} {resets}"
             owner = name if type(thing) in (list, tuple, dict) else name_of(thing)
             queue += ((owner + key, value) for key, value in _parts(thing))
     return ""
 
 
 def _parts(thing: Any) -> list[tuple[str, Any]]:
-    """(".attribute" or "[key]", value) of what it holds. Its __getattr__ does not run; samples are left out."""
+    """(".attribute" or "[key]", value) for each part. Does not call __getattr__, and skips large containers."""
     if type(thing) in (list, tuple, dict):
         items = thing.items() if type(thing) is dict else enumerate(thing)
         return [(f"[{key!r}]", value) for key, value in items] if len(thing) <= ITEMS_MOST else []
@@ -155,7 +155,7 @@ def _parts(thing: Any) -> list[tuple[str, Any]]:
 
 
 def keeper_of(loader: Any) -> Any:
-    """Who knows the loader's position: itself, or the dataset that it reads as it goes; or None."""
+    """The object whose state_dict() has the loader's position: the loader, its streamed dataset, or None."""
     # Accelerate's loaders have both methods, which work if the loader that they wrap has them.
     if has_state(getattr(loader, "base_dataloader", loader)):
         return loader
@@ -164,12 +164,12 @@ def keeper_of(loader: Any) -> Any:
 
 
 def unsure(loader: Any, keeper: Any) -> str:
-    """Why a loader without indices may give other batches after a restart; or empty."""
+    """Why a loader without indices may yield different batches after a restart."""
     if keeper is None:
         return f"a {name_of(loader)} {READ_AGAIN}"
     if getattr(loader, "num_workers", None):
-        return f"the state of a {name_of(loader)} does not hold the random generators of its worker processes"
+        return f"the state of a {name_of(loader)} does not include the random generators of its worker processes"
     for sampler in nested(loader)[1:]:
         if not of_torch(sampler) and not has_state(sampler):
-            return f"a {name_of(sampler)} has no state_dict: if it draws during an epoch, it gives another order"
+            return f"a {name_of(sampler)} has no state_dict: if it draws during an epoch, its order changes"
     return ""

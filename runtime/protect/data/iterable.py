@@ -1,7 +1,7 @@
 """Batches of a loader that only its own code can read: a wrapper, a DataLoader's subclass, an iterable.
 
 After a restart a loader with a state_dict() continues from that state. Any other is read again from the start of the
-epoch, with the generator states that its reads had the first time (draws.py).
+epoch, with the generator states that its reads had the first time (rng_log.py).
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ from .worker_seeds import seeded_by, signature
 AHEAD_MAX: Final = 2
 """A wrapper that holds more batches than this may be a shuffle buffer, whose output depends on all earlier draws."""
 RECENT: Final = 4
-"""Records of used batches that are retained for a wrapper, which may still hold something that it drew for them."""
-NOT_KEPT: Final = "the loader's own state was not kept: it begins anew, and is read up to there"
+"""This many records of used batches are retained, because a wrapper may still hold values that it drew for them."""
+NOT_KEPT: Final = "the loader's own state was not saved: it restarts, and is read up to the saved position"
 
 
 class OwnPosition:
     """A loader, and its own state before the last batch that was used.
 
-    The state after a batch would not do: after the last one it need not show that the epoch is over.
+    The state after a batch is not enough: after the last batch it may not show that the epoch is over.
     """
 
     def __init__(self, loader: Any, *, ahead: bool) -> None:
-        """`ahead`: a framework reads, and must not fail because no snapshot can hold the loader's state."""
+        """`ahead` is true for a framework's loop, which must not fail if the loader's state cannot be snapshotted."""
         self._loader, self._ahead = loader, ahead
         self.keeper = keeper_of(loader)
         self.own: Any = None
-        self._before: dict[int, Any] = {}  # The state before each batch that is read and not used.
+        self._before: dict[int, Any] = {}  # The state before each batch that is read but not used.
 
     def open(self) -> Iterator[Any]:
         """Load the state, if there is one, and call iter()."""
@@ -63,15 +63,15 @@ class OwnPosition:
         return given
 
     def batches(self, opened: Callable[[], Iterator[Any]], taken: int, around: Around) -> Iterator[Any]:
-        """The rest of the epoch. `opened` is called within the first read."""
+        """Iterate over the rest of the epoch. `opened` is called within the first read."""
         kept, given, self._before = self.keeper is not None and self.own is not None, None, {}
-        # A sampler may shuffle when it is first asked, so the one batch that is read again counts as read 0.
+        # A sampler may shuffle on its first read, so the one batch that is read again counts as read 0.
         for number in chain(range(min(1, taken) if kept else taken), count(taken)):
             with around(number):
                 given = opened() if given is None else given
                 own = None if self.keeper is None else copy.deepcopy(self.keeper.state_dict())
                 batch = next(given, END)
-                if batch is END and kept and not number:  # Before its first batch it reported the last epoch's end.
+                if batch is END and kept and not number:  # The saved state was still at the end of the previous epoch.
                     batch = next(given := iter(self._loader), END)
             if batch is END:
                 return
@@ -82,7 +82,7 @@ class OwnPosition:
                 yield batch
 
     def use(self, taken: int) -> None:
-        """The loop is done with that many batches."""
+        """Record that the loop has finished `taken` batches."""
         self.own = self._before.pop(taken - 1, self.own)
 
 
@@ -95,7 +95,7 @@ def _can_be_kept(state: Any) -> bool:
 
 
 class Streamed:
-    """A batches.BatchSource for any loader."""
+    """A BatchSource for any loader."""
 
     def __init__(self, loader: Any, device: torch.device, *, ahead: bool) -> None:
         self._loader, self._stream = loader, OwnPosition(loader, ahead=ahead)
@@ -111,7 +111,7 @@ class Streamed:
         self._epoch, self._number, self._early, self._lost = 0, OPENING, False, False
         self._length: int | None = None
         self._seeds: dict[str, int] = {}  # The base seeds of all DataLoaders that reads have started, by signature.
-        self._started: list[str] = []  # Those that were started in this epoch.
+        self._started: list[str] = []  # The signatures of those started in this epoch.
         self._iterator: Callable[[], Any] = lambda: None
 
     @property
@@ -123,7 +123,7 @@ class Streamed:
         if self._log.separated:
             return f"a {name_of(self._loader)} is read again, with the random numbers of only some of its batches"
         if self._inner.persistent_workers and self._stand_in is None:
-            return f"the random generators of the persistent workers of a {name_of(self._inner)} are not kept"
+            return f"the random generators of the persistent workers of a {name_of(self._inner)} are not saved"
         return unseen(self._inner, self._wrappers)
 
     def _note_workers(self) -> None:
@@ -179,7 +179,7 @@ class Streamed:
 
     @contextmanager
     def _standing_in(self) -> Iterator[None]:
-        """Have `iter()` of the inner loader give the stand-in's batches."""
+        """Make `iter()` of the inner loader yield the stand-in's batches."""
         if self._stand_in is None:
             yield
             return
@@ -199,12 +199,12 @@ class Streamed:
         return batches
 
     def seed_for(self, loader: DataLoader[Any]) -> int | None:
-        """See workers.SeedPolicy. A repeated read does not draw for an iterator that was running the first time."""
+        """See SeedPolicy. A repeated read draws no seed for an iterator that was already running the first time."""
         name = signature(loader)
         return self._seeds.get(name) if self._log.happened(self._number) and name not in self._started else None
 
     def started(self, loader: DataLoader[Any], iterator: Any) -> None:
-        """See workers.SeedPolicy."""
+        """See SeedPolicy."""
         if loader is self._inner:
             self._iterator = weakref.ref(iterator)
         if not self._log.happened(self._number):
@@ -242,7 +242,7 @@ class Streamed:
 
 
 class _Counted:
-    """Batches, with the attributes of torch's iterators that Streamed reads."""
+    """An iterator over batches, with the attributes of torch's iterators that Streamed reads."""
 
     def __init__(self, batches: Iterator[Any], seed: int | None) -> None:
         self._batches, self._base_seed, self._num_yielded = batches, seed, 0

@@ -41,7 +41,7 @@ class _SeededReader(TaskReader):
 
 
 class Reseeded:
-    """A batches.BatchSource whose reads follow from the seeds that it draws when an epoch begins."""
+    """A BatchSource whose reads are determined by seeds that it draws at the start of each epoch."""
 
     def __init__(self, loader: Any, *, ahead: bool) -> None:
         self._loader, self._ahead = loader, ahead

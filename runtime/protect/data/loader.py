@@ -1,11 +1,11 @@
-"""The user's loader as a stream of batches over epochs, with a position that a restarted process can continue from.
+"""The user's loader as a stream of batches over epochs, with a position that a restarted process can resume from.
 
-    torch's DataLoader over a map-style dataset   indexed.py: the sampler skips, and nothing is loaded twice
-    any other loader                              streamed.py: it continues from its state_dict(), or is read again
+    torch's DataLoader over a map-style dataset   map_style.py: the sampler skips ahead, and nothing is loaded twice
+    any other loader                              iterable.py: it resumes from its state_dict(), or is read again
 
-Invariant: an unbroken run gets the batches, and leaves the random generators in the states, that it would without
-Holdfast; differences.py names the exceptions. The process's global generators are kept by state.py, and those of the
-loader and its samplers here.
+Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
+reports the exceptions. protect/state.py snapshots the global generators, and this module those of the loader and its
+samplers.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ class BatchSource(Protocol):
 
     @property
     def exact(self) -> str:
-        """Why other batches may follow load_state_dict() than in an unbroken run; or empty."""
+        """Why the batches after load_state_dict() may differ from those of an uninterrupted run."""
 
     def new_epoch(self) -> None:
-        """The current epoch is over. Nothing is drawn yet."""
+        """Finish the current epoch. Draws no random numbers."""
 
     def batches(self, epoch: int, taken: int, *, early: bool = False) -> Iterator[Any]:
-        """The epoch after its first `taken` batches. `early`: other code runs before the first batch is asked for."""
+        """Iterate over the epoch, skipping `taken` batches. With `early`, other code runs before the first read."""
 
     def use(self, taken: int) -> None:
-        """The loop is done with that many batches of the epoch."""
+        """Record that the loop has finished `taken` batches of the epoch."""
 
     def state_dict(self) -> dict[str, Any]:
-        """What is needed to continue after the last batch that was used."""
+        """The state needed to resume after the last batch that was used."""
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Undo state_dict(). `state` also has "epoch"."""
+        """Restore the result of state_dict(). `state` also contains "epoch"."""
 
     def close(self) -> None:
-        """End worker processes."""
+        """Stop the worker processes."""
 
 
 class Batches:
-    """For a loop that asks for one batch at a time."""
+    """A resumable iterator for a loop that requests one batch at a time."""
 
     def __init__(self, loader: Any, device: torch.device = CPU, *, ahead: bool = False) -> None:
-        """Nothing is read or drawn yet.
+        """Wrap `loader`, without reading from it or drawing random numbers.
 
         Args:
             loader: A DataLoader or another iterable.
@@ -64,7 +64,7 @@ class Batches:
             ahead: Batches may be read before the earlier ones are used.
 
         Raises:
-            ConfigError: The loader gives nothing.
+            ConfigError: The loader is empty or not iterable.
         """
         check(loader)
         self._original, self._ahead = loader, ahead
@@ -73,27 +73,27 @@ class Batches:
         )
         self._generators = Generators(own_generators(loader))
         self.epoch = 0
-        """Of the batch that was given last, from 0."""
+        """The epoch of the most recent batch, from 0."""
         self.taken = 0
-        """Batches of this epoch so far."""
+        """The number of batches taken in this epoch."""
         self.counted_by_script = False
         """Whether the script has its own loop over epochs, in which it may call set_epoch() itself."""
         self._given: Iterator[Any] | None = None
         self._loaded: dict[str, Any] | None = None  # The position that was loaded, until reading continues.
-        self._announced: list[int] | None = None  # What each set_epoch() was given in this epoch.
+        self._announced: list[int] | None = None  # The argument of each set_epoch() call in this epoch.
         self._left_at: dict[int, Any] = {}  # The `epoch` attribute of each receiver when it was last seen.
 
     @property
     def exact(self) -> str:
-        """Why other batches may follow load_state_dict() than in an unbroken run; or empty."""
+        """Why the batches after load_state_dict() may differ from those of an uninterrupted run; or empty."""
         return self._source.exact
 
     def may_read(self, dataset: Any) -> bool:
-        """Whether a DataLoader over `dataset` may be what gives these batches."""
+        """Whether a DataLoader over `dataset` may be the source of these batches."""
         return isinstance(dataset, TaskReader) or not has_indices(self._original)
 
     def __next__(self) -> Any:
-        """The next batch, if need be of the next epoch. After an error the next call tries the same batch again."""
+        """The next batch, from the next epoch if necessary. After an error, the next call retries the same batch."""
         while (batch := self.within()) is END:
             self.begin(self.epoch + 1)
         return batch
@@ -111,21 +111,21 @@ class Batches:
             self._given = given
         elif not self.taken:
             raise ConfigError(
-                f"the loader has nothing for epoch {self.epoch}: every `iter(loader)` must begin a new one"
+                f"the loader yields no batches in epoch {self.epoch}: every `iter(loader)` must start a new epoch"
             )
         else:
             self._see_epochs()
         return batch
 
     def begin(self, epoch: int) -> None:
-        """The loop is in `epoch`: nothing happens if it was there already."""
+        """Start `epoch`, unless it is already the current one."""
         if epoch != self.epoch:
             self._continue()
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._source.new_epoch()
 
     def _continue(self) -> None:
-        """Undo what a restarted script has drawn from the loader's own generators."""
+        """Restore the loader's own generators, discarding the draws of a restarted script's setup code."""
         loaded, self._loaded = self._loaded, None
         if loaded is not None:
             self._generators.put(loaded.get("generators", {}))
@@ -159,10 +159,10 @@ class Batches:
         return position
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """The next batch is the one that came after `state` was taken.
+        """Resume with the batch that followed `state`.
 
         Raises:
-            ConfigError: The position is that of another kind of loader.
+            ConfigError: The position was saved with another kind of loader.
         """
         if is_legacy(state):
             self._source.close()
@@ -170,14 +170,14 @@ class Batches:
             differences.note("the job began in an earlier release, which seeded each read of data separately")
         elif not state.keys() >= self._source.state_dict().keys():
             raise ConfigError(
-                "the saved position in the data is that of another kind of loader: resume with the loader that the "
-                "job had, wrapped in the same way"
+                "the saved position in the data belongs to another kind of loader: resume with the loader that the "
+                "job used, wrapped in the same way"
             )
         self._source.load_state_dict(state)
         self.epoch, self.taken, self._announced = state["epoch"], state["taken"], state.get("announced")
         self._loaded, self._given = state, None
 
     def close(self) -> None:
-        """End worker processes."""
+        """Stop the worker processes."""
         self._given = None
         self._source.close()

@@ -1,6 +1,6 @@
 """Batches of a DataLoader over a map-style dataset. After a restart the sampler skips, so nothing is loaded twice.
 
-    sampler      its reads are logged (draws.py) and repeated from the start of the epoch
+    sampler      its reads are logged (rng_log.py) and repeated from the start of the epoch
     no workers   the dataset draws from the process's generators; only reads ahead of the loop are logged
     workers      batch n is read by worker n mod W, as in torch; a worker returns its generators' states with a batch
 
@@ -40,14 +40,14 @@ class _Task(NamedTuple):
     indices: Any
     epoch: int
     states: States
-    """What the worker's generators are set to first."""
+    """The generator states that the worker sets before reading."""
 
 
 class TaskReader(SampleReader):
-    """The dataset that torch's DataLoader sees. It gives (batch, states of the worker's generators that advanced)."""
+    """The dataset that torch's DataLoader sees. It returns (batch, states of the worker's generators that advanced)."""
 
     around: Around | None = None
-    """For reads without workers."""
+    """The context for reads without workers."""
     epoch = -1
     """The epoch in which this copy of the dataset was made or last used."""
     _states: States | None = None
@@ -89,7 +89,7 @@ class StandIn:
             differences.note(f"set_epoch() of {name_of(loader.dataset)} is also called in the persistent workers")
 
     def reset(self, seed: int | None, states: dict[int, States]) -> None:
-        """End the workers. The next ones continue from `seed` and `states`."""
+        """Stop the workers. The next ones resume from `seed` and `states`."""
         self.seed, self.states, self._to_send = seed, dict(states), dict(states)
         self._copy, self._pending = None, iter(())
 
@@ -136,11 +136,11 @@ class StandIn:
             yield batch
 
     def seed_for(self, loader: DataLoader[Any]) -> int:
-        """See workers.SeedPolicy."""
+        """See SeedPolicy."""
         return self._base_seed
 
     def started(self, loader: DataLoader[Any], iterator: Any) -> None:
-        """See workers.SeedPolicy."""
+        """See SeedPolicy."""
 
 
 class _Tasks:
@@ -157,7 +157,7 @@ class _Tasks:
 
 
 class Indexed:
-    """A batches.BatchSource for a loader whose batches are known by their indices."""
+    """A BatchSource for a loader whose batches are identified by their indices."""
 
     def __init__(self, loader: DataLoader[Any], *, ahead: bool) -> None:
         """`ahead`: batches may be read before the earlier ones are used."""
@@ -176,8 +176,8 @@ class Indexed:
         self._samples.separate()
         self._stand_in = StandIn(loader, self._samples.reading if ahead else None)
         self._seed = self._stand_in.seed
-        self._states: dict[int, States] = {}  # Of the workers, after the last batch that was used.
-        self._states_after: dict[int, dict[int, States]] = {}  # The same after each batch that is read and not used.
+        self._states: dict[int, States] = {}  # The workers' generators after the last batch that was used.
+        self._states_after: dict[int, dict[int, States]] = {}  # The same after each batch that is read but not used.
         self._changed_counters: list[dict[str, int]] = []
 
     def new_epoch(self) -> None:
@@ -221,7 +221,7 @@ class Indexed:
             self._changed_counters = [dict(sorted(now.items() - initial.items())) for initial, now in pairs]
 
     def _logged(self, items: Iterator[Any]) -> Iterator[Any]:
-        """One item at a time, because what a sampler gives next may depend on the training so far."""
+        """Read one item at a time, because a sampler's next item may depend on the training so far."""
         log, length = self._order, length_of(items_of(self._loader))
         for number in range(1) if self._draws_once else count():
             if log.is_full(number, length):

@@ -4,8 +4,8 @@ A read runs with the process's own generators, exactly as in the script without 
 of each generator that the read advanced. A snapshot holds the generators as they are after all reads so far, so a read
 that is repeated after a restart uses the logged states and leaves the process's generators unchanged.
 
-Invariant: what the log does with read n depends only on its own state and on the reads before n. Otherwise a restarted
-process would start to isolate at another read than an unbroken one.
+Invariant: the handling of read n depends only on its own state and on the reads before n. Otherwise a restarted
+process would start to isolate at a different read than an uninterrupted one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ KINDS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch
 OPENING: Final = -1
 """Number of the read that calls `iter()`, where that is separate from reading item 0."""
 STATES_MAX: Final = 64
-"""Each has up to 5 kB and is part of every snapshot."""
+"""The most states that a log holds. Each takes up to 5 kB and is part of every snapshot."""
 PROJECT_FROM: Final = 8
 """From this many states on, a log predicts its size at the end of the epoch."""
 _PYTHON: Final = struct.Struct("<625I?d")
@@ -91,17 +91,17 @@ class Generators:
         self.named = dict(named)
 
     def get(self) -> States:
-        """Their states."""
+        """The states of all generators."""
         return {name: _state_of(generator) for name, generator in self.named.items()}
 
     def put(self, states: States) -> None:
-        """Set the states of those that `states` names."""
+        """Set the states of the generators named in `states`."""
         for name in states.keys() & self.named.keys():
             _set_state(self.named[name], states[name])
 
     @contextmanager
     def preserved(self) -> Iterator[None]:
-        """Leave them as they were found."""
+        """Restore the generators' states on exit."""
         found = self.get()
         try:
             yield
@@ -110,7 +110,7 @@ class Generators:
 
 
 def changed(before: States, after: States) -> States:
-    """Those of `after` that are not as in `before`."""
+    """The states in `after` that differ from `before`."""
     return {name: state for name, state in after.items() if state != before.get(name)}
 
 
@@ -153,14 +153,14 @@ class DrawLog:
         return number <= self._newest
 
     def rewind(self) -> None:
-        """The epoch is read again from its start."""
+        """Prepare to read the epoch again from its start."""
         self._after = {}
         for record in reversed(self._records.values()):
             self._after |= record
 
     @contextmanager
     def reading(self, number: int) -> Iterator[None]:
-        """Around a read: log it, or repeat it if it happened before."""
+        """Context for one read: logs it, or replays it if it happened before."""
         if self._isolated_from is not None and number >= self._isolated_from:
             self._seeds = self._seeds or {name: _draw(one) for name, one in self._generators.named.items()}
             with nullcontext() if self._replaying else self._generators.preserved():
@@ -185,7 +185,7 @@ class DrawLog:
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
-        """Around consecutive reads that are repeated: the process's generators are set aside only once for them."""
+        """Context for consecutive replayed reads, which saves and restores the process's generators only once."""
         if self._replaying:
             yield
             return
@@ -232,13 +232,13 @@ class DrawLog:
             return
         old = [number for number in self._records if number < below and number not in self._pinned]
         old = old[: max(len(old) - keep, 0)]
-        # Records from before separate() depend on each other, so they go all at once.
+        # Records from before separate() depend on each other, so they are dropped together.
         if not any(number < self._separate_from and number not in (*old, *self._pinned) for number in self._records):
             for number in old:
                 del self._records[number]
 
     def state_dict(self) -> dict[str, Any]:
-        """All that is needed to repeat the reads so far."""
+        """The state needed to replay the reads so far."""
         return {
             "records": dict(self._records),
             "pinned": list(self._pinned),
@@ -249,7 +249,7 @@ class DrawLog:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Undo state_dict()."""
+        """Restore the result of state_dict()."""
         self._records, self._pinned, self._newest = dict(state["records"]), list(state["pinned"]), state["newest"]
         self._separate_from, self._isolated_from = state["separate_from"], state["isolated_from"]
         self._seeds = state["seeds"]

@@ -1,8 +1,8 @@
 """The base seeds of DataLoader workers across a restart.
 
 Each `iter()` of a DataLoader draws a base seed, but one with persistent workers draws only the first time. A restarted
-process has to start those workers again, and must not draw where the unbroken run does not. A hook in the constructor
-of torch's iterators asks a policy whether to draw or to reuse a seed.
+process has to start those workers again, and must not draw where an uninterrupted run does not. A hook in the
+constructor of torch's iterators asks a policy whether to draw or to reuse a seed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SeedPolicy(Protocol):
         """The seed to use without drawing; None to let torch draw."""
 
     def started(self, loader: DataLoader[Any], iterator: Any) -> None:
-        """The iterator has its `_base_seed`."""
+        """Called once the iterator has its `_base_seed`."""
 
 
 _policies: list[SeedPolicy] = []
@@ -67,7 +67,7 @@ def _install() -> None:
 
 @contextmanager
 def seeded_by(policy: SeedPolicy) -> Iterator[None]:
-    """Iterators that are made in here follow `policy`."""
+    """Apply `policy` to the iterators that are created inside this context."""
     _install()
     _policies.append(policy)
     try:
@@ -77,7 +77,7 @@ def seeded_by(policy: SeedPolicy) -> Iterator[None]:
 
 
 def signature(loader: DataLoader[Any]) -> str:
-    """What identifies a loader in another process."""
+    """A description that identifies a loader across processes."""
     sizes = (length_of(loader.dataset), loader.batch_size, loader.num_workers, loader.persistent_workers)
     return f"{name_of(loader.dataset)} {name_of(loader.sampler)} {sizes}"
 
@@ -94,7 +94,7 @@ class OtherLoaders:
         self.cached = False
         """Whether a loader that is created during training is kept for later use, as transformers' Trainer does."""
         self._never_draw = False
-        """For a job that began in a release in which persistent workers never drew their seed."""
+        """True for a job that began in a release in which persistent workers never drew their seed."""
         self._running = WeakKeyDictionary[Any, tuple[str, int]]()
         self._restored: dict[str, int] = {}
         self._claimed: set[str] = set()
@@ -104,7 +104,7 @@ class OtherLoaders:
         _policies[:] = [self]
 
     def loop_begins(self) -> None:
-        """What the script did until now, a restarted process does again."""
+        """Forget the loaders of the setup code, which a restarted process runs again."""
         if not self._looping:
             self._looping = True
             _created_since.clear()
@@ -129,7 +129,7 @@ class OtherLoaders:
         return None
 
     def _is_recognizable(self, loader: DataLoader[Any]) -> bool:
-        """Whether a restarted process can know that it is this loader whose workers were running."""
+        """Whether a restarted process can identify this loader as the one whose workers were running."""
         if loader in _created_since and not self.cached:
             return False
         if _has_twin(loader):
@@ -150,5 +150,5 @@ class OtherLoaders:
         return dict(sorted((waiting | dict(self._running.values())).items()))
 
     def load_state_dict(self, state: dict[str, int] | None) -> None:
-        """Undo state_dict(); None for the state of an earlier release."""
+        """Restore the result of state_dict(). `state` is None for a snapshot of an earlier release."""
         self._restored, self._never_draw = state or {}, state is None
