@@ -1,498 +1,137 @@
-"""The machinery behind `holdfast.protect()`: joins the job, restores the state, and commits each step.
-
-    construction ──▶ join the job ──▶ agree on the newest step that all ranks have ──▶ restore it
-    for step, batch in batches(loader, until)
-        the user's step ── optimizer.step() waits until the previous state has been copied
-        commit ──▶ the new state is copied while the next step runs (snapshots.py)
-
-The loop adds no collectives. A process does not outlive its generation: if one rank is lost, all ranks restart and run
-the script from the top. Scripts use the facade in api.py; the framework integrations use this class directly.
-"""
+"""The public interface of `holdfast.protect()`. The implementation is in loop.py."""
 
 from __future__ import annotations
 
 import math
 import os
-import sys
-import time
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Any
 
-import torch
-from torch.nn.modules.module import register_module_module_registration_hook
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
-
-from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
-from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, HeldBefore, Join, Keep, Participant, Restored, Source
-
-from ..comm.group import Group
-from ..device import rng
-from ..device.backend import choose_device, numerics_identity
-from ..rank.session import Session
-from ..recovery.disk import Checkpoints
-from ..recovery.memory import Memory
-from ..snapshot.mutation_check import refill
-from ..trace.writer import Tracer
-from . import differences
-from .build import Built, claim
 from .checkpointing import CheckpointRequest
-from .data.epoch_loader import Epochs
-from .data.introspection import READ_AGAIN
-from .data.loader import END, Batches
-from .data.worker_seeds import OtherLoaders
-from .ddp_buckets import fix_buckets
-from .external_launcher import Foreign, connect
-from .snapshots import ScriptSnapshots
-from .state import ScriptState
-from .state_adapters import layers_of
-from .unprotected_state import COMMITS, overlooked
-
-FEW_MODULES: Final = 100
-"""This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""
-ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
-UNCOMMITTED: Final = 100
-"""A loop that has not committed a step after this many optimizer updates gets a warning."""
-Batch = TypeVar("Batch")
-AnyBatches = TypeVar("AnyBatches", bound=Batches)
+from .deprecated import DeprecatedMembers
+from .loop import ProtectedLoop, labelled
 
 
-class Protected:
-    """The protected state of one rank, and the loop over its steps. Main thread only."""
+class Protected(DeprecatedMembers):
+    """The handle that protect() returns: the job's progress, and iterators over the remaining steps.
 
-    def __init__(self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None) -> None:
-        """Join the job and restore `objects`. See holdfast.protect() for the arguments and errors."""
-        self.memory: dict[str, Any] = {}
-        """Values that the user's loop carries from step to step."""
-        self.fences: list[RemovableHandle] = []
-        """Optimizer hooks that wait for the snapshot copy. Code that removes them must wait before each update itself.
-        """
-        self.source = "fresh"
-        """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
-        self._session = session = Session.from_environment(together=True)
-        self._first, self._began = True, time.monotonic()
-        self._batches: Batches | None = None
-        self._loader: Any = None
-        self.other_loaders = OtherLoaders()
-        self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
-        self._given: list[Any] = []  # The arguments of protect(), until the search for unprotected state.
-        self._loop: Iterator[tuple[int, Any]] | None = None
-        self._overlooked: Iterator[list[str]] = iter(())
-        self._at_first: dict[str, Any] = {}  # `memory` when the loop began.
-        self._uncommitted = 0
-        self._ranks_before = 0  # The world size of the restored state.
-        self._inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
-        self._within: int | None = None
-        """The current epoch of a loop over epochs()."""
-        self._last = 0
-        """The epoch count at which that loop ends."""
-        self._position: Any = None
-        self._generators: Any = None
-        """The RNG state with which the loop must resume."""
-        self._turn: Any = None
-        """The RNG state at the start of the epoch, in a loop over epochs()."""
-        self._told = False
-        """Whether the loop announces its start. A loop that only calls commit() does not."""
-        self._updated = True
-        """Whether an optimizer has stepped since the last snapshot. Always true without optimizer hooks."""
-        session.guarded(lambda: self._set_up(objects, every, disk or CheckpointRequest()))
+    Use it from the main thread only. Steps are numbered from 0. After a failure the script restarts from the top, and
+    the iterators resume at the first step that has not been committed.
 
-    def _set_up(self, objects: dict[str, Any], every: int, disk: CheckpointRequest) -> None:
-        """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
-        session = self._session
-        if session.trainer > 1:
-            raise ConfigError(
-                "protect() was already called: pass all modules, optimizers and other objects in one call"
-            )
-        self._device = device = choose_device(None, session.identity.local_rank)
-        self._others = others = self._meet(disk)
-        session.check_faults()
-        identity = session.identity
-        built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
-        own = {**objects, "run": self}
-        ranks = {"rank": identity.rank, "world_size": identity.world_size}
-        near, parity = others.near if others else None, bool(identity.protector)
-        self._state = state = ScriptState(own, device=device.device, near=near, parity=parity, **ranks)
-        self._compute = numerics_identity(None, device.device)
-        tell = session.holds if others is None else others.holds
-        self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=tell)
-        self._snapshots.reserve()
-        self._tracer = Tracer.from_environment(state, self._snapshots)
-        self._memory = Memory(state, self._snapshots, session)
-        self._checkpoints = Checkpoints(state, session)
-        self._hook(list(objects.values()))
-        session.on_keep(self._kept)
-        if others is not None:
-            others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
-        session.begin()
-        self._join(built)
+    Under `holdfast run`, a ConfigError is printed as one line and the job exits with code 2.
+    """
 
-    def _kept(self, keep: Keep) -> None:
-        """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
-        self._inexact_since = self._inexact_since or keep.inexact_since
-        self._snapshots.kept(keep)
-
-    def _hook(self, objects: list[Any]) -> None:
-        """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
-        self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
-        register_module_module_registration_hook(self._wrapped)
-        optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
-        # An optimizer wrapper may have no hooks, or never call them.
-        layers = [layer for one in optimizers for layer in layers_of(one) if "_optimizer_step_pre_hooks" in vars(layer)]
-        self.fences = [layer.register_step_pre_hook(self.fence) for layer in layers]
-        self._updated = not self.fences
-
-    def _meet(self, disk: CheckpointRequest) -> Foreign | None:
-        """Configure checkpoints, and connect to the other ranks if there is no agent. Raises ConfigError."""
-        session = self._session
-        given, session.identity = session.identity, disk.applied_to(session.identity)
-        self._own_resume = session.identity.resume != given.resume  # Otherwise the launcher logs the resume.
-        session.checkpoints(disk.every)
-        return None if session.managed else connect(session, self._device.device, disk.every)
+    _implementation: ProtectedLoop
 
     @property
     def step(self) -> int:
-        """See Protected.step."""
-        return self._state.step
+        """The number of steps committed so far: 0 at a fresh start."""
+        return self._implementation.step
 
     @property
     def safe_step(self) -> int:
-        """See Protected.safe_step."""
-        return self._snapshots.durability.reached()
-
-    def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
-        """See Protected.batches()."""
-        self._loop = self._left_of_epoch(loader) if until is None else self._until(loader, until)
-        return self._loop
-
-    def _until(self, loader: Iterable[Any], until: int) -> Iterator[tuple[int, Any]]:
-        batches = self.reads(lambda: Batches(loader, self._device.device))
-        for step in self.steps(until):
-            yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
-
-    def epochs(self, until: int) -> Iterator[int]:
-        """See Protected.epochs()."""
-        if self._turn is not None:
-            rng.restore(self._turn, self._device.device)
-        self._last = until
-        self.other_loaders.loop_begins()
-        for epoch in range(self.epoch, until):
-            self._within, self._turn = epoch, rng.capture(self._device.device)
-            yield epoch
-        self._overlooked = iter(())
-        self._session.done()
-
-    def _left_of_epoch(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
-        epoch = self._current_epoch()
-        if self._batches is None or self._loader is not loader:
-            self._loader = loader
-            self.reads(lambda: Batches(loader, self._device.device)).counted_by_script = True
-        batches = self._batches
-        assert batches is not None
-        batches.begin(epoch)
-        self._begins()
-        while (batch := self._session.guarded(batches.within)) is not END:
-            for step in self._one():
-                yield step, self.note_batch(batch)
-        self._end_epoch(epoch)
-
-    def _current_epoch(self) -> int:
-        if self._within is None:
-            self._session.refuse(
-                ConfigError("run.batches(loader) needs `until`, or a loop over run.epochs(N) around it")
-            )
-        return self._within
-
-    def _end_epoch(self, epoch: int) -> None:
-        if self._first:
-            self.say(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
-        if epoch + 1 < self._last:
-            self._snapshots.fence()  # The code after the epoch may change the state.
-        else:
-            self._snapshots.complete()
-
-    def reads(self, make: Callable[[], AnyBatches]) -> AnyBatches:
-        """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
-        if self._batches is not None:
-            self._session.refuse(
-                ConfigError(
-                    "run.batches() was already called: a script can have only one training loop and one loader. For"
-                    "epochs, write `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
-                )
-            )
-        batches: AnyBatches = self._session.guarded(make)
-        self._batches = batches
-        if self._position is not None:
-            if isinstance(batches, Epochs) and self._ranks_before != self._session.identity.world_size:
-                self._position["own"] = None  # It belongs to a different shard of the data.
-            self._session.guarded(lambda: batches.load_state_dict(self._position))
-            if batches.exact:
-                report = self._session.doubt if batches.exact.endswith(READ_AGAIN) else self._session.inexact
-                report(self.step, f"the data may differ after step {self.step}: {batches.exact}")
-        return batches
-
-    def note_batch(self, batch: Batch) -> Batch:
-        """Include a batch of the current step in the step's fingerprint, and return it."""
-        self._snapshots.reporter.note_batch(batch)
-        return batch
-
-    def inexact(self, why: str) -> None:
-        """Report that the steps after the restored one may differ from an uninterrupted run."""
-        self._session.inexact(self.step, why)
-
-    def rewind(self) -> None:
-        """Undo changes made by the setup code after a restart: the restored state already includes their effect."""
-        formed, self._formed = self._formed, None
-        if formed is None:
-            return
-        if changed := self._state.changed():
-            if shown := [name for name in changed if not self._state.is_implicit(name)]:
-                names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
-                self.say(f"changed before the loop resumed, and reset to step {self.step}: {names}")
-            self._memory.restore(formed)
-            self._checkpoints.restore(formed)
-            self._session.lease.renew(Phase.SCRIPT)
-        self._unkept([*self._state.set_attributes(), *self._state.unrestored()])
-        self._state.unmark()
-
-    def _unkept(self, names: list[str]) -> None:
-        if names:
-            self.inexact(f"not included in any snapshot: {'; '.join(names)}")
-
-    def draw_on(self) -> None:
-        """Undo the setup code's changes, and restore the RNG state to discard the random numbers that it drew."""
-        self.rewind()
-        if self._generators is not None:
-            rng.restore(self._generators, self._device.device)
-        if self._tracer is not None:
-            self._tracer.resumed()
-
-    def fence(self, *_: Any) -> None:
-        """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
-        self._updated = True
-        self._snapshots.fence()
-        if self._first and not self._told:
-            self._uncommitted += 1
-            if self._uncommitted == UNCOMMITTED:
-                self.say(
-                    f"nothing is protected: no step was committed in {UNCOMMITTED} optimizer updates. Loop over"
-                    "run.batches(), or call run.commit() after each step"
-                )
+        """The newest step that survives the loss of this host, or of any process in a one-host job; -1 for none."""
+        return self._implementation.safe_step
 
     @property
     def epoch(self) -> int:
-        """See Protected.epoch."""
-        if self._batches is not None:
-            return self._batches.epoch
-        return int(self._position["epoch"]) if self._position is not None else 0
+        """The epoch of the most recent batch from batches(), counted from 0."""
+        return self._implementation.epoch
 
     @property
     def batch(self) -> int:
-        """See Protected.batch."""
-        return self._batches.taken - 1 if self._batches is not None else -1
+        """The index of that batch in its epoch, from 0. Use it instead of enumerate(), which resets at a restart."""
+        return self._implementation.batch
+
+    @property
+    def source(self) -> str:
+        """Where this process got its state: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
+        return self._implementation.source
+
+    @property
+    def memory(self) -> dict[str, Any]:
+        """A dictionary for values that the loop carries from step to step. It is snapshotted with the model.
+
+        It can hold numbers, strings, tensors, and lists and dictionaries of them.
+        """
+        return self._implementation.memory
+
+    @memory.setter
+    def memory(self, values: dict[str, Any]) -> None:
+        self._implementation.memory = values
+
+    def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
+        """Iterate over the remaining steps and their batches. A step is committed when the next one is requested.
+
+        The loader is repeated for as many epochs as needed, with set_epoch() calls for samplers that have it. After a
+        failure, iteration resumes at the batch that follows the restored step.
+
+        Args:
+            loader: A DataLoader or any other iterable. A script can use only one loader for training.
+            until: The total number of steps of the job. Omit it inside a loop over epochs(), to iterate over the rest
+                of the current epoch.
+
+        Returns:
+            An iterator of `(step, batch)` pairs.
+
+        Raises:
+            ConfigError: During iteration, if `until` is missing outside a loop over epochs(), if the script already
+                has another training loop or loader, or if the loader is empty or not of the kind that was snapshotted.
+        """
+        return self._implementation.batches(loader, until)
+
+    def epochs(self, until: int) -> Iterator[int]:
+        """Iterate over the unfinished epochs. Call `batches(loader)` inside the loop for each epoch's batches.
+
+        The effects of the code after an epoch's batches, such as validation or a scheduler step, are snapshotted with
+        the first step of the next epoch. After a failure before that step, the code runs again from the same state.
+
+        Args:
+            until: The total number of epochs of the job.
+
+        Returns:
+            An iterator of epoch numbers, counted from 0.
+        """
+        return self._implementation.epochs(until)
 
     def steps(self, until: int) -> Iterator[int]:
-        """See Protected.steps()."""
-        if self.step > until:  # The job is already in a later loop of the script, if there is one.
-            self._session.done()
-            return
-        self._begins()
-        self._session.lease.describe(until)
-        while self.step < until:
-            yield from self._one()
-        self.end()
+        """Iterate over the remaining steps, without a loader. A step is committed when the next one is requested.
 
-    def _begins(self) -> None:
-        """Resume from the restored state. Later loops of the script continue from this one."""
-        self._session.done(over=False)
-        self._at_first = dict(self.memory)
-        self.other_loaders.loop_begins()
-        self.draw_on()
-        self._told, self._generators = True, None
+        Args:
+            until: The total number of steps of the job.
 
-    def _one(self) -> Iterator[int]:
-        number = self.step
-        yield number
-        if self.step == number:
-            self._commit(math.nan, keep=self._updated)
-
-    def end(self) -> None:
-        """See Protected.end()."""
-        self._overlooked = iter(())  # Dropping the generator removes its hooks.
-        self._snapshots.complete()
-        self._session.done()
+        Returns:
+            An iterator of step numbers.
+        """
+        return self._implementation.steps(until)
 
     def commit(self, loss: float = math.nan) -> None:
-        """See Protected.commit()."""
-        self._commit(loss, keep=True)
+        """Mark the current step as complete, and start its snapshot.
 
-    def _commit(self, loss: float, *, keep: bool) -> None:
-        """Count a step, and snapshot it if `keep` is true.
+        Call this after each step of a loop that uses neither batches() nor steps(). Inside those iterators it is
+        optional, and replaces the automatic commit of the step.
 
-        `keep` is false for steps that only accumulate gradients. Such steps are recomputed after a failure.
+        Args:
+            loss: The loss to show in `holdfast status`, `holdfast top` and `holdfast report`.
+
+        Raises:
+            ConfigError: The state contains something that cannot be snapshotted.
         """
-        session, state, snapshots = self._session, self._state, self._snapshots
-        session.injector.at("commit", state.step + 1)
-        if self._first:
-            self._first_commit()
-        if others := [name for name in next(self._overlooked, ()) if name not in state.outside.names]:
-            self.say(
-                f"protect() was not given {', '.join(others)}: this state resets after a failure, which changes the "
-                "results"
-            )
-            state.outside.names += others
-        if (line := differences.line()) and not (self._first and self.source in ("memory", "parity")):
-            self.say(line)
-        state.outside.look()
-        if keep:
-            snapshots.fence()  # Normally already copied, unless no optimizer has stepped since.
-            session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
-        state.step, state.born = state.step + 1, session.generation
-        now = time.monotonic()
-        session.lease.committed(state.step, loss, now - self._began, 0)
-        durability, self._began = snapshots.durability, now
-        session.committed(state.step, loss, durability, first=self._first, alarm=snapshots.redundancy.alarm())
-        self._first = False
-        if keep:
-            session.guarded(lambda: snapshots.begin(state.step))
-            self._updated = not self.fences
-            if snapshots.settled:
-                session.lease.owe(False)
-        if self._tracer is not None:
-            self._tracer.committed(loss, self.end)
-        state.gradients.next_step()
-        session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
-        session.lease.renew(Phase.SCRIPT)
-        session.injector.at("user", state.step + 1)
+        self._implementation.commit(loss)
 
-    def _first_commit(self) -> None:
-        """Start the search for unprotected state, now that the script has created everything that it trains with."""
-        self._formed, given, self._given = None, self._given, []
-        self._state.unmark()
-        if given:
-            self._overlooked = overlooked(given, self.memory, self._loop, self._batches)
+    def end(self) -> None:
+        """Declare that training is over. The last step is snapshotted, and later code is not timed as a step.
 
-    def _wrapped(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
-        """Refuse a later DDP wrapper, which would overwrite restored buffers with rank 0's and rebuild buckets."""
-        if isinstance(wrapper, DistributedDataParallel) and any(module is one for one in self._modules):
-            self._session.refuse(
-                ConfigError("call protect() after DistributedDataParallel(model), and pass it the wrapped model")
-            )
+        The iterators do this when they are exhausted.
+        """
+        self._implementation.end()
 
-    def say(self, text: str) -> None:
-        """Print a message for the user, on rank 0 only."""
-        if not self._session.identity.rank:
-            print(f"holdfast: {text}", file=sys.stderr)
 
-    # ---- the loop's own state -------------------------------------------------------------------------
-
-    def state_dict(self) -> dict[str, Any]:
-        """`memory`, the position in the data, and the loop's bookkeeping."""
-        data = self._batches.state_dict() if self._batches is not None else self._position
-        loop = {"told": self._told, "turn": self._turn, "inexact_since": self._inexact_since}
-        loop["worker_seeds"] = self.other_loaders.state_dict()
-        loop["replaced"] = [name for name, first in self._at_first.items() if self.memory.get(name) is not first]
-        return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of state_dict()."""
-        for name, kept in state["memory"].items():
-            self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
-        self.other_loaders.load_state_dict(state.get("worker_seeds"))
-        self._told, self._turn = state.get("told", False), state.get("turn")
-        self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
-        self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
-        if before != now and self._position is not None:  # Each rank had a shard of the data.
-            self._position["taken"] = self._position["taken"] * before // now
-
-    # ---- joining a generation (session.StatefulRank) --------------------------------------------------
-
-    def _join(self, built: list[Built]) -> None:
-        identity, found = self._session.identity, rng.capture(self._device.device)
-        if self._session.managed:
-            self._session.rejoin(self, PeerLost("start"))
-            if not identity.incarnation and (modules := imported(identity.preloaded)):
-                self._session.imported(modules)
-        elif self._others is not None:
-            self._go_on(self._others)
-        else:
-            self.say(ALONE)
-            self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
-        if not self._ranks_before:  # No state was restored.
-            for model in built:
-                model.initialize(self._state.replicated)
-        for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
-            fix_buckets(wrapper)
-        if self.source == "disk" and self._own_resume:
-            self.say(f"resuming from step {self.step} in {identity.checkpoints}")
-        if self.step:
-            self._generators = rng.capture(self._device.device)
-            if self._told:  # Setup code, such as a data split, must draw the same numbers as in the first run.
-                rng.restore(found, self._device.device)
-            self._unkept(
-                [*self._state.outside.names, *([] if self._told or self._position else self._state.set_attributes())]
-            )
-            self._state.mark()
-        if self._tracer is not None:
-            self._tracer.await_forward()
-        self._session.lease.renew(Phase.SCRIPT)
-        self._began = time.monotonic()
-
-    def _go_on(self, others: Foreign) -> None:
-        """Restore without an agent. On SnapshotError the launcher restarts all ranks, which then try another step."""
-        held = self._snapshots.held().get(0, {})
-        whole = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
-        step = others.resume_step(whole.union(self._checkpoints.steps()))
-        identity, source = self._session.identity, Source("snapshot" if step in whole else "disk" if step else "live")
-        if step not in whole and identity.rank == min(others.near):
-            for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
-                self._snapshots.drop(slot)
-        try:
-            self.enter(Form(1, (Participant(identity.rank, 0, 0, source),), step, fresh=not step), None)
-        except SnapshotError:
-            self._snapshots.drop(identity.rank, step)
-            raise
-
-    def report(self) -> Join:
-        """Describe the states that this process can resume from. Its live state counts only when the job starts."""
-        identity, snapshots = self._session.identity, self._snapshots
-        begins = identity.incarnation == 0 and not self._checkpoints.resumes
-        held = snapshots.held()
-        return Join(
-            rank=identity.rank,
-            live_step=self.step if begins else NO_STEP,
-            peers=self._state.peers(),
-            held=held.pop(0, {}),
-            before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
-            disk=frozenset(self._checkpoints.steps()),
-            plan=self._state.plan_digest.hex(),
-            compute=self._compute,
-            image_bytes=snapshots.image_bytes(),
-            parity=snapshots.held_parity(),
-            snapshot_every=snapshots.every if snapshots.enabled else 0,
-        )
-
-    def enter(self, formed: Form, group: Group | None) -> Restored:
-        """Restore the state that the generation resumes from."""
-        self._snapshots.redundancy.placement = formed.placement
-        self._state.partition = formed.partition.number
-        if formed.fresh:
-            self._state.step = 0
-            sources = []
-        else:
-            sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
-            self._formed = formed
-        self._session.lease.joined(formed.generation, formed.resume_step)
-        self._snapshots.goes_on_from(formed.resume_step, formed.kept.number)
-        rungs = {source.rung for source in sources}
-        self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")
-        note, ranks = "", self._session.identity.world_size
-        if formed.partition.number and self._ranks_before != ranks:
-            note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
-            self._inexact_since = self._inexact_since or self.step + 1
-        return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._inexact_since)
+def handle_for(loop: ProtectedLoop) -> Protected:
+    """Wrap `loop` in the public handle, bypassing the deprecated constructor."""
+    run = Protected.__new__(Protected)
+    run._implementation = loop
+    return run
 
 
 def protect(
@@ -502,55 +141,44 @@ def protect(
     checkpoint_every: int | None = None,
     **named: Any,
 ) -> Protected:
-    """Keep the state of a script: after any failure all of its ranks go on from the last committed step.
+    """Protect a script's training state, so that after a failure all ranks resume from the last committed step.
 
+    Call this once on every rank, after wrapping the model. If the job has already made progress, the objects are
+    overwritten with the restored state. The global random generators of Python, numpy, torch and the device are
+    protected automatically.
+
+    Start the script with `holdfast run`. Under `torchrun --max-restarts` it survives only the death of a process.
+
+    Example:
+        ```python
         run = holdfast.protect(model, optimizer, scheduler)
         for step, (x, y) in run.batches(loader, until=10_000):
-            loss_fn(model(x), y).backward(); optimizer.step(); scheduler.step(); optimizer.zero_grad()
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        ```
 
-    Arguments:
-      objects, named: the modules (bare, DDP, FSDP2), the optimizers, and all else that has state_dict() and
-        load_state_dict(): schedulers, scalers, samplers, averages. Also random generators of torch, numpy and Python,
-        and tensors that change in place. Names are for checkpoints; without one an object is known by its class.
-        Their state is overwritten where the job has got further.
-      every: steps between snapshots; a failure redoes what is since.
-      checkpoint_dir, checkpoint_every: write universal checkpoints there from memory, every so many steps (1000), at
-        the end and on SIGTERM; a script that starts goes on from the newest. Under any launcher, or none. Hosts must
-        share the folder. `holdfast run --checkpoint-dir` overrides both.
+    Args:
+        *objects: The modules (plain, DDP or FSDP2), the optimizers, and anything else with state_dict() and
+            load_state_dict(), such as schedulers, scalers, samplers and averages. Random generators of torch, numpy and
+            Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
+        every: Steps between snapshots. A failure repeats the steps since the last one.
+        checkpoint_dir: A folder, shared by all hosts, for universal checkpoints. They are written from memory
+            periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes from the newest one.
+            `holdfast run --checkpoint-dir` overrides this argument and `checkpoint_every`.
+        checkpoint_every: Steps between checkpoints. The default is 1000.
+        **named: More objects to protect, each with the name that it has in checkpoints.
 
-    Random generators of Python, numpy, torch and the device are kept too. Start the script with `holdfast run`; under
-    `torchrun --max-restarts` it goes on after the death of a process only.
+    Returns:
+        The handle for the training loop.
 
-    Raises ConfigError for what cannot be kept, which is one line and exit code 2 under `holdfast run`: no room for two
-    copies, an object without state_dict(), an optimizer of parameters that are in no module.
+    Raises:
+        ConfigError: The state cannot be protected. For example, there is no room for two copies of it, an object has no
+            state_dict(), or an optimizer has parameters that are in none of the modules. Under `holdfast run`, the
+            error is printed as one line and the job exits with code 2.
     """
-    kept = {**labelled(objects), **named}
-    run = Protected(kept, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
-    run._given = [] if run.step >= COMMITS else list(kept.values())
-    return run
-
-
-def labelled(objects: Iterable[Any]) -> dict[str, Any]:
-    """Name objects after their classes. The second and later objects of a class get a number."""
-    found: dict[str, Any] = {}
-    for thing in objects:
-        name = _name_of(thing)
-        found[name if name not in found else f"{name}{sum(one.startswith(name) for one in found) + 1}"] = thing
-    return found
-
-
-def _name_of(thing: Any) -> str:
-    """The class name of the object inside any wrappers."""
-    while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
-        thing = inner
-    return type(thing).__name__
-
-
-def imported(before: int) -> list[str]:
-    """The installed modules that the script has imported after the first `before`, in order; empty if there are few.
-
-    The user's own modules are left out, because they may change before the next start.
-    """
-    loaded = list(sys.modules.copy().items())[before:]
-    found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]
-    return found if len(found) > FEW_MODULES else []
+    protected = {**labelled(objects), **named}
+    loop = ProtectedLoop(protected, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
+    loop.look_for_unprotected(protected.values())
+    return handle_for(loop)

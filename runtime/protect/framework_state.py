@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from holdfast.proto.errors import ConfigError
 
 from ..state.dtensor import local_of
-from .api import labelled
 from .fingerprints import MIN_SAMPLES, sample
+from .loop import labelled
 from .state_adapters import Implicit, bare, parameters_of, trained_bytes
 from .state_values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
 

@@ -13,15 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from holdfast.proto.errors import ConfigError
-    from holdfast.runtime import Trainer
+    from holdfast.runtime import StepResult, Trainer
     from holdfast.runtime.protect.api import Protected, protect
     from holdfast.runtime.protect.build import build
 
-__all__ = ["ConfigError", "Protected", "Trainer", "build", "protect"]
+__all__ = ["ConfigError", "Protected", "StepResult", "Trainer", "build", "protect"]
 
 _WHERE: Final = {
     "ConfigError": "holdfast.proto.errors",
     "Protected": "holdfast.runtime.protect.api",
+    "StepResult": "holdfast.runtime",
     "Trainer": "holdfast.runtime",
     "build": "holdfast.runtime.protect.build",
     "protect": "holdfast.runtime.protect.api",

@@ -16,17 +16,17 @@ from accelerate.data_loader import DataLoaderShard
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.data.stream import CPU
 from holdfast.runtime.device import rng
-from holdfast.runtime.protect.api import Protected, labelled
+from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END
-from holdfast.runtime.protect.unprotected_state import COMMITS
+from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
-def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: Any) -> ProtectedAccelerator:
+def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: Any) -> Protected:
     """Protect an Accelerate training loop, so that it resumes at the last committed step after a failure.
 
     Call this once, after `accelerator.prepare()`. It protects everything that was passed to `prepare()` and
@@ -67,12 +67,12 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
     ]
     disk = CheckpointRequest(named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None))
     kept = {**labelled([*prepared, *objects]), **named}
-    run = ProtectedAccelerator(accelerator, kept, every=every, disk=disk)
-    run._given = [] if run.step >= COMMITS else [*kept.values(), *accelerator._optimizers]
-    return run
+    loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk)
+    loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])
+    return handle_for(loop)
 
 
-class ProtectedAccelerator(Protected):
+class _AcceleratorLoop(ProtectedLoop):
     """A loop whose steps are the Accelerator's: with gradient accumulation, one step has several batches."""
 
     def __init__(self, accelerator: Accelerator, objects: dict[str, Any], **options: Any) -> None:
@@ -89,7 +89,7 @@ class ProtectedAccelerator(Protected):
 
     def _until(self, loader: Any, until: int) -> Iterator[tuple[int, Any]]:
         epochs = self._follow(loader)
-        self._begins()
+        self._resume()
         self._session.lease.describe(until)
         while self.step < until:
             yield from self._epoch_of(loader, epochs, until)
@@ -97,17 +97,19 @@ class ProtectedAccelerator(Protected):
                 epochs.begin(epochs.epoch + 1)
         self.end()
 
-    def _left_of_epoch(self, loader: Any) -> Iterator[tuple[int, Any]]:
+    def _rest_of_epoch(self, loader: Any) -> Iterator[tuple[int, Any]]:
         epoch, epochs = self._current_epoch(), self._follow(loader)
         epochs.begin(epoch)
-        self._begins()
+        self._resume()
         yield from self._epoch_of(loader, epochs, None)
         self._end_epoch(epoch)
 
     def _follow(self, loader: Any) -> Epochs:
         if self._epochs is None or self._loader is not loader:
             self._loader, self._restored_generators = loader, self._generators
-            self._epochs = self.reads(lambda: _position_in(loader, self._restore_generators, self._device.device))
+            self._epochs = self.track_position(
+                lambda: _position_in(loader, self._restore_generators, self._device.device)
+            )
             if self._position is not None:
                 loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration
         return self._epochs
@@ -152,7 +154,7 @@ class ProtectedAccelerator(Protected):
         self._in_batch = False
 
 
-def follow(loader: Any, draw_on: Callable[[], None], device: torch.device = CPU) -> Epochs:
+def follow(loader: Any, restore_rng: Callable[[], None], device: torch.device = CPU) -> Epochs:
     """Make every pass over a prepared loader resume from a tracked position, and return that position.
 
     See Epochs for the arguments.
@@ -160,15 +162,15 @@ def follow(loader: Any, draw_on: Callable[[], None], device: torch.device = CPU)
     Raises:
         ConfigError: The loader was not prepared by Accelerate, or is empty.
     """
-    epochs = _position_in(loader, draw_on, device)
+    epochs = _position_in(loader, restore_rng, device)
     loader.base_dataloader = epochs.loader
     return epochs
 
 
-def _position_in(loader: Any, draw_on: Callable[[], None], device: torch.device) -> Epochs:
+def _position_in(loader: Any, restore_rng: Callable[[], None], device: torch.device) -> Epochs:
     if not issubclass(type(loader), DataLoaderShard):
         raise ConfigError(f"the loader must come from accelerator.prepare(), got a {type(loader)}")
-    return Epochs(loader.base_dataloader, draw_on, device)
+    return Epochs(loader.base_dataloader, restore_rng, device)
 
 
 class _Counter:

@@ -20,9 +20,9 @@ from torch.utils._pytree import tree_leaves
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect import differences
-from holdfast.runtime.protect.api import Protected, labelled
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
 
@@ -88,8 +88,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
         self._hooks = _CheckpointHooks(trainer, enabled=self._calls_hooks)
         kept |= {"trainer": self, "checkpoint hooks": self._hooks}
-        self._run = run = Protected(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
-        self._epochs = run.reads(lambda: self._early or self._follow())
+        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
+        self._epochs = run.track_position(lambda: self._early or self._follow())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None
         if self._starts_twice:
             differences.note("the training loader is started a second time when Lightning continues an earlier fit")
@@ -101,7 +101,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         if run.step and trainer.reload_dataloaders_every_n_epochs:
             run.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
         if pl_module.automatic_optimization:  # Forward and backward run inside optimizer.step(), so wait later.
-            for hook in run.fences:
+            for hook in run.copy_hooks:
                 hook.remove()
 
     def _owners(self) -> dict[str, Any]:
@@ -111,7 +111,7 @@ class _Keeper(Callback):  # type: ignore[misc]
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """Wait for the snapshot copy, now that the gradients have been computed."""
-        self._run.fence()
+        self._run.wait_for_copy()
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Start the epoch, before any of its batches is read."""
@@ -160,7 +160,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         loaders = self._trainer.fit_loop._combined_loader
         if len(loaders.flattened) != 1:
             raise ConfigError(f"only one training loader is supported, got {len(loaders.flattened)}")
-        epochs = Epochs(loaders.flattened[0], lambda: self._run.draw_on(), self._trainer.strategy.root_device)
+        epochs = Epochs(loaders.flattened[0], lambda: self._run.restore_rng(), self._trainer.strategy.root_device)
         loaders.flattened = [epochs.loader]
         return epochs
 
@@ -170,7 +170,7 @@ class _Keeper(Callback):  # type: ignore[misc]
             self._waits = False
             if self._counts is not None:
                 self._count()
-                self._run.rewind()
+                self._run.undo_setup()
             if self._counts is not None or self._starts_twice:
                 iter(fetcher)  # Now over Holdfast's loader.
         self._begin(fetcher)

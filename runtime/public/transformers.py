@@ -16,8 +16,8 @@ from typing import Any, Final
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
-from holdfast.runtime.protect.api import Protected, labelled
 from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 from holdfast.runtime.public.accelerate import follow
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
@@ -63,10 +63,10 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
         self._trainer, self._every, self._extra = trainer, every, extra
         self._log, self._logged = "", 0
-        self._go_through = trainer._run_epoch
+        self._original_run_epoch = trainer._run_epoch
         trainer._run_epoch = self._run_epoch
-        trainer.get_resumed_dataloader = self._go_on
-        self._tell_step_begin = trainer.callback_handler.on_step_begin
+        trainer.get_resumed_dataloader = self._skip_batches
+        self._original_step_begin = trainer.callback_handler.on_step_begin
         trainer.callback_handler.on_step_begin = self._on_step_begin
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -76,10 +76,10 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept["scheduler"] = trainer.lr_scheduler
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
-        self._run = run = Protected(with_held(kept, self._extra, self._owners), every=self._every)
+        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners), every=self._every)
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
-        self._epochs = run.reads(lambda: follow(loader, run.draw_on, args.device))
+        self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device))
         self._committed = state.global_step
         if run.step:
             args.eval_on_start = args.ignore_data_skip = False
@@ -123,16 +123,16 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             named |= {"resume_from_checkpoint": os.devnull if used else None, "epochs_trained": epoch}
             named["steps_trained_in_current_epoch"] = used
         epochs.begin(epoch)
-        self._go_through(epoch=epoch, **named)
+        self._original_run_epoch(epoch=epoch, **named)
         if trainer.control.should_training_stop:
             self._commit()
 
     def _on_step_begin(self, *given: Any, **named: Any) -> Any:
         """Commit the previous step after it is logged, evaluated and saved, and before callbacks see the next one."""
         self._commit()
-        return self._tell_step_begin(*given, **named)
+        return self._original_step_begin(*given, **named)
 
-    def _go_on(self, dataloader: Any, num_batches: int) -> Any:
+    def _skip_batches(self, dataloader: Any, num_batches: int) -> Any:
         """Skip `num_batches` batches without reading them."""
         self._epochs.used = num_batches
         return dataloader

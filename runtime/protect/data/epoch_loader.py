@@ -20,10 +20,10 @@ from .loader import Batches
 class Epochs(Batches):
     """The batches of `loader`, one epoch for each `iter()`."""
 
-    def __init__(self, loader: Any, draw_on: Callable[[], None], device: torch.device = CPU) -> None:
-        """`draw_on` sets the process's generators to those of the restored step. See Batches for the rest."""
+    def __init__(self, loader: Any, restore_rng: Callable[[], None], device: torch.device = CPU) -> None:
+        """`restore_rng` sets the process's generators to those of the restored step. See Batches for the rest."""
         super().__init__(loader, device, ahead=True)
-        self._draw_on, self._resumes = draw_on, False
+        self._restore_rng, self._resumes = restore_rng, False
         self.loader = _Loader(self, loader)
         """The object that the framework iterates over in place of `loader`."""
 
@@ -50,7 +50,7 @@ class Epochs(Batches):
         """Iterate over the rest of the epoch."""
         if self._resumes:  # The restored RNG state already includes the draws of the framework's setup.
             self._resumes = False
-            self._draw_on()
+            self._restore_rng()
             self._continue()
         given, self._given = self._given, None
         yield from self._source.batches(self.epoch, self.taken) if given is None else given

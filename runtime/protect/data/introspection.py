@@ -6,6 +6,7 @@ import random
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from types import MethodType, ModuleType
 from typing import Any, Final
@@ -18,14 +19,20 @@ from ...data.sampler import items_of, nested, of_torch
 from ...data.stream import CPU
 from .rng_log import KINDS, of_process
 
-READ_AGAIN: Final = (
-    "does not expose its position: the epoch is read again up to that point, which is exact only if the loader yields "
-    "the same batches each time"
-)
-"""The one doubt that an equal batch settles. A lost generator may change only one sample in a thousand."""
 LOOKED_AT_MOST: Final = 5000
 ITEMS_MOST: Final = 64
 WRAPPERS_MAX: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class DataDoubt:
+    """Why the batches after a restart may differ from those of an uninterrupted run."""
+
+    reason: str = ""
+    """Empty if they cannot differ."""
+    verifiable: bool = False
+    """Whether an identical recomputed batch settles the doubt. It does not for a lost generator, which may change only
+    one sample in a thousand."""
 
 
 def layers(loader: Any) -> list[Any]:
@@ -163,13 +170,19 @@ def keeper_of(loader: Any) -> Any:
     return loader.dataset if streams else None
 
 
-def unsure(loader: Any, keeper: Any) -> str:
+def unsure(loader: Any, keeper: Any) -> DataDoubt:
     """Why a loader without indices may yield different batches after a restart."""
     if keeper is None:
-        return f"a {name_of(loader)} {READ_AGAIN}"
+        return DataDoubt(
+            f"a {name_of(loader)} does not expose its position: the epoch is read again up to that point, which is "
+            "exact only if the loader yields the same batches each time",
+            verifiable=True,
+        )
     if getattr(loader, "num_workers", None):
-        return f"the state of a {name_of(loader)} does not include the random generators of its worker processes"
+        return DataDoubt(
+            f"the state of a {name_of(loader)} does not include the random generators of its worker processes"
+        )
     for sampler in nested(loader)[1:]:
         if not of_torch(sampler) and not has_state(sampler):
-            return f"a {name_of(sampler)} has no state_dict: if it draws during an epoch, its order changes"
-    return ""
+            return DataDoubt(f"a {name_of(sampler)} has no state_dict: if it draws during an epoch, its order changes")
+    return DataDoubt()

@@ -21,6 +21,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.sampler import items_of, nested, of_torch
 from .introspection import (
+    DataDoubt,
     has_history,
     has_indices,
     keeper_of,
@@ -39,7 +40,7 @@ AHEAD_MAX: Final = 2
 """A wrapper that holds more batches than this may be a shuffle buffer, whose output depends on all earlier draws."""
 RECENT: Final = 4
 """This many records of used batches are retained, because a wrapper may still hold values that it drew for them."""
-NOT_KEPT: Final = "the loader's own state was not saved: it restarts, and is read up to the saved position"
+NOT_KEPT: Final = DataDoubt("the loader's own state was not saved: it restarts, and is read up to the saved position")
 
 
 class OwnPosition:
@@ -115,16 +116,21 @@ class Streamed:
         self._iterator: Callable[[], Any] = lambda: None
 
     @property
-    def exact(self) -> str:
+    def doubt(self) -> DataDoubt:
         """See BatchSource."""
         keeper = self._stream.keeper
         if keeper is not None or not (self._indexed and self._started) or has_history(self._inner):
-            return (unsure(self._loader, keeper) if self._draws else "") or (NOT_KEPT if self._lost else "")
+            doubt = unsure(self._loader, keeper) if self._draws else DataDoubt()
+            return NOT_KEPT if self._lost and not doubt.reason else doubt
         if self._log.separated:
-            return f"a {name_of(self._loader)} is read again, with the random numbers of only some of its batches"
+            return DataDoubt(
+                f"a {name_of(self._loader)} is read again, with the random numbers of only some of its batches"
+            )
         if self._inner.persistent_workers and self._stand_in is None:
-            return f"the random generators of the persistent workers of a {name_of(self._inner)} are not saved"
-        return unseen(self._inner, self._wrappers)
+            return DataDoubt(
+                f"the random generators of the persistent workers of a {name_of(self._inner)} are not saved"
+            )
+        return DataDoubt(unseen(self._inner, self._wrappers))
 
     def _note_workers(self) -> None:
         if self._stand_in is not None:

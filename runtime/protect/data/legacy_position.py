@@ -20,7 +20,7 @@ from ...data.sampler import Shuffler, epoch_of, items_of, nested, of_torch
 from ...data.stream import CPU
 from ...device import rng
 from ...device.backend import pinned_as
-from .introspection import has_history, has_indices, set_epoch, unseen, unsure
+from .introspection import DataDoubt, has_history, has_indices, set_epoch, unseen, unsure
 from .iterable import NOT_KEPT, OwnPosition
 from .map_style import TaskReader
 
@@ -51,7 +51,10 @@ class Reseeded:
         self._seeds = (0, 0, 0)
         self._order: int | bytes | None = None  # The shuffling generator at the epoch's start; None: not begun.
         self._next_epoch = 0
-        self.exact = unseen(loader) if self._indexed else unsure(loader, self._stream.keeper) if self._draws else ""
+        if self._indexed:
+            self.doubt = DataDoubt(unseen(loader))
+        else:
+            self.doubt = unsure(loader, self._stream.keeper) if self._draws else DataDoubt()
 
     def new_epoch(self) -> None:
         """See BatchSource."""
@@ -123,7 +126,7 @@ class Reseeded:
         """See BatchSource."""
         self._seeds, self._order, self._stream.own = state["seeds"] or (0, 0, 0), state["order"], state.get("own")
         if self._stream.keeper is not None and self._stream.own is None and state["epoch"] and self._order is not None:
-            self.exact = self.exact or NOT_KEPT
+            self.doubt = self.doubt if self.doubt.reason else NOT_KEPT
 
     def close(self) -> None:
         """See BatchSource."""

@@ -19,7 +19,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.stream import CPU
 from .. import differences
-from .introspection import check, epoch_receivers, has_indices, own_generators
+from .introspection import DataDoubt, check, epoch_receivers, has_indices, own_generators
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import END, Indexed, TaskReader
@@ -30,7 +30,7 @@ class BatchSource(Protocol):
     """Reads one kind of loader, an epoch at a time."""
 
     @property
-    def exact(self) -> str:
+    def doubt(self) -> DataDoubt:
         """Why the batches after load_state_dict() may differ from those of an uninterrupted run."""
 
     def new_epoch(self) -> None:
@@ -84,9 +84,14 @@ class Batches:
         self._left_at: dict[int, Any] = {}  # The `epoch` attribute of each receiver when it was last seen.
 
     @property
+    def doubt(self) -> DataDoubt:
+        """Why the batches after load_state_dict() may differ from those of an uninterrupted run."""
+        return self._source.doubt
+
+    @property
     def exact(self) -> str:
-        """Why the batches after load_state_dict() may differ from those of an uninterrupted run; or empty."""
-        return self._source.exact
+        """The reason for `doubt`; empty if the batches cannot differ."""
+        return self.doubt.reason
 
     def may_read(self, dataset: Any) -> bool:
         """Whether a DataLoader over `dataset` may be the source of these batches."""

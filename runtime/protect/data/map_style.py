@@ -24,7 +24,7 @@ from ...data.stream import CPU
 from ...device import rng
 from ...device.backend import pinned_as
 from .. import differences
-from .introspection import has_history, length_of, name_of, own_generators, set_epoch, unseen
+from .introspection import DataDoubt, has_history, length_of, name_of, own_generators, set_epoch, unseen
 from .rng_log import OPENING, DrawLog, Generators, States, changed, of_process
 from .worker_seeds import seeded_by
 
@@ -162,7 +162,7 @@ class Indexed:
     def __init__(self, loader: DataLoader[Any], *, ahead: bool) -> None:
         """`ahead`: batches may be read before the earlier ones are used."""
         self._loader = loader
-        self.exact = unseen(loader)
+        self.doubt = DataDoubt(unseen(loader))
         samplers = nested(items_of(loader))
         self._users = [one for one in samplers if not of_torch(one)]
         self._initial_counters = self._counters()

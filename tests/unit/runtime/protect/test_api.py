@@ -1,0 +1,106 @@
+"""`Protected` shows only what users call, and the internals that earlier releases exposed still work with a warning."""
+
+from __future__ import annotations
+
+import inspect
+import pydoc
+import subprocess
+import sys
+import textwrap
+from unittest import mock
+
+import pytest
+import torch
+
+import holdfast
+from holdfast.runtime.protect import api, deprecated
+from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.protect.loop import ProtectedLoop
+
+PUBLIC = {"batch", "batches", "commit", "end", "epoch", "epochs", "memory", "safe_step", "source", "step", "steps"}
+SETUP = """
+import warnings, torch, holdfast
+warnings.filterwarnings("error", "holdfast", DeprecationWarning)
+model, data = torch.nn.Linear(1, 1), ["a", "b"]
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+"""
+
+
+def run_alone(script):
+    """Run a script in a process of its own, because protect() can be called only once and installs global hooks."""
+    done = subprocess.run([sys.executable, "-c", SETUP + textwrap.dedent(script)], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def public(names):
+    return {name for name in names if not name.startswith("_")}
+
+
+def test_only_the_documented_members_are_listed():
+    run = api.handle_for(mock.create_autospec(ProtectedLoop, instance=True))
+    assert public(dir(holdfast.Protected)) == public(dir(run)) == PUBLIC
+    assert all(inspect.getdoc(getattr(holdfast.Protected, name)) for name in PUBLIC)
+    text = pydoc.render_doc(holdfast.Protected, renderer=pydoc.plaintext)
+    assert "commit(self" in text
+    assert [name for name in deprecated.METHODS if f"{name}(self" in text] == []
+
+
+@pytest.mark.parametrize(("name", "target"), deprecated.METHODS.items())
+def test_a_deprecated_method_warns_at_its_caller_and_forwards(name, target):
+    loop = mock.create_autospec(ProtectedLoop, instance=True)
+    method = getattr(api.handle_for(loop), name)
+    arguments = list(inspect.signature(method).parameters)
+    with pytest.warns(DeprecationWarning, match=rf"Protected\.{name}\(\) is deprecated") as caught:
+        assert method(*arguments) is getattr(loop, target).return_value
+    getattr(loop, target).assert_called_once_with(*arguments)
+    assert caught[0].filename == __file__
+
+
+def test_the_public_members_work_without_a_warning():
+    run_alone("""
+        run = holdfast.protect(model, optimizer)
+        run.memory = {"seen": []}
+        for epoch in run.epochs(2):
+            for step, batch in run.batches(data):
+                optimizer.step()
+                run.memory["seen"].append((step, run.epoch, run.batch, batch))
+        assert run.memory["seen"] == [(0, 0, 0, "a"), (1, 0, 1, "b"), (2, 1, 0, "a"), (3, 1, 1, "b")]
+        assert list(run.steps(until=5)) == [4]
+        run.commit(0.5)
+        run.end()
+        assert (type(run), run.step, run.source, run.safe_step) == (holdfast.Protected, 6, "fresh", -1)
+        assert not hasattr(run, "no_such_member")
+    """)
+
+
+def test_the_deprecated_constructor_and_attributes_work_with_a_warning():
+    run_alone("""
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            run = holdfast.Protected({"model": model, "optimizer": optimizer}, every=1)
+            run.memory["best"] = 3
+            assert run.state_dict()["memory"] == {"best": 3}
+            assert len(run.fences) == 1
+        assert [str(one.message).split()[0] for one in caught if one.filename == "<string>"] == [
+            "holdfast.Protected()", "holdfast.Protected.state_dict()", "holdfast.Protected.fences"
+        ]
+        assert list(run.steps(until=2)) == [0, 1]
+    """)
+
+
+def test_only_the_doubt_about_a_loader_that_is_read_again_can_be_settled_by_verification():
+    class Stream:
+        def __iter__(self):
+            return iter([1])
+
+    class Noisy(list):
+        pass
+
+    noisy = Noisy([1])
+    noisy.generator = torch.Generator()
+    doubts = [Batches(loader).doubt for loader in ([1], Stream(), torch.utils.data.DataLoader(noisy))]
+    assert [(bool(one.reason), one.verifiable) for one in doubts] == [(False, False), (True, True), (True, False)]
+
+
+def test_step_result_is_exported():
+    assert holdfast.StepResult is holdfast.runtime.StepResult
+    assert "StepResult" in dir(holdfast)
