@@ -1,14 +1,14 @@
-"""Microbatches of a map-style dataset, loaded ahead by worker processes where a DataLoader asks for them.
+"""Microbatches of a map-style dataset, prefetched by worker processes if the user's DataLoader has any.
 
-    order ─▶ Task(step, microbatch, indices) ─▶ Reader: seeded by (seed, step, microbatch); dataset[i], collate
+    order ─▶ Task(step, microbatch, indices) ─▶ SampleReader: seeded by (seed, step, microbatch); dataset[i], collate
                                                  └ in this process, or in the workers of torch's own DataLoader
 
-A rank reads only the microbatches that it needs (data.wanted). What a microbatch holds follows from its Task alone:
-it is the same in every layout, with any number of workers, and when it is read again after a failure. Replicas share no
-microbatch: in the first step of a generation each reads the first one too, so that their datasets can be compared.
+A rank reads only the microbatches that it needs (source.wanted). A microbatch's content depends only on its Task, so it
+is the same in every layout, with any number of workers, and when it is read again after a failure. Replicas share no
+microbatches, so in the first step of a generation each also reads microbatch 0, which lets them compare their datasets.
 
-Workers are forked when the source is made: before this process uses a GPU, whose driver does not survive a fork. They
-live as long as the process and over every recovery; what they must not keep of it is in forked.py.
+Workers are forked when the source is created, before this process uses a GPU, whose driver does not survive a fork.
+They live as long as the process, across all recoveries. rank/fork_hooks.py releases what they must not inherit.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from holdfast.proto.errors import ConfigError
 
+from .. import torch_compat
 from ..device import rng
 from ..device.backend import uses_gpu
 from .digest import digest
@@ -35,7 +36,7 @@ _READ: Final = 0xA06
 
 
 class Task(NamedTuple):
-    """One microbatch to read; `indices`: a list, or what a dataset of whole batches is asked for."""
+    """One microbatch to read. `indices` is a list, or the key for a dataset that returns complete batches."""
 
     step: int
     microbatch: int
@@ -43,21 +44,21 @@ class Task(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """What became of a task."""
+    """The result of a task."""
 
     step: int
     microbatch: int
     batch: Any
     digest: int
     refused: str = ""
-    """Why there is none, for the operator: an exception would come out of a worker with its traceback as text."""
+    """The error message if there is no batch. An exception from a worker would carry its traceback as text."""
 
 
 class SampleReader:
-    """Reads tasks: the dataset that torch's DataLoader sees."""
+    """The dataset that torch's DataLoader sees. Its keys are tasks."""
 
     def __init__(self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, whole: bool = False) -> None:
-        """`whole`: the dataset gives batches, and is asked for one with all that a task has."""
+        """With `whole`, the dataset returns complete batches, and is indexed once with all of a task's indices."""
         self.dataset = dataset
         self._whole = whole
         self._collate = collate
@@ -83,7 +84,7 @@ class SampleReader:
 
 
 def loading(reader: SampleReader, loader: DataLoader[Any], tasks: Any, **changed: Any) -> DataLoader[Any]:
-    """torch's DataLoader over tasks, with the workers that the user's `loader` asks for, but for what is `changed`."""
+    """Create a DataLoader over `tasks` with the worker settings of the user's `loader`, overridden by `changed`."""
     settings: dict[str, Any] = {
         "num_workers": loader.num_workers,
         "prefetch_factor": loader.prefetch_factor,
@@ -91,49 +92,49 @@ def loading(reader: SampleReader, loader: DataLoader[Any], tasks: Any, **changed
         "multiprocessing_context": loader.multiprocessing_context,
     }
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "This DataLoader will create")  # the user's has said so
+        warnings.filterwarnings("ignore", "This DataLoader will create")  # The user's loader has already warned.
         return DataLoader(
             reader,  # type: ignore[arg-type]
             batch_size=None,
             sampler=tasks,
             collate_fn=_as_it_is,
             worker_init_fn=_Begin(loader.worker_init_fn),
-            generator=torch.Generator(),  # the user's is not drawn from
+            generator=torch.Generator(),  # Do not draw from the user's generator.
             **settings | changed,
         )
 
 
 class _Ahead:
-    """torch's DataLoader over the tasks from some step on: the workers stay when it begins again elsewhere."""
+    """A DataLoader over the tasks from some step on. Its workers persist when it restarts at another step."""
 
     def __init__(self, reader: SampleReader, loader: DataLoader[Any], tasks: Callable[[], Iterator[Task]]) -> None:
         method = multiprocessing.get_start_method(allow_none=True) or "fork"
         context: Any = loader.multiprocessing_context or multiprocessing.get_context(method)
         if uses_gpu() and context.get_start_method() == "fork":
             raise ConfigError(
-                "the DataLoader's workers would be forked from a process that uses the GPU already: make the Trainer "
-                "before anything is put there, or give the DataLoader multiprocessing_context='forkserver'"
+                "cannot fork the DataLoader's workers, because this process already uses the GPU: create the Trainer "
+                "before moving anything to the GPU, or pass multiprocessing_context='forkserver' to the DataLoader"
             )
         self._tasks = tasks
         self._loader = loading(reader, loader, self, persistent_workers=True, multiprocessing_context=context)
         self._begun = False
         self._last = (0, 0)
-        self._loaded = iter(self._loader)  # forks; there are no tasks yet
+        self._loaded = iter(self._loader)  # Forks the workers. There are no tasks yet.
 
     def __iter__(self) -> Iterator[Task]:
         return self._tasks() if self._begun else iter(())
 
     def restart(self) -> None:
-        """Begin with the first of the tasks as they are now; what was loaded of others is dropped."""
+        """Restart at the first of the current tasks, and discard the prefetched batches."""
         self._begun, self._last = True, (0, 0)
         self._loaded = iter(self._loader)
 
     def close(self) -> None:
-        """End the workers: torch does so when nobody refers to its objects, and they refer to this one."""
+        """Stop the workers by breaking the reference cycle with torch's objects, whose finalizers stop them."""
         del self._loaded, self._loader
 
     def until(self, at: tuple[int, int]) -> Iterator[Loaded]:
-        """What comes next, up to (step, microbatch); nothing if that was loaded before."""
+        """Yield the loaded microbatches up to (step, microbatch); none if that one was already loaded."""
         while self._last < at and (loaded := next(self._loaded, None)) is not None:
             self._last = loaded.step, loaded.microbatch
             yield loaded
@@ -144,21 +145,20 @@ def _as_it_is(value: Any) -> Any:
 
 
 class _Begin:
-    """First thing that a worker does."""
+    """The worker_init_fn, which wraps the user's."""
 
     def __init__(self, users: Callable[[int], None] | None) -> None:
         self._users = users
 
     def __call__(self, worker: int) -> None:
         info: Any = get_worker_info()
-        # The user's function expects its own dataset there. What is there else is to be read only.
-        object.__setattr__(info, "dataset", info.dataset.dataset)
+        torch_compat.set_worker_dataset(info.dataset.dataset)  # The user's function expects its own dataset there.
         if self._users is not None:
             self._users(worker)
 
 
 class DatasetSource:
-    """See the module's docstring."""
+    """The DataSource for a map-style dataset."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class DatasetSource:
         loader: DataLoader[Any] | None = None,
         once: bool = False,
     ) -> None:
-        """`wanted`: microbatch -> how often this rank asks for it in a step; `once`: there is only step 1."""
+        """`wanted` maps each microbatch to this rank's requests for it per step. With `once`, only step 1 exists."""
         self.position = order
         self.names: tuple[str, ...] | None = ()
         self._reader = reader
@@ -182,31 +182,31 @@ class DatasetSource:
         self.want(wanted)
 
     def resume(self) -> None:
-        """What is asked for next may be any step."""
+        """Prepare for a request for any step."""
         self._step = 0
 
     def want(self, wanted: Mapping[int, int]) -> None:
-        """This rank asks for these from now on. Its first workers are forked when it first asks for any."""
+        """Set the microbatches that this rank requests. The workers are forked the first time that there are any."""
         self._wanted = dict(sorted(wanted.items()))
         if self._loader is not None and self._loader.num_workers and wanted and self._ahead is None:
             self._ahead = _Ahead(self._reader, self._loader, self._tasks)
         self.resume()
 
     def begin(self, step: int) -> None:
-        """The microbatches of `step` are asked for next."""
+        """Prepare for requests for the microbatches of `step`."""
         if step == self._step and not self._once:
             return
         before, self._step = self._step, step
         self._here, self._digests = {}, {}
         if isinstance(self.position, Steps):
-            self.position.read(step)  # its position is then known with what comes after it
+            self.position.read(step)  # Its position then includes the digests of the items that follow.
         if before == 0 and not self._once:
             self._shared = step
         if self._ahead is not None and (before == 0 or before + 1 != step):
             self._ahead.restart()
 
     def microbatch(self, step: int, microbatch: int) -> Batch:
-        """(inputs, targets) of one microbatch, collated: a leading dimension of microbatch_size."""
+        """The collated (inputs, targets) of one microbatch, with a leading dimension of microbatch_size."""
         at = (step, microbatch)
         for loaded in self._ahead.until(at) if self._ahead is not None and at not in self._here else ():
             self._take(loaded)
@@ -218,13 +218,13 @@ class DatasetSource:
         return batch
 
     def digests(self, step: int) -> dict[int, int]:
-        """Microbatch -> digest of what was read of `step`."""
+        """The digest of each microbatch of `step` that was read."""
         if self._wanted and step == self._shared and 0 not in self._digests:
             self._take(self._reader[self._task(step, 0)])
         return self._digests
 
     def close(self) -> None:
-        """End the workers."""
+        """Stop the workers."""
         if self._ahead is not None:
             self._ahead.close()
         self._ahead = None
@@ -244,7 +244,7 @@ class DatasetSource:
         return Task(step, microbatch, indices)
 
     def _tasks(self) -> Iterator[Task]:
-        """All that this rank asks for from the present step on."""
+        """All tasks of this rank, from the current step on."""
         for step in count(self._step):
             for microbatch in sorted({*self._wanted, *([0] if step == self._shared else [])}):
                 yield self._task(step, microbatch)

@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar, cast
 
 import torch
 from torch import nn
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
@@ -24,6 +23,7 @@ from torch.utils._pytree import tree_leaves
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
+from .. import torch_compat
 from ..device import rng
 from ..device.backend import choose_device, generators
 from ..layers.skip_init import deferred
@@ -55,17 +55,6 @@ class _Constructors(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def _watch_constructors(*, on: bool) -> None:
-    """The mode goes below the script's `with` statements, but above the default device, which must be first."""
-    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())][::-1]
-    modes = [mode for mode in modes if not isinstance(mode, _Constructors)]
-    if on:
-        default = getattr(torch._GLOBAL_DEVICE_CONTEXT, "device_context", None)
-        modes.insert(int(default in modes[:1]), _Constructors())
-    for mode in modes:
-        torch._C._push_on_torch_function_stack(mode)
-
-
 class Built:
     """A module between build() and protect(), whose parameters may not have their values yet."""
 
@@ -78,7 +67,7 @@ class Built:
         for parameter in list(self._versions):
             self._guard(parameter)
         _guarded.append(self)
-        _watch_constructors(on=True)
+        torch_compat.set_outermost_mode(_Constructors, on=True)
 
     @property
     def guarding_classes(self) -> Iterable[type]:
@@ -158,11 +147,11 @@ class Built:
     def initialize(self, wrappers: Iterable[DistributedDataParallel]) -> None:
         """Run the deferred initialization, and repeat each wrapper's broadcast. Collective if there are wrappers."""
         # With changed versions, protect() would mistake frozen parameters for ones that change during training.
-        with rng.preserved(self._device), _unsafe_preserve_version_counter(tuple(self._versions)):
+        with rng.preserved(self._device), torch_compat.versions_preserved(self._versions):
             self._draw()
         for wrapper in wrappers:
             tensors = [one.data for one in wrapper.parameters() if one in self._broadcast]
-            wrapper._distributed_broadcast_coalesced(tensors, wrapper.broadcast_bucket_size)
+            torch_compat.broadcast_as_ddp(wrapper, tensors)
 
 
 def _same_storage(tensor: torch.Tensor, other: object) -> bool:
@@ -175,7 +164,7 @@ def _same_storage(tensor: torch.Tensor, other: object) -> bool:
 
 def claim(modules: Iterable[nn.Module]) -> list[Built]:
     """Remove all guards, and return the built models in `modules`. The caller must restore or initialize them."""
-    _watch_constructors(on=False)
+    torch_compat.set_outermost_mode(_Constructors, on=False)
     if not _guarded:
         return []
     parts = [part for module in modules for part in module.modules()]

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from holdfast.proto.errors import ConfigError
 
+from .. import torch_compat
 from ..state.dtensor import local_of
 from .fingerprints import MIN_SAMPLES, sample
 from .loop import labelled
@@ -65,8 +66,7 @@ def with_held(
     owned |= {id(one) for one in found.values()}
     optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
     if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
-        found["trained"] = holder = nn.Module()
-        vars(holder)["_parameters"].update({str(number): one for number, one in enumerate(loose)})
+        found["trained"] = torch_compat.module_of(loose)
     return {**found, "held": HeldObjects(owners, [*found.values(), *elsewhere])}
 
 

@@ -39,7 +39,8 @@ from . import differences
 from .build import Built, claim
 from .checkpointing import CheckpointRequest
 from .data.epoch_loader import Epochs
-from .data.loader import END, Batches
+from .data.loader import Batches
+from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect

@@ -16,6 +16,7 @@ from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from .. import torch_compat
 from ..state.dtensor import local_of
 from .state_values import GENERATORS, Packer, Unpacker
 
@@ -169,7 +170,7 @@ class HookStates(Implicit):
         self._wrappers = wrappers
 
     def _states(self) -> list[Any]:
-        return [state for wrapper in self._wrappers for _, state in getattr(wrapper, "_comm_hooks", ())]
+        return [state for wrapper in self._wrappers for state in torch_compat.comm_hook_states(wrapper)]
 
     def growth_bytes(self) -> int:
         """Allow for an error-feedback tensor as large as the gradients, and for their compressed form."""

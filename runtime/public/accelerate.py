@@ -19,7 +19,7 @@ from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.epoch_loader import Epochs
-from holdfast.runtime.protect.data.loader import END
+from holdfast.runtime.protect.data.map_style import END
 from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain, count
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
+from ... import torch_compat
 from ...data.sampler import items_of, nested, of_torch
 from .introspection import (
     DataDoubt,
@@ -183,19 +184,11 @@ class Streamed:
             return False
         return all(map(of_torch, nested(items_of(self._inner))))
 
-    @contextmanager
-    def _standing_in(self) -> Iterator[None]:
+    def _standing_in(self) -> AbstractContextManager[None]:
         """Make `iter()` of the inner loader yield the stand-in's batches."""
         if self._stand_in is None:
-            yield
-            return
-        running, self._inner._iterator = self._inner._iterator, None
-        vars(self._inner)["_get_iterator"] = self._start_stand_in
-        try:
-            yield
-        finally:
-            del vars(self._inner)["_get_iterator"]
-            self._inner._iterator = running
+            return nullcontext()
+        return torch_compat.iterator_replaced(self._inner, self._start_stand_in)
 
     def _start_stand_in(self) -> Iterator[Any]:
         assert self._stand_in is not None
@@ -239,7 +232,7 @@ class Streamed:
         if self._stand_in is not None:
             self._stand_in.reset(*self._workers)
         elif self._inner is not None and signature(self._inner) in self._started:
-            self._inner._iterator = None  # A framework may have started persistent workers before the restore.
+            torch_compat.drop_persistent_workers(self._inner)  # A framework may have started them before the restore.
 
     def close(self) -> None:
         """See BatchSource."""

@@ -10,13 +10,14 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache, wraps
+from functools import cache
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from ... import torch_compat
 from ...layers.tied_weights import living
 from .. import differences
 from .introspection import length_of, name_of
@@ -38,31 +39,26 @@ _created_since = WeakSet[DataLoader[Any]]()
 
 @cache
 def _install() -> None:
-    base: Any = torch.utils.data.dataloader._BaseDataLoaderIter
-    loaders: Any = DataLoader
-    start, create = base.__init__, loaders.__init__
+    torch_compat.hook_base_seed(_seed_for, _on_start)
+    torch_compat.hook_loader_creation(_on_create)
 
-    def started(iterator: Any, loader: DataLoader[Any]) -> None:
-        policy = _policies[-1] if _policies and get_worker_info() is None else None
-        if policy is None or (seed := policy.seed_for(loader)) is None:
-            start(iterator, loader)
-        else:
-            given, loader.generator = loader.generator, torch.Generator()
-            try:
-                start(iterator, loader)
-            finally:
-                loader.generator = given
-            iterator._base_seed = seed
-        if policy is not None:
-            policy.started(loader, iterator)
 
-    @wraps(create)  # Lightning reads the signature to make copies of a loader.
-    def created(loader: DataLoader[Any], *arguments: Any, **named: Any) -> None:
-        create(loader, *arguments, **named)
-        if loader.persistent_workers:
-            _created_since.add(loader)
+def _active_policy() -> SeedPolicy | None:
+    return _policies[-1] if _policies and get_worker_info() is None else None
 
-    base.__init__, loaders.__init__ = started, created
+
+def _seed_for(loader: DataLoader[Any]) -> int | None:
+    return None if (policy := _active_policy()) is None else policy.seed_for(loader)
+
+
+def _on_start(loader: DataLoader[Any], iterator: Any) -> None:
+    if (policy := _active_policy()) is not None:
+        policy.started(loader, iterator)
+
+
+def _on_create(loader: DataLoader[Any]) -> None:
+    if loader.persistent_workers:
+        _created_since.add(loader)
 
 
 @contextmanager

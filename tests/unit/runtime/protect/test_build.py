@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import holdfast
 from holdfast.proto import env
+from holdfast.runtime import torch_compat
 from holdfast.runtime.protect import build as building
 
 
@@ -23,7 +24,7 @@ from holdfast.runtime.protect import build as building
 def _isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(building, "_guarded", [])
     yield
-    building._watch_constructors(on=False)
+    torch_compat.set_outermost_mode(building._Constructors, on=False)
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ def test_weights_that_are_needed_after_wrapping_are_refused_in_the_first_run(use
 
 
 @pytest.mark.parametrize("make", [lambda: (net(), net()), lambda: nn.LazyLinear(2), lambda: net().to("meta")])
-def test_what_cannot_be_deferred_is_refused(make: Callable[[], Any]) -> None:
+def test_an_unsupported_model_is_refused(make: Callable[[], Any]) -> None:
     with pytest.raises(holdfast.ConfigError, match=r"holdfast.build\(\)"):
         holdfast.build(make)
 

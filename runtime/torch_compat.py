@@ -1,0 +1,248 @@
+"""The places where the runtime patches torch, or changes torch's private state.
+
+    DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
+    DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
+    tensors and modules       the stack of torch function modes; version counters; a module's parameter table
+
+Each patch has a test in tests/unit/runtime/test_torch_compat.py that fails if torch changes what the patch relies on.
+Run those first when upgrading torch. The callers decide when to apply a patch; importing this module changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import wraps
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import BuiltinCommHookType
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+from torch.nn.parallel import DistributedDataParallel
+from torch.overrides import TorchFunctionMode
+from torch.utils.data import DataLoader, get_worker_info
+
+from holdfast.proto.errors import ConfigError
+
+# ---- DistributedDataParallel --------------------------------------------------------------------------------
+
+
+def has_buckets(ddp: Any) -> bool:
+    """Whether DDP reduces in buckets. It does not with the Python reducer, or if it delays all gradients."""
+    return not (ddp._use_python_reducer or ddp._delay_all_reduce_all_params)
+
+
+def comm_hook_states(ddp: Any) -> list[Any]:
+    """The state object of each registered communication hook."""
+    return [state for _, state in getattr(ddp, "_comm_hooks", ())]
+
+
+def broadcast_as_ddp(ddp: Any, tensors: list[torch.Tensor]) -> None:
+    """Overwrite `tensors` with rank 0's, as DDP's constructor does with the parameters. Collective."""
+    ddp._distributed_broadcast_coalesced(tensors, ddp.broadcast_bucket_size)
+
+
+class _NoRebuild:
+    """A reducer that never rebuilds its buckets."""
+
+    def __init__(self, reducer: Any) -> None:
+        self._reducer = reducer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reducer, name)
+
+    def _rebuild_buckets(self) -> bool:
+        return False
+
+
+def freeze_buckets(ddp: Any) -> None:
+    """Stop DDP from rebuilding its buckets.
+
+    torch's C++ code accepts only the real reducer, so it is swapped out only for the duration of `_pre_forward`.
+    """
+    reducer, begin = ddp.reducer, ddp._pre_forward
+
+    def before_forward(*inputs: Any, **named: Any) -> Any:
+        ddp.reducer = _NoRebuild(reducer)
+        try:
+            return begin(*inputs, **named)
+        finally:
+            ddp.reducer = reducer
+
+    ddp._pre_forward = before_forward
+
+
+def rebuild_buckets(ddp: Any) -> None:
+    """Give DDP its final buckets, with the parameters in reverse order, before it next reduces. Collective."""
+    if not (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued):
+        _replace_reducer(ddp)
+        return
+
+    # A new reducer has to record the static graph again, which torch cannot do under no_sync().
+    def before_forward(*inputs: Any, **named: Any) -> Any:
+        if torch.is_grad_enabled() and ddp.require_backward_grad_sync:
+            del ddp._pre_forward
+            _replace_reducer(ddp)
+        return DistributedDataParallel._pre_forward(ddp, *inputs, **named)
+
+    ddp._pre_forward = torch.compiler.disable(before_forward)
+
+
+def _replace_reducer(ddp: Any) -> None:
+    """A reducer can be forced to rebuild only in the order of its parameter list, so a new one gets it reversed."""
+    logged = ddp._get_ddp_logging_data()
+    # Listing the parameters also lists the buffers again, but DDP must keep broadcasting the same ones.
+    buffers = ddp.modules_buffers, ddp.named_module_buffers
+    with _original_requires_grad(ddp):
+        parameters, sparse = (values[::-1] for values in ddp._build_params_for_reducer())
+        names = ddp._build_debug_param_to_name_mapping(parameters)
+        ddp._remove_autograd_hooks()
+        ddp.reducer = ddp.logger = None  # Free the old buckets before the new ones are allocated.
+        ddp._ddp_init_helper(parameters, sparse, names, ddp.static_graph)
+    ddp.modules_buffers, ddp.named_module_buffers = buffers
+    _copy_settings(ddp, logged.get("comm_hook", ""))
+    ddp.reducer._push_all_rebuilt_params()
+    ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
+
+
+@contextmanager
+def _original_requires_grad(ddp: Any) -> Iterator[None]:
+    """Set requires_grad as it was when the model was wrapped, because that decides which gradients DDP reduces."""
+    parameters = list(ddp.module.parameters())
+    flags = [parameter.requires_grad for parameter in parameters]
+    reduced = _reduced_parameters(ddp)
+    for parameter in parameters:
+        parameter.requires_grad_(parameter in reduced)
+    try:
+        yield
+    finally:
+        for parameter, flag in zip(parameters, flags, strict=True):
+            parameter.requires_grad_(flag)
+
+
+def _reduced_parameters(ddp: Any) -> set[torch.Tensor]:
+    """The parameters whose gradients the current reducer reduces."""
+    count = len(ddp.reducer.get_backward_stats())  # One entry per parameter.
+    if count == len(everything := set(ddp.module.parameters())):
+        return everything
+    with suppress(RuntimeError):  # torch cannot list the buckets if one of them is sparse.
+        return {one for bucket in ddp.reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()}
+    trainable = set(ddp._build_params_for_reducer()[0])
+    if count != len(trainable):
+        raise ConfigError(
+            "cannot fix the gradient buckets of a model with sparse gradients: requires_grad changed between "
+            "DistributedDataParallel(model) and protect(); change it before the former or after the latter"
+        )
+    return trainable
+
+
+def _copy_settings(ddp: Any, hook_name: str) -> None:
+    """Repeat on the new reducer what DDP had configured on the old one after constructing it."""
+    if ddp.static_graph:
+        ddp._static_graph_delay_allreduce_enqueued = False
+        ddp.reducer._set_static_graph()
+        ddp.logger._set_static_graph()
+    hooks, ddp._comm_hooks = ddp._comm_hooks, []
+    for hook, state in hooks:
+        ddp.register_comm_hook(state, hook)
+    for builtin in BuiltinCommHookType.__members__.values():
+        if hook_name == str(builtin):
+            ddp._register_builtin_comm_hook(builtin)
+    if ddp.mixed_precision is not None:
+        ddp.reducer._set_mixed_precision_param_dtype(ddp.mixed_precision.param_dtype)
+    if ddp._lazy_init_ran and any(hasattr(one, "_in_backward_optimizers") for one in ddp._module_parameters):
+        ddp.reducer._set_optimizer_in_backward()
+
+
+# ---- DataLoader ---------------------------------------------------------------------------------------------
+
+
+def hook_base_seed(
+    seed_for: Callable[[DataLoader[Any]], int | None], on_start: Callable[[DataLoader[Any], Any], None]
+) -> None:
+    """Patch the constructor of every DataLoader iterator in this process, permanently.
+
+    Args:
+        seed_for: Returns the base seed of a loader's new iterator, which then draws nothing; or None to let torch draw.
+        on_start: Called with the loader and the iterator once that has its `_base_seed`, before any worker starts.
+    """
+    base: Any = torch.utils.data.dataloader._BaseDataLoaderIter
+    original = base.__init__
+
+    def patched(iterator: Any, loader: DataLoader[Any]) -> None:
+        if (seed := seed_for(loader)) is None:
+            original(iterator, loader)
+        else:
+            given, loader.generator = loader.generator, torch.Generator()
+            try:
+                original(iterator, loader)
+            finally:
+                loader.generator = given
+            iterator._base_seed = seed
+        on_start(loader, iterator)
+
+    base.__init__ = patched
+
+
+def hook_loader_creation(on_create: Callable[[DataLoader[Any]], None]) -> None:
+    """Patch DataLoader's constructor, permanently, to call `on_create` with each new loader in this process."""
+    loaders: Any = DataLoader
+    original = loaders.__init__
+
+    @wraps(original)  # Lightning reads the signature to make copies of a loader.
+    def patched(loader: DataLoader[Any], *arguments: Any, **named: Any) -> None:
+        original(loader, *arguments, **named)
+        on_create(loader)
+
+    loaders.__init__ = patched
+
+
+@contextmanager
+def iterator_replaced(loader: DataLoader[Any], make: Callable[[], Iterator[Any]]) -> Iterator[None]:
+    """Make `iter(loader)` return `make()` inside this context. Running persistent workers are left untouched."""
+    running, loader._iterator = loader._iterator, None
+    vars(loader)["_get_iterator"] = make
+    try:
+        yield
+    finally:
+        del vars(loader)["_get_iterator"]
+        loader._iterator = running
+
+
+def drop_persistent_workers(loader: DataLoader[Any]) -> None:
+    """Make the next `iter(loader)` start new workers."""
+    loader._iterator = None
+
+
+def set_worker_dataset(dataset: Any) -> None:
+    """Set `get_worker_info().dataset` in this worker process. torch makes that attribute read-only."""
+    object.__setattr__(get_worker_info(), "dataset", dataset)
+
+
+# ---- tensors and modules ------------------------------------------------------------------------------------
+
+
+def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
+    """Remove all torch function modes of class `kind`; with `on`, add one that outlives the open `with` blocks.
+
+    The new mode goes below the modes of those blocks, but above the default device, which torch requires to be first.
+    """
+    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())][::-1]
+    modes = [mode for mode in modes if not isinstance(mode, kind)]
+    if on:
+        default = getattr(torch._GLOBAL_DEVICE_CONTEXT, "device_context", None)
+        modes.insert(int(default in modes[:1]), kind())
+    for mode in modes:
+        torch._C._push_on_torch_function_stack(mode)
+
+
+def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
+    """A context in which writes to `tensors` leave their version counters unchanged."""
+    return _unsafe_preserve_version_counter(tuple(tensors))
+
+
+def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:
+    """A module whose parameters "0", "1", ... are these very tensors, even those that are not nn.Parameter."""
+    module = torch.nn.Module()
+    vars(module)["_parameters"].update({str(number): one for number, one in enumerate(tensors)})
+    return module
