@@ -1,9 +1,9 @@
-"""A line chart as SVG, by hand: loss curves with failures marked, without any plotting library.
+"""Draws loss curves with failure marks as an SVG line chart, without a plotting library.
 
-    [Line("with kills", points)], marks at x ─▶ svg(...) ─▶ text of a file that every browser shows
+    [Line("with kills", points)], marks at x ─▶ svg(...) ─▶ the text of an SVG file
 
-What it does not do: more than four lines, anything but numbers on both axes. Colours are Okabe and Ito's, which the
-colour-blind can tell apart. Invariant: same arguments, same text.
+A chart has at most four lines, and numeric axes. It uses the Okabe-Ito palette, which is safe for colour-blind readers.
+The same arguments always produce the same text.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Line:
 def svg(
     title: str, lines: Sequence[Line], marks: Sequence[tuple[float, str]], x_title: str, y_title: str, marks_title: str
 ) -> str:
-    """The chart. `marks`: where something happened, and a short word for it, such as which stage was killed."""
+    """Render the chart. `marks` are (x, short label) pairs for events, such as which stage was killed."""
     xs = [x for line in lines for x, _ in line.points]
     ys = [y for line in lines for _, y in line.points]
     (left, right), (low, high) = (min(xs), max(xs)), _padded(min(ys), max(ys))
@@ -67,7 +67,7 @@ def svg(
 
 
 def levels(words: Sequence[tuple[float, float]]) -> list[int]:
-    """For words of (middle, width) the row of each, from 0 up: the lowest in which it overlaps none before it."""
+    """Assign each label, given as (centre, width), the lowest row in which it overlaps no earlier label."""
     held: list[list[tuple[float, float]]] = []
     found = []
     for middle, width in words:

@@ -1,11 +1,11 @@
-"""The main job without snapshots: killed stages are rebuilt from their neighbours. Next to the same job left alone.
+"""Train without snapshots, rebuild killed stages from their neighbours, and compare with an uninterrupted run.
 
     python examples/demo_neighbours.py [--recovery neighbours+] [--steps 240] [--kills 5] [--out loss.svg]
 
-Shows live progress of both runs, what every lost stage was rebuilt from, and draws both loss curves with the kills
-marked. Nothing here is exact, and it says so: what the other stages learnt is kept, the lost stage's own part is not.
-With `neighbours` only inner stages are killed, since nobody else has the embedding and the head; with `neighbours+` any
-is. Exit code 0 only if every kill was survived.
+The demo shows the progress of both runs and the source of each rebuilt stage, and plots both loss curves with the kills
+marked. This recovery is not exact: the surviving stages keep their weights, but those of the killed stage are lost.
+With `neighbours` only inner stages are killed, because no other stage has the embedding or the head. With `neighbours+`
+any stage can be killed. The exit code is 0 only if the job survived every kill.
 """
 
 from __future__ import annotations
@@ -54,13 +54,13 @@ def run(title: str, command: list[str]) -> None:
 
 
 def recoveries(events: Path) -> list[dict[str, object]]:
-    """Recovery records of a run, and those of planned changes."""
+    """The recovery and repartitioning events of a run."""
     lines = (json.loads(line) for line in events.read_text().splitlines())
     return [event for event in lines if event["event"] in ("recovery", "repartition")]
 
 
 def losses(log: Path, width: int = 8) -> list[tuple[float, float]]:
-    """(step, mean loss of the last steps); a step that was redone counts once."""
+    """(step, moving average of the loss). A step that was recomputed counts once."""
     found = {line["step"]: line["loss"] for line in map(json.loads, log.read_text().splitlines())}
     steps = sorted(found)
     return [
@@ -69,14 +69,14 @@ def losses(log: Path, width: int = 8) -> list[tuple[float, float]]:
 
 
 def main() -> int:
-    """Both runs and the plot."""
+    """Run both jobs and write the plot."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--recovery", choices=("neighbours", "neighbours+", "stale", "auto"), default="neighbours")
-    parser.add_argument("--steps", type=int, default=240, help="optimizer steps of each run (240)")
-    parser.add_argument("--kills", type=int, default=5, help="SIGKILLs in the first run (5)")
-    parser.add_argument("--seed", type=int, default=1, help="decides when and whom (1)")
-    parser.add_argument("--preset", default="demo", help="size of the model (demo)")
-    parser.add_argument("--out", type=Path, default=Path("loss.svg"), help="the plot (loss.svg)")
+    parser.add_argument("--steps", type=int, default=240, help="optimizer steps in each run (default: 240)")
+    parser.add_argument("--kills", type=int, default=5, help="SIGKILLs in the first run (default: 5)")
+    parser.add_argument("--seed", type=int, default=1, help="selects the steps and ranks of the kills (default: 1)")
+    parser.add_argument("--preset", default="demo", help="model size (default: demo)")
+    parser.add_argument("--out", type=Path, default=Path("loss.svg"), help="file for the plot (default: loss.svg)")
     arguments = parser.parse_args()
     if arguments.steps < 16 or arguments.kills < 1:
         parser.error("--steps must be at least 16 and --kills at least 1")
@@ -89,7 +89,7 @@ def main() -> int:
     try:
         options = ("--recovery", arguments.recovery, "--faults", faults)
         run(f"{RANKS} stages, {len(kills)} killed, --recovery {arguments.recovery}", job(arguments, broken, *options))
-        run("the same job, left alone", job(arguments, unbroken))
+        run("the same job, uninterrupted", job(arguments, unbroken))
         survived = recoveries(broken / "events.jsonl")
         curves = [losses(out / "steps.jsonl") for out in (broken, unbroken)]
     finally:
@@ -98,11 +98,11 @@ def main() -> int:
     for event in survived:
         made = event.get("inexact", {})
         assert isinstance(made, dict)
-        how = "; ".join(f"rank {rank} {told['how'] or told['rung']}" for rank, told in made.items()) or "exact"
+        how = "; ".join(f"rank {rank} {info['how'] or info['rung']}" for rank, info in made.items()) or "exact"
         print(f"  after step {event['resume_step']:>4}, {event['total_ms']:.0f} ms: {how}")
     ends = [curve[-1][1] for curve in curves]
     print(f"loss at the end {ends[0]:.4f}, without kills {ends[1]:.4f} (means of 8 steps): NOT the same run")
-    lines = [Line("stages killed", curves[0]), Line("left alone", curves[1])]
+    lines = [Line("stages killed", curves[0]), Line("uninterrupted", curves[1])]
     title = f"{arguments.preset}: {len(kills)} stages killed, --recovery {arguments.recovery}"
     marks = [(step, f"S{rank + 1}") for step, rank in kills]
     arguments.out.write_text(svg(title, lines, marks, "step", "training loss (mean of 8 steps)", "SIGKILL of a stage"))

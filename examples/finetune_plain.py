@@ -18,7 +18,7 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("text", type=Path, help="UTF-8 text to train on")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="name on the hub, or a folder")
 parser.add_argument("--out", default="finetuned", help="folder for the result")
-parser.add_argument("--steps", type=int, default=20, help="of 8 samples each")
+parser.add_argument("--steps", type=int, default=20, help="optimizer steps, with 8 samples each")
 parser.add_argument("--context", type=int, default=64, help="tokens in a sample")
 parser.add_argument("--stages", type=int, help="pipeline stages of finetune.py; default: one for each rank")
 args = parser.parse_args()

@@ -1,9 +1,9 @@
-"""Train a byte-level decoder with FSDP2 (fully_shard); three lines keep its state (those with holdfast and `run`).
+"""Train a byte-level decoder with FSDP2 (fully_shard), protected by Holdfast.
 
-    holdfast run --nproc-per-node 2 examples/fsdp.py          kill any rank: it goes on where it was
+    holdfast run --nproc-per-node 2 examples/fsdp.py          kill any rank, and training resumes at the same step
     TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --standalone --nproc-per-node 2 --max-restarts 10 examples/fsdp.py
 
-What is in here else is what any such script has: a model, an optimizer, a loader, a loop.
+Only the three lines that use `holdfast` or `run` differ from an ordinary FSDP2 script.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ def main() -> None:
     """Train; rank 0 prints the loss and writes the weights."""
     parser = argparse.ArgumentParser(description="Train a byte-level decoder with FSDP2.")
     parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--batch-size", type=int, default=8, help="sequences on each rank (8)")
-    parser.add_argument("--out", type=Path, help="write the weights there")
+    parser.add_argument("--batch-size", type=int, default=8, help="sequences per rank (default: 8)")
+    parser.add_argument("--out", type=Path, help="file for the final weights")
     arguments = parser.parse_args()
 
     dist.init_process_group("gloo")
     rank = dist.get_rank()
-    torch.manual_seed(0)  # each rank keeps a part of the same weights
+    torch.manual_seed(0)  # All ranks must shard the same initial weights.
     preset = PRESETS["tiny"]
     model = nn.Sequential(*(make() for make in build_layers(preset)))
     for layer in model:

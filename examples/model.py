@@ -1,15 +1,15 @@
-"""A Llama-style decoder as an ordered list of layers: what a pipeline needs, and nothing else.
+"""A Llama-style decoder, defined as the ordered list of layers that a pipeline needs.
 
     tokens [batch, time] ──▶ Embedding ──▶ Block ──▶ ... ──▶ Block ──▶ Head ──▶ logits [batch, time, vocab]
-             unit               0            1                n        n + 1
+             layer              0            1                n        n + 1
 
-Each unit is given as a factory and built only on the rank that hosts it, under random generators which the
-runtime seeds from (seed, unit): every layout starts from the same bits. Features: RMSNorm before each part,
-rotary positions, SwiGLU, causal attention with optional grouped queries, optional tied embeddings. Left out
-on purpose: KV cache, generation, tensor parallelism, biases, any global seeding, any word of distribution.
+Each layer is a factory that is called only on the rank that hosts it. The runtime seeds the random generators from
+(seed, layer), so every layout starts from identical weights. The model has pre-norm RMSNorm, rotary positions, SwiGLU,
+causal attention with optional grouped queries, and optional tied embeddings. It deliberately has no KV cache,
+generation, tensor parallelism, biases, global seeding or distributed code.
 
-Invariants: every unit maps one tensor to one tensor; the residual stream keeps its dtype under autocast; a
-unit owns its parameters, tied or not (a tie is declared, and kept by the runtime).
+Invariants: every layer maps one tensor to one tensor. The residual stream keeps its dtype under autocast. Every layer
+owns its parameters, even tied ones: it declares the tie, and the runtime maintains it.
 """
 
 from __future__ import annotations
@@ -24,34 +24,34 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 _FFN_GRANULE: Final = 32
-"""Hidden widths are rounded up to this: a whole number of vector registers and of tensor-core tiles."""
+"""Hidden widths are rounded up to a multiple of this, which fills vector registers and tensor-core tiles."""
 _INIT_STD: Final = 0.02
 _ROPE_BASE: Final = 10_000.0
 
 Ties = Mapping[str, tuple[int, str]]
 TIED: Final[Ties] = {"linear.weight": (0, "embedding.weight")}
-"""Head's parameter -> (unit index, parameter name) of the one it equals."""
+"""Maps a parameter of the head to the (layer index, parameter name) that it is tied to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecoderConfig:
-    """Shape of a decoder. Raises ValueError, in one line, for one that cannot be built."""
+    """The shape of a decoder. Raises ValueError if the shape is invalid."""
 
     dim: int
     """Width of the residual stream."""
     layers: int
-    """Number of blocks; the pipeline has two units more."""
+    """Number of blocks. The pipeline has two more layers: the embedding and the head."""
     heads: int
     kv_heads: int | None = None
-    """Heads of keys and values, each shared by heads / kv_heads query heads; None for as many as heads."""
+    """Number of key and value heads, each shared by heads / kv_heads query heads. None means `heads`."""
     context: int = 128
     """Longest sequence, in tokens."""
     vocab: int = 256
-    """256: one token a byte."""
+    """Vocabulary size. With 256, each byte is a token."""
     ffn_mult: float = 8 / 3
-    """Hidden width of the feed-forward part over dim; 8/3 costs in three matrices what 4 did in two."""
+    """Feed-forward width divided by dim. At 8/3, three matrices cost as much as two do at 4."""
     tied: bool = False
-    """Embedding and output matrix are one parameter."""
+    """Whether the embedding and the output matrix are the same parameter."""
     dropout: float = 0.0
 
     def __post_init__(self) -> None:
@@ -84,7 +84,7 @@ class DecoderConfig:
 
 
 PRESETS: Final[Mapping[str, DecoderConfig]] = {
-    "nano": DecoderConfig(dim=32, layers=2, heads=2, context=64),  # four units, one for each rank of a test
+    "nano": DecoderConfig(dim=32, layers=2, heads=2, context=64),  # four layers, one for each rank of a test
     "tiny": DecoderConfig(dim=32, layers=6, heads=2, context=64),  # 0.10 M parameters: tests
     "demo": DecoderConfig(dim=128, layers=8, heads=4, context=128),  # 1.67 M: learns in a minute on two cores
     "small": DecoderConfig(dim=192, layers=12, heads=6, context=256),  # 5.41 M: convergence runs
@@ -93,7 +93,7 @@ PRESETS: Final[Mapping[str, DecoderConfig]] = {
 
 
 class Embedding(nn.Module):
-    """Unit 0. tokens int64 [batch, time] -> x [batch, time, dim]."""
+    """Layer 0. tokens int64 [batch, time] -> x [batch, time, dim]."""
 
     def __init__(self, cfg: DecoderConfig) -> None:
         super().__init__()
@@ -121,7 +121,7 @@ class Attention(nn.Module):
         self.wk = _linear(cfg.dim, cfg.groups * cfg.head_dim)
         self.wv = _linear(cfg.dim, cfg.groups * cfg.head_dim)
         self.wo = _linear(cfg.heads * cfg.head_dim, cfg.dim, std=_residual_std(cfg))
-        # Not persistent: a constant of the shape is no training state, so nobody snapshots or moves it.
+        # These constants are not training state, so they are not persistent and are never snapshotted or moved.
         angles = _rope_angles(cfg.context, cfg.head_dim)
         self.register_buffer("cos", angles.cos(), persistent=False)
         self.register_buffer("sin", angles.sin(), persistent=False)
@@ -163,7 +163,7 @@ class SwiGLU(nn.Module):
 
 
 class Block(nn.Module):
-    """Units 1..n. x [batch, time, dim] -> [batch, time, dim]: attention, then feed-forward, both residual."""
+    """Layers 1..n. x [batch, time, dim] -> [batch, time, dim]: attention, then feed-forward, both residual."""
 
     def __init__(self, cfg: DecoderConfig) -> None:
         super().__init__()
@@ -174,18 +174,18 @@ class Block(nn.Module):
         self.dropout = nn.Dropout(cfg.dropout)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Add both parts to the stream."""
+        """Add the attention and feed-forward outputs to the residual stream."""
         x = x + self.dropout(self.attn(self.attn_norm(x)))
         x = x + self.dropout(self.ffn(self.ffn_norm(x)))
         return x
 
 
 class Head(nn.Module):
-    """Last unit. x [batch, time, dim] -> logits [batch, time, vocab].
+    """The last layer. x [batch, time, dim] -> logits [batch, time, vocab].
 
-    With cfg.tied the output matrix is the embedding's. The two units may live on different ranks, so each
-    owns a copy, and this one declares `holdfast_ties = {"linear.weight": (0, "embedding.weight")}`: parameter
-    here -> (unit, parameter there). The runtime gives both the same start and the sum of both gradients.
+    With cfg.tied, the output matrix is the embedding matrix. The two layers may be on different ranks, so each owns a
+    copy, and this one declares `holdfast_ties = {"linear.weight": (0, "embedding.weight")}`, which maps its own
+    parameter to (layer, parameter). The runtime gives both copies the same initial value and the sum of both gradients.
     """
 
     def __init__(self, cfg: DecoderConfig) -> None:
@@ -202,7 +202,7 @@ class Head(nn.Module):
 
 @dataclass(frozen=True, slots=True)
 class LayerFactory:
-    """Builds one unit when called. Carries its ties, so that ranks which never build it know of them."""
+    """Builds one layer when called. It also declares the layer's ties, for the ranks that never build it."""
 
     kind: Callable[[DecoderConfig], nn.Module]
     cfg: DecoderConfig
@@ -213,7 +213,7 @@ class LayerFactory:
 
 
 def build_layers(cfg: DecoderConfig) -> list[Callable[[], nn.Module]]:
-    """Factories of the pipeline's units, in order: embedding, blocks, head."""
+    """Factories of the pipeline's layers, in order: embedding, blocks, head."""
     head = LayerFactory(Head, cfg, TIED if cfg.tied else {})
     return [LayerFactory(Embedding, cfg), *(LayerFactory(Block, cfg) for _ in range(cfg.layers)), head]
 
@@ -221,22 +221,22 @@ def build_layers(cfg: DecoderConfig) -> list[Callable[[], nn.Module]]:
 def loss(logits: Tensor, targets: Tensor) -> Tensor:
     """Mean cross entropy in nats. logits [batch, time, vocab], targets int64 [batch, time] -> scalar.
 
-    Always in float32: under autocast the logits come as bfloat16, too coarse for a sum over the vocabulary.
+    Computed in float32, because under autocast the logits are bfloat16, too coarse for a sum over the vocabulary.
     """
     return F.cross_entropy(logits.float().flatten(0, 1), targets.flatten())
 
 
 def count_parameters(cfg: DecoderConfig) -> int:
-    """Trained numbers of the whole model; a tied matrix counts once. Allocates nothing."""
+    """The number of parameters in the model, counting a tied matrix once. Allocates no memory."""
     with torch.device("meta"):
         total = sum(p.numel() for build in build_layers(cfg) for p in build().parameters())
     return total - cfg.vocab * cfg.dim if cfg.tied else total
 
 
 def rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Turn pairs (x[i], x[i + half]) by their position's angle. x [..., time, head_dim], cos [time, half].
+    """Rotate pairs (x[i], x[i + half]) by their position's angle. x [..., time, head_dim], cos [time, half].
 
-    Computed in float32 whatever x is: at position 500 bfloat16 would have lost the angle.
+    Always computed in float32, because bfloat16 cannot represent the angle at position 500.
     """
     first, second = x.float().chunk(2, dim=-1)
     turned = torch.cat((first * cos - second * sin, second * cos + first * sin), dim=-1)
@@ -256,5 +256,5 @@ def _linear(inputs: int, outputs: int, std: float = _INIT_STD) -> nn.Linear:
 
 
 def _residual_std(cfg: DecoderConfig) -> float:
-    """2n parts add to the residual stream; this keeps its variance what one part alone would give."""
+    """Scale down the 2n branches that add to the residual stream, so that together they have the variance of one."""
     return _INIT_STD / math.sqrt(2 * cfg.layers)

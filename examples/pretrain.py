@@ -1,13 +1,13 @@
-"""Pretrain a byte-level decoder over a pipeline, and keep going while ranks die.
+"""Pretrain a byte-level decoder with a pipeline that survives rank failures.
 
     holdfast run --nproc-per-node 4 examples/pretrain.py --preset demo --steps 200
-    python examples/pretrain.py --preset tiny --steps 20          one process, no agent, same numbers
+    python examples/pretrain.py --preset tiny --steps 20          one process without an agent; same results
 
-Every rank runs this script from the top, a replacement too; `trainer.steps` puts it where the job is. What is
-in here is what any user's script has: arguments, model, data, a loop that prints. Not here: recovery code of
-any kind, process groups, seeding, checkpoints.
+Every rank runs this script from the top, including a replacement rank, which `trainer.steps` moves to the job's current
+step. The script has only arguments, a model, data and a loop that prints. It needs no code for recovery, process
+groups, seeding or checkpoints.
 
-Invariant: only rank 0 prints progress, and --out holds for each rank a whole file or none.
+Only rank 0 prints progress. Each rank's file in --out is either complete or absent.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ from holdfast.runtime import StepResult, Trainer
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
-    """The command line. Exits with code 2 for what makes no sense on its own."""
+    """Parse the command line. Exits with code 2 for invalid values."""
     parser = argparse.ArgumentParser(description="Pretrain a byte-level decoder that survives the loss of ranks.")
     add = parser.add_argument
-    add("--preset", choices=sorted(PRESETS), default="demo", help="size of the model (demo)")
-    add("--steps", type=_positive, default=100, help="optimizer steps in all (100)")
-    add("--microbatches", type=_positive, default=8, help="microbatches a step, over all replicas (8)")
-    add("--microbatch-size", type=_positive, default=4, help="sequences in a microbatch (4)")
-    add("--context", type=_positive, help="tokens in a sequence (the preset's)")
-    add("--stages", type=_positive, help="pipeline stages (all ranks); ranks beyond are replicas")
-    add("--schedule", choices=("1f1b", "gpipe"), default="1f1b", help="order of forwards and backwards (1f1b)")
-    add("--interleave", type=_positive, default=1, help="chunks of layers on each rank (1)")
-    add("--lr", type=float, default=3e-3, help="peak learning rate, after a linear warm-up (3e-3)")
-    add("--clip", type=float, default=1.0, help="largest global gradient norm, 0 for no clipping (1.0)")
-    add("--seed", type=int, default=0, help="decides weights, data order, dropout, validation split (0)")
-    add("--tied", action="store_true", help="one matrix for embedding and output")
+    add("--preset", choices=sorted(PRESETS), default="demo", help="model size (default: demo)")
+    add("--steps", type=_positive, default=100, help="total optimizer steps (default: 100)")
+    add("--microbatches", type=_positive, default=8, help="microbatches per step, across all replicas (default: 8)")
+    add("--microbatch-size", type=_positive, default=4, help="sequences per microbatch (default: 4)")
+    add("--context", type=_positive, help="tokens per sequence (default: set by the preset)")
+    add("--stages", type=_positive, help="pipeline stages; additional ranks form replicas (default: one per rank)")
+    add("--schedule", choices=("1f1b", "gpipe"), default="1f1b", help="pipeline schedule (default: 1f1b)")
+    add("--interleave", type=_positive, default=1, help="chunks of layers per rank (default: 1)")
+    add("--lr", type=float, default=3e-3, help="peak learning rate, after a linear warm-up (default: 3e-3)")
+    add("--clip", type=float, default=1.0, help="maximum global gradient norm; 0 disables clipping (default: 1.0)")
+    add("--seed", type=int, default=0, help="seed for weights, data order, dropout and validation split (default: 0)")
+    add("--tied", action="store_true", help="tie the embedding and output matrices")
     add("--bf16", action="store_true", help="autocast to bfloat16")
-    add("--checkpoint-activations", action="store_true", help="recompute each layer's forward in the backward")
-    add("--validate-every", type=int, default=0, help="steps between validations, 0 for none (0)")
-    add("--data", metavar="FILE_OR_GLOB", help="text to learn (the source of Python's standard library)")
-    add("--out", type=Path, metavar="DIR", help="write the final state there, one safetensors file a rank")
-    add("--step-log", type=Path, metavar="FILE", help="append one JSON line a step there (rank 0)")
-    add("--log-every", type=_positive, default=10, help="steps between lines (10)")
+    add("--checkpoint-activations", action="store_true", help="recompute each layer's activations in the backward pass")
+    add("--validate-every", type=int, default=0, help="steps between validations; 0 disables them (default: 0)")
+    add("--data", metavar="FILE_OR_GLOB", help="training text (default: the source of Python's standard library)")
+    add("--out", type=Path, metavar="DIR", help="folder for the final state, one safetensors file per rank")
+    add("--step-log", type=Path, metavar="FILE", help="file to which rank 0 appends one JSON line per step")
+    add("--log-every", type=_positive, default=10, help="steps between progress lines (default: 10)")
     arguments = parser.parse_args(argv)
     if not arguments.lr > 0:
         parser.error(f"--lr must be above 0, got {arguments.lr}")
@@ -74,12 +74,12 @@ def main(argv: list[str] | None = None) -> None:
         if trainer.rank == 0:
             print(
                 f"pretrain: {arguments.preset}, {count_parameters(cfg) / 1e6:.2f} M parameters, "
-                f"{cfg.layers + 2} units on {trainer.world_size} ranks, {tokens.numel() / 1e6:.1f} MB text",
+                f"{cfg.layers + 2} layers on {trainer.world_size} ranks, {tokens.numel() / 1e6:.1f} MB text",
                 flush=True,
             )
         train(trainer, arguments)
     except ConfigError as error:
-        # Plain python only: under an agent the trainer reports it to the operator, once for all ranks.
+        # Reached only without an agent. With one, the trainer reports the error once for all ranks.
         print(f"pretrain: {error}", file=sys.stderr)
         raise SystemExit(error.exit_code) from None
     if arguments.out is not None:
@@ -87,7 +87,7 @@ def main(argv: list[str] | None = None) -> None:
 
 
 def make_trainer(arguments: argparse.Namespace, cfg: DecoderConfig, tokens: torch.Tensor) -> Trainer:
-    """The trainer that the arguments describe. Raises ConfigError for a layout that cannot be."""
+    """Create the trainer that the arguments describe. Raises ConfigError for an impossible layout."""
     validation = None
     if arguments.validate_every:
         validation = TextDataset(tokens, cfg.context, "validation", arguments.seed)
@@ -113,7 +113,7 @@ def make_trainer(arguments: argparse.Namespace, cfg: DecoderConfig, tokens: torc
 
 
 def train(trainer: Trainer, arguments: argparse.Namespace) -> None:
-    """The loop. A survivor stays inside `run()` while a rank is replaced."""
+    """Run the training loop. Surviving ranks wait inside `run()` while a failed rank is replaced."""
     tokens, seconds, joined = 0, 0.0, False
     for step in trainer.steps(until=arguments.steps):
         if not joined and step.number > 1 and trainer.rank == 0:
@@ -135,7 +135,7 @@ def train(trainer: Trainer, arguments: argparse.Namespace) -> None:
 
 
 def progress_line(result: StepResult, tokens_per_s: float) -> str:
-    """One step for a terminal: what was learnt, how fast, and what a failure now could not take away."""
+    """Format one step for the terminal: loss, throughput, and the newest step that would survive a failure."""
     parts = [f"step {result.step:>5}", f"loss {result.loss:.4f}"]
     if result.validation_loss is not None:
         parts.append(f"validation {result.validation_loss:.4f}")
@@ -147,7 +147,7 @@ def progress_line(result: StepResult, tokens_per_s: float) -> str:
 
 
 def warmup_cosine(steps: int) -> Callable[[int], float]:
-    """Factor on the peak rate: linear up over a tenth of the steps (100 at most), half a cosine to 0.1."""
+    """The learning-rate factor: linear warm-up over a tenth of the steps (at most 100), then cosine decay to 0.1."""
     warmup = min(100, max(1, steps // 10))
 
     def factor(step: int) -> float:
@@ -160,18 +160,18 @@ def warmup_cosine(steps: int) -> Callable[[int], float]:
 
 
 def write_state(folder: Path, trainer: Trainer) -> None:
-    """Write this rank's final state as FOLDER/rank-R-of-N.safetensors: the whole file, or none.
+    """Atomically write this rank's final state to FOLDER/rank-R-of-N.safetensors.
 
-    The rename is the commit point; a file of that name is then durable, a crash before leaves the old one.
+    The rename is the commit point. A crash before it leaves the previous file, if there was one.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"rank-{trainer.rank}-of-{trainer.world_size}.safetensors"
     state = {name: tensor.cpu().contiguous() for name, tensor in trainer.final_state().items()}
     with tempfile.TemporaryDirectory(dir=folder, prefix=f".{path.stem}.") as aside:
-        whole = Path(aside) / path.name
-        save_file(state, whole, metadata={"step": str(trainer.step)})
-        _sync(whole)
-        os.replace(whole, path)
+        temporary = Path(aside) / path.name
+        save_file(state, temporary, metadata={"step": str(trainer.step)})
+        _sync(temporary)
+        os.replace(temporary, path)
     _sync(folder)
 
 

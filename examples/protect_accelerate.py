@@ -1,4 +1,4 @@
-"""Hugging Face Accelerate, with a loop that goes on after any failure. The lines with `holdfast` are all it takes.
+"""A Hugging Face Accelerate loop that resumes after a failure. Only the lines with `holdfast` or `run` are new.
 
 pip install accelerate transformers
 holdfast run --nproc-per-node 2 examples/protect_accelerate.py

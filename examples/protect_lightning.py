@@ -1,4 +1,4 @@
-"""Lightning's Trainer, which goes on after any failure. The lines with `holdfast` are all it takes.
+"""Training with Lightning that resumes after a failure. Only the lines with `holdfast` are new.
 
 pip install lightning
 holdfast run --nproc-per-node 2 examples/protect_lightning.py
@@ -15,7 +15,7 @@ import holdfast.lightning
 
 
 class AutoEncoder(lightning.LightningModule):  # type: ignore[misc]
-    """Learns to give back what it was given."""
+    """Learns to reconstruct its input."""
 
     def __init__(self) -> None:
         super().__init__()

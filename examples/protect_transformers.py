@@ -1,4 +1,4 @@
-"""The Trainer of transformers, which goes on after any failure. The lines with `holdfast` are all it takes.
+"""Training with transformers.Trainer that resumes after a failure. Only the lines with `holdfast` are new.
 
 pip install transformers accelerate
 holdfast run --nproc-per-node 2 examples/protect_transformers.py

@@ -1,14 +1,14 @@
-"""Real text without a download: the source of Python's own standard library, or the user's files, as bytes.
+"""Training text that needs no download: the source of Python's standard library, or the user's files, as bytes.
 
     files ── scan (path, size, mtime) ──▶ key ──▶ <cache>/corpus-<key>.bin ── mmap ──▶ tokens uint8 [bytes]
-                                                     absent: concatenate, write aside, rename
+                                                     if absent: concatenate into a temporary file, then rename it
 
-A rank may be started many times in a job and recovery waits for it, so a start costs one scan and one mmap.
-Not here: shuffling and batching (the runtime's), tokenisers (a byte is a token), anything remote. The default
-text depends on the Python version: over several hosts give --data, or install the same Python on all.
+Each byte is a token; the runtime does the shuffling and batching. Recovery waits for a restarted rank, so loading costs
+only one scan and one mmap. The default text depends on the Python version: on several hosts, pass --data or install the
+same Python on all of them.
 
-Invariants: tokens are a function of the files alone, not of the cache; a cache file appears whole or not at
-all; train and validation share no byte, and both are the same on every rank.
+Invariants: the tokens depend only on the files, not on the cache. A cache file is either complete or absent. The
+training and validation splits share no byte, and are the same on every rank.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 DEFAULT_BYTES_MAX: Final = 8 << 20
-"""Of the standard library; enough that a byte model never sees it twice in a short run."""
+"""The amount of the standard library to use: enough that a short run never repeats it."""
 VALIDATION_EVERY: Final = 20
-"""One window in so many is held out."""
+"""One in this many windows is held out for validation."""
 _SKIPPED_FOLDERS: Final = frozenset({"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"})
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SourceFile:
-    """One file of the corpus as the scan saw it."""
+    """One file of the corpus at the time of the scan."""
 
     path: str
     size: int
@@ -48,21 +48,21 @@ class SourceFile:
 class TextDataset(Dataset[tuple[Tensor, Tensor]]):
     """Windows of `context` tokens and their successors: item i is (x int64 [context], y int64 [context]).
 
-    The text is cut in windows of context + 1 bytes that do not overlap; a permutation that depends only on
-    the seed and the number of windows holds one in VALIDATION_EVERY out. Exits with code 2 if the text is too
-    short for both splits.
+    The text is cut into non-overlapping windows of context + 1 bytes. One in VALIDATION_EVERY is held out, chosen by a
+    permutation that depends only on the seed and the number of windows. Exits with code 2 if the text is too short for
+    both splits.
     """
 
     def __init__(self, tokens: Tensor, context: int, split: Literal["train", "validation"], seed: int = 0) -> None:
         if tokens.dtype != torch.uint8 or tokens.dim() != 1:
-            raise ValueError(f"tokens are a uint8 vector, got {tokens.dtype} {list(tokens.shape)}")
+            raise ValueError(f"tokens must be a uint8 vector, got {tokens.dtype} {list(tokens.shape)}")
         if context < 1:
             raise ValueError(f"context must be at least 1, got {context}")
         windows = tokens.numel() // (context + 1)
         if windows < 2:
             _refuse(f"{tokens.numel()} bytes are {windows} windows of {context + 1}; at least 2 are needed")
         held_out = max(1, windows // VALIDATION_EVERY)
-        # A generator of its own: the split must not move with whatever else the script draws.
+        # Use a separate generator, so that the split does not depend on the script's other random numbers.
         order = torch.randperm(windows, generator=torch.Generator().manual_seed(seed))
         chosen = order[:held_out] if split == "validation" else order[held_out:]
         self.tokens = tokens
@@ -82,11 +82,14 @@ class TextDataset(Dataset[tuple[Tensor, Tensor]]):
 
 
 def load_tokens(data: str | None = None, cache: Path | None = None) -> Tensor:
-    """The text as uint8 [bytes], mapped from disk where possible. Must not be written to.
+    """Load the text as uint8 [bytes], memory-mapped where possible. The result must not be written to.
 
-    `data` is a file or a glob pattern (** crosses folders); None takes the standard library's source. `cache`
-    is the folder for the concatenated text. Exits with code 2 and one line if there is no text. A single file
-    is mapped where it lies, so it must not be cut short during the run.
+    Prints an error and exits with code 2 if there is no text.
+
+    Args:
+        data: A file or a glob pattern (** matches subfolders), or None for the source of the standard library. A single
+            file is mapped in place, so it must not be truncated during the run.
+        cache: The folder for the concatenated text.
     """
     files = scan_pattern(data) if data is not None else scan_library(Path(sysconfig.get_paths()["stdlib"]))
     limit = sum(file.size for file in files)
@@ -109,18 +112,18 @@ def default_cache() -> Path:
 
 
 def scan_pattern(pattern: str) -> list[SourceFile]:
-    """Files that match, by name. A file whose name looks like a pattern is taken as it is."""
+    """The matching files, sorted by name. An existing path is used literally, even if it looks like a pattern."""
     names = [pattern] if os.path.exists(pattern) else glob.glob(pattern, recursive=True)
     found = [_seen(name, os.stat(name)) for name in names if os.path.isfile(name)]
     if not found:
-        _refuse(f"no text: {pattern!r} is no file, and no pattern that matches one (such as 'books/**/*.txt')")
+        _refuse(f"no text: {pattern!r} is neither a file nor a pattern that matches one (such as 'books/**/*.txt')")
     return sorted(found)
 
 
 def scan_library(root: Path) -> list[SourceFile]:
-    """Python files under `root`, by name; tests and installed packages left out.
+    """The Python files under `root`, sorted by name, without tests and installed packages.
 
-    Entries that cannot be read are skipped, not refused: a library's folder is not the user's to mend.
+    Unreadable entries are skipped, because the user may not be able to fix the library's folder.
     """
     found: list[SourceFile] = []
     folders = [str(root)]
@@ -136,7 +139,7 @@ def scan_library(root: Path) -> list[SourceFile]:
         except OSError as error:
             print(f"text: skipped: {error}", file=sys.stderr)
     if not found:
-        _refuse(f"no text: no Python source under {root}; give --data FILE_OR_GLOB")
+        _refuse(f"no text: no Python source under {root}; pass --data FILE_OR_GLOB")
     return sorted(found)
 
 
@@ -145,14 +148,14 @@ def _seen(path: str, status: os.stat_result) -> SourceFile:
 
 
 def _cached(files: Sequence[SourceFile], limit: int, cache: Path) -> Tensor:
-    """The concatenation: from the cache, or written there first, or (no room, no right) read into memory."""
+    """The concatenated files, through the cache. They are read into memory if the cache is full or not writable."""
     listing = "\n".join(f"{file.path}\0{file.size}\0{file.mtime_ns}" for file in files)
     key = hashlib.sha256(f"{limit}\n{listing}".encode(errors="surrogateescape")).hexdigest()[:24]
     path = cache / f"corpus-{key}.bin"
     try:
         return _mapped(path, limit)
     except (OSError, ValueError):
-        pass  # absent, or cut short by a crash of the machine: write it anew
+        pass  # The file is absent, or was truncated by a machine crash, so write it again.
     try:
         cache.mkdir(parents=True, exist_ok=True)
         handle, temporary = tempfile.mkstemp(dir=cache, prefix=f"{path.name}.")
@@ -162,7 +165,7 @@ def _cached(files: Sequence[SourceFile], limit: int, cache: Path) -> Tensor:
         with os.fdopen(handle, "wb") as target:
             written = _concatenate(files, limit, target)
         if written != limit:
-            return _read(files, limit)  # a file changed since the scan: the key would name other bytes
+            return _read(files, limit)  # A file changed since the scan, so the key no longer matches the content.
         # The rename is the commit point. Ranks that race here write the same bytes, so any winner will do.
         os.replace(temporary, path)
         return _mapped(path, limit)

@@ -1,5 +1,5 @@
 #!/bin/bash
-# A job array of one-host tasks: HOSTS of them train, further running ones are spares, queued ones replace the lost.
+# A job array of one-host tasks: HOSTS tasks train, other running tasks are spares, and queued ones replace lost hosts.
 #
 #     sbatch array.sbatch train.py --config llama.toml
 #     HOSTS=8 sbatch --array=0-15%9 --gpus-per-node=8 array.sbatch --nproc-per-node 8 train.py
@@ -28,7 +28,7 @@ while kill -0 $agent 2>/dev/null; do wait $agent; done
 wait $agent
 code=$?
 
-# 75: run me again. A task that was cancelled or preempted is no longer RUNNING, and its fate is Slurm's decision.
+# Exit code 75 asks for a requeue. A cancelled or preempted task is no longer RUNNING, and is left to Slurm.
 if [ $code = 75 ] && [ "$(squeue --noheader --jobs "$task" --format %T)" = RUNNING ]; then
     scontrol requeue "$task"
 fi

@@ -1,4 +1,4 @@
-# Three pods train and one is a spare. A pod that is lost is replaced alone: the others keep their memory.
+# Three pods train and one is a spare. Only a lost pod is replaced, so the others keep their snapshots in memory.
 # Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -14,7 +14,7 @@ spec:
           completionMode: Indexed
           completions: 4
           parallelism: 4
-          backoffLimit: 100 # pods that are killed, for their memory or by the liveness probe
+          backoffLimit: 100 # counts pods killed for running out of memory or by the liveness probe
           podFailurePolicy:
             rules:
               - action: Ignore # evicted or preempted
@@ -59,7 +59,7 @@ spec:
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
                     - name: POD_IP
                       valueFrom: {fieldRef: {fieldPath: status.podIP}}
-                    - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is a domain
+                    - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is its own failure domain
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
                   ports: [{name: metrics, containerPort: 9400}]
                   startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 5, failureThreshold: 60}

@@ -1,4 +1,4 @@
-"""Train on three nodes of the Ray cluster that RAY_ADDRESS names.
+"""Train on three nodes of the Ray cluster at RAY_ADDRESS.
 
 python on_ray.py /shared/run /shared/train.py --config llama.toml
 """

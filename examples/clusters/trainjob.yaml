@@ -1,4 +1,4 @@
-# Kubeflow Trainer: a runtime for any number of jobs, and one job. Trainer gives the size as PET_* variables.
+# Kubeflow Trainer: a runtime for any number of jobs, and one job. Trainer passes the job size in PET_* variables.
 # Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
@@ -16,7 +16,7 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              backoffLimit: 100 # pods that are killed, for their memory or by the liveness probe
+              backoffLimit: 100 # counts pods killed for running out of memory or by the liveness probe
               podFailurePolicy:
                 rules:
                   - action: Ignore # evicted or preempted
@@ -60,7 +60,7 @@ spec:
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
                         - name: POD_IP
                           valueFrom: {fieldRef: {fieldPath: status.podIP}}
-                        - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is a domain
+                        - name: ZONE # the node's label, from Kubernetes 1.35; if empty, each pod is its own failure domain
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
                       ports: [{name: metrics, containerPort: 9400}]
                       startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 5, failureThreshold: 60}

@@ -1,7 +1,8 @@
-"""What tells one batch from another: 52 bits, the same on every rank that read the same.
+"""A 52-bit digest of a batch, which is equal on all ranks that read the same data.
 
-Tensors and arrays count with type, shape and bytes (of large ones evenly spaced parts, 1 MiB in all, so that it costs
-next to nothing); numbers, text and what lies in lists and dictionaries by value; of other objects only their type.
+Tensors and arrays contribute their dtype, shape and bytes. Large ones contribute only evenly spaced parts, 1 MiB in
+total, so the cost is negligible. Numbers, strings, and the contents of lists and dictionaries contribute their values.
+Other objects contribute only their type.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import torch
 import xxhash
 
 DIGEST_BITS: Final = 52
-"""So many that a float64 of the step's barrier carries them exactly."""
+"""Few enough bits that a float64 in the step barrier carries them exactly."""
 _PARTS: Final = 64
 _PART_BYTES: Final = 16384
 
 
 def digest(value: Any) -> int:
-    """At least 0, below 2^52."""
+    """The digest of `value`, in [0, 2**52)."""
     hasher = xxhash.xxh3_64()
     for part in _parts(value):
         hasher.update(part)

@@ -1,9 +1,8 @@
-"""A microbatch as people have it, and as the pipeline takes it: (inputs of the first layer, target of the loss).
+"""Converts a user's microbatch to the pipeline's form: (inputs of the first layer, target of the loss).
 
-(inputs, target)                                  as it is
-{"input_ids": .., "attention_mask": .., "labels"} the one name in TARGETS is the target. The others go to the first
-                                                  layer by the names of its forward's parameters; if it has none of
-                                                  these names, all of them in the dictionary's order
+A pair (inputs, target) is used as it is. A dictionary, such as {"input_ids": ..., "labels": ...}, must have exactly one
+key from TARGETS, which holds the target. The other values are matched by name to the parameters of the first layer's
+forward(). If no name matches, all are passed in the dictionary's order.
 """
 
 from __future__ import annotations
@@ -23,9 +22,15 @@ TARGETS: Final = ("labels", "label", "targets", "target")
 
 
 def pair(batch: Any, what: str, names: Sequence[str] | None = ()) -> Batch:
-    """(inputs, target). `what` names the batch in a ConfigError.
+    """Convert `batch` to (inputs, target).
 
-    `names`: parameters of the first layer's forward; None for a model, which takes a dictionary as it is.
+    Args:
+        batch: A pair or a dictionary.
+        what: The batch's name in error messages.
+        names: The parameters of the first layer's forward(); None for a model that takes the dictionary as it is.
+
+    Raises:
+        ConfigError: The batch has neither form, or lacks an input.
     """
     if isinstance(batch, Mapping):
         if names is None:
@@ -33,8 +38,8 @@ def pair(batch: Any, what: str, names: Sequence[str] | None = ()) -> Batch:
         found = [name for name in TARGETS if name in batch]
         if len(found) != 1 or len(batch) < 2:
             raise ConfigError(
-                f"{what} is a dictionary of {', '.join(map(str, batch)) or 'nothing'}: one of {', '.join(TARGETS)} "
-                "must be in it, and an input beside it; a DataLoader's collate_fn can name or pair them"
+                f"{what} is a dictionary of {', '.join(map(str, batch)) or 'nothing'}: it must contain exactly one of "
+                f"{', '.join(TARGETS)}, and at least one input; use a DataLoader's collate_fn to rename or pair them"
             )
         return _inputs({name: value for name, value in batch.items() if name != found[0]}, names), batch[found[0]]
     if not isinstance(batch, (tuple, list)) or len(batch) != 2:
@@ -47,29 +52,29 @@ def _inputs(named: Mapping[str, Any], names: Sequence[str]) -> Any:
     taken = [name for name in names if name in named] or list(named)
     if taken[0] in names and (left := [name for name in names[: names.index(taken[-1])] if name not in named]):
         raise ConfigError(
-            f"the first layer's forward wants {left[0]} before {taken[-1]}, and the data has no {left[0]}"
+            f"the first layer's forward takes {left[0]} before {taken[-1]}, but the data has no {left[0]}"
         )
     return tuple(named[name] for name in taken) if len(taken) > 1 else named[taken[0]]
 
 
 def parameters_of(module: nn.Module | None) -> tuple[str, ...]:
-    """Names of its forward's parameters; none for no module."""
+    """The parameter names of the module's forward(); empty for None."""
     return tuple(inspect.signature(module.forward).parameters) if module is not None else ()
 
 
 def stacked(samples: list[Any]) -> Any:
-    """The samples of a microbatch, each tensor with a new first dimension. Raises ConfigError."""
+    """Stack the samples of a microbatch along a new first dimension. Raises ConfigError."""
     try:
         if not all(isinstance(sample, (tuple, list, Mapping)) for sample in samples):
-            return samples[0]  # for pair() to refuse: stacked scalars are a tensor, and might be two
+            return samples[0]  # Let pair() refuse it: two stacked scalars would look like a pair.
         return default_collate(samples)
     except (RuntimeError, TypeError, KeyError) as error:
         why = " ".join(str(error).split())
-        raise ConfigError(f"the samples of the dataset do not stack to a microbatch: {why}") from None
+        raise ConfigError(f"the samples of the dataset cannot be stacked into a microbatch: {why}") from None
 
 
 def copied(value: Any) -> Any:
-    """The same with tensors of its own."""
+    """A copy of `value` with cloned tensors."""
     if isinstance(value, torch.Tensor):
         return value.clone()
     if type(value) in (tuple, list):

@@ -1,11 +1,11 @@
-"""Which samples a microbatch has: as a map-style dataset's length and the job's seed say, or as a sampler draws them.
+"""Decides which samples each microbatch has: from the dataset's length and the job's seed, or from a sampler.
 
-    plain dataset, or a DataLoader that shuffles or counts     Counted: a pure function of (step, microbatch)
-    a DataLoader with any other sampler                        steps.Steps over Drawn: a position in the sampler's epoch
+    a plain dataset, or a shuffling or sequential DataLoader   Counted: a pure function of (step, microbatch)
+    a DataLoader with any other sampler                        stream.Steps over Drawn: a position in the sampler
 
-Microbatch m of step s (1-based) holds samples ((s-1)*M + m)*B .. +B-1 of the job, whichever rank runs it; an epoch ends
-within a microbatch, so none is smaller. A DistributedSampler's share of the data is not taken: it is the Trainer that
-divides the job's order over the replicas. Not here: reading the samples (samples.py).
+With M microbatches of B samples per step, microbatch m of step s (from 1) holds the job's B samples from
+((s-1)*M + m)*B on, whichever rank runs it. A microbatch may span two epochs, so none is smaller. A DistributedSampler's
+sharding is ignored, because the Trainer itself divides the job's samples among the replicas.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from .stream import Steps
 
 _SHUFFLE, _DRAWN = 0xDA7A, 0xD4A3
 _CHUNK: Final = 4096
-"""Indices that are drawn at once: exchanging the process' generators costs some 0.1 ms."""
+"""Indices are drawn in chunks of this size, because swapping the global generators takes about 0.1 ms."""
 
 
 class Counted:
-    """Permutation of the epoch, keyed by the seed, or no permutation. No state at all."""
+    """A stateless sample order: sequential, or a permutation for each epoch that depends only on the seed."""
 
     def __init__(self, length: int, *, size: int, count: int, seed: int, shuffle: bool) -> None:
-        """`size`: samples a microbatch; `count`: microbatches a step."""
+        """`size` is the number of samples per microbatch, and `count` the number of microbatches per step."""
         if length < 1:
             raise ConfigError("the dataset is empty")
         self._length = length
@@ -45,7 +45,7 @@ class Counted:
         self._order: torch.Tensor = torch.empty(0)
 
     def indices(self, step: int, microbatch: int) -> list[int]:
-        """Of one microbatch's samples."""
+        """The sample indices of one microbatch."""
         first = ((step - 1) * self._count + microbatch) * self._size
         return [self._index(position) for position in range(first, first + self._size)]
 
@@ -59,16 +59,16 @@ class Counted:
         return int(self._order[offset])
 
     def state(self, step: int) -> Any:
-        """None: the step number says everything."""
+        """None, because the step number determines the position."""
 
     def load_state(self, step: int, state: Any) -> None:
         """Nothing to restore."""
 
     def forget(self, step: int) -> None:
-        """Nothing is kept."""
+        """Nothing is retained."""
 
     def differs(self, step: int) -> bool:
-        """Never."""
+        """Always false, because the order is stateless."""
         return False
 
     def reload(self, step: int) -> None:
@@ -76,13 +76,13 @@ class Counted:
 
 
 def items_of(loader: Any) -> Any:
-    """What a loader or a sampler takes its items from, or None: the batch sampler, if it has one, or the sampler."""
+    """The source of a loader's or sampler's items: its batch sampler, else its sampler, else None."""
     batches = getattr(loader, "batch_sampler", None)
     return getattr(loader, "sampler", None) if batches is None else batches
 
 
 def nested(loader: Any) -> list[Any]:
-    """A loader or a sampler, and all that its items come through."""
+    """A loader or sampler, followed by the chain of samplers that it reads from."""
     found = []
     while loader is not None:
         found.append(loader)
@@ -91,25 +91,25 @@ def nested(loader: Any) -> list[Any]:
 
 
 def of_torch(sampler: Any) -> bool:
-    """Whether a sampler draws from nothing but a generator that it is given: torch's own do, and a list."""
+    """Whether a sampler draws only from the generator passed to it, as torch's own samplers and plain lists do."""
     return type(sampler) in (list, tuple, range) or type(sampler).__module__.startswith(
         ("torch.utils.data", "torchdata.")
     )
 
 
 class Shuffler:
-    """The generator that a sampler has, or is given, with a state of its own.
+    """Gives a sampler's generator a private state inside a `with` block.
 
-    The user's stays the object that it is, since libraries bring it to one state on all ranks; and is left as it was
-    found, since other loaders may draw from it.
+    The user's generator object stays in place, because libraries synchronize it across ranks. Its state is restored
+    after each block, because other loaders may draw from it.
     """
 
     def __init__(self, loader: Any) -> None:
-        """`loader`: or a sampler. Nothing is drawn yet."""
+        """`loader` may also be a sampler. Draws no random numbers."""
         self.own = torch.Generator()
-        """What is drawn from in a `with`."""
+        """The private state that is drawn from inside a `with` block."""
         self.given: torch.Generator | None = None
-        """The user's."""
+        """The user's generator, if there is one."""
         self._sampler: Any = None
         for one in nested(loader):
             generator = getattr(one, "generator", one)
@@ -119,13 +119,13 @@ class Shuffler:
             self.own.set_state(self.given.get_state())
 
     def new_epoch(self, seed: Callable[[], int]) -> int | bytes:
-        """Where it stands as an epoch begins: a state if it goes on from the last one, or what seeds it anew."""
+        """The position at the start of an epoch: a state that continues from the last epoch, or a new seed."""
         if self.given is not None:
             return bytes(self.own.get_state().numpy())
         return 0 if self._sampler is None else seed()
 
     def put(self, position: int | bytes) -> None:
-        """The next epoch's order is the one of `position`."""
+        """Set the position that determines the next epoch's order."""
         if isinstance(position, int):
             self.own.manual_seed(position)
         else:
@@ -149,9 +149,9 @@ class Shuffler:
 def epoch_of(
     sampler: Any, epoch: int, seeds: rng.Seeds, shuffler: Shuffler, *, skip: int | None, at_once: int
 ) -> Iterator[Any]:
-    """What a sampler gives in an epoch after the first `skip` items (None: nothing), drawn `at_once` at a time.
+    """Yield a sampler's items for one epoch after the first `skip` (None skips all), drawing `at_once` at a time.
 
-    All that it draws follows from `seeds` and the state of the shuffler's generator; the process' own are left alone.
+    Its random numbers depend only on `seeds` and the shuffler's state. The global generators are left unchanged.
     """
     samplers = nested(sampler)
     own: Any = nullcontext if all(map(of_torch, samplers)) else rng.Private(seeds)
@@ -170,13 +170,13 @@ def epoch_of(
 
 
 class Drawn:
-    """What a sampler gives, cut into microbatches, as a stream (steps.py): its position is (epoch, items taken of it).
+    """A sampler's items as a Stream of microbatches. Its position is (epoch, items taken in that epoch).
 
-    The sampler draws from generators that are the epoch's own. To go back, it begins the epoch again and skips.
+    The sampler draws from generators that are seeded for each epoch. To rewind, it restarts the epoch and skips ahead.
     """
 
     def __init__(self, sampler: Any, size: int | None, seed: int) -> None:
-        """`size`: indices a microbatch; None: each item of the sampler is a microbatch."""
+        """`size` is the number of indices per microbatch, or None if each item of the sampler is a microbatch."""
         self._sampler = sampler
         self._shuffler = Shuffler(sampler)
         self._size = size
@@ -191,7 +191,7 @@ class Drawn:
             yield batch
 
     def _items(self) -> Iterator[Any]:
-        """One after the other, from the position on, over all epochs; ends if an epoch has none."""
+        """Yield the items from the current position on, across epochs. Stops at an empty epoch."""
         while True:
             value = rng.key(self._seed, _DRAWN, self._epoch)
             self._shuffler.own.manual_seed(value)
@@ -203,17 +203,20 @@ class Drawn:
             self._epoch, self._taken = self._epoch + 1, 0
 
     def state_dict(self) -> dict[str, int]:
-        """See steps.Stream."""
+        """See stream.Stream."""
         return {"epoch": self._epoch, "taken": self._taken}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """See steps.Stream."""
+        """See stream.Stream."""
         self._epoch, self._taken = state["epoch"], state["taken"]
 
 
 def order_of(loader: DataLoader[Any], *, size: int, count: int, seed: int) -> Counted | Steps:
-    """Of a DataLoader over a map-style dataset. Its batches are microbatches if it has a batch sampler of the user's,
-    or none; else its `size` is of no account: the sampler's indices are cut into microbatches of `size` samples."""
+    """The sample order of a DataLoader over a map-style dataset.
+
+    With a custom batch sampler, or without automatic batching, each of the loader's batches is a microbatch. Otherwise
+    its batch size is ignored, and the sampler's indices are grouped into microbatches of `size` samples.
+    """
     sampler: Any = loader.sampler
     if loader.batch_size is not None and (shuffle := _shuffles(sampler)) is not None:
         data: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler.data_source
@@ -223,7 +226,7 @@ def order_of(loader: DataLoader[Any], *, size: int, count: int, seed: int) -> Co
 
 
 def _shuffles(sampler: Any) -> bool | None:
-    """Whether a sampler that gives every sample once an epoch shuffles them; None: it is another kind."""
+    """Whether a sampler that yields every sample once per epoch shuffles; None for any other sampler."""
     if isinstance(sampler, DistributedSampler) and type(sampler).__iter__ is DistributedSampler.__iter__:
         return bool(sampler.shuffle)
     if type(sampler) is SequentialSampler:

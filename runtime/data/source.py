@@ -1,12 +1,12 @@
-"""Where microbatches come from: samples by number, or a stream that only goes forward.
+"""Sources of microbatches: a dataset with random access, or a stream that can only be read forward.
 
-    map-style dataset, DataLoader over one   samples.py: each rank reads its own microbatches, workers load ahead
-    anything else that has a position        an iterator of microbatches with state_dict / load_state_dict: every
-                                             rank reads the whole step's, since nothing can be left out of it
+    map-style dataset, or a DataLoader over one   dataset.py: each rank reads its own microbatches, and workers prefetch
+    any other data that has a position            an iterable of microbatches with state_dict() and load_state_dict():
+                                                  every rank reads all of a step, because a stream cannot skip
 
-Order, augmentation and position belong to the job, whatever the script seeded. That ranks read the same is seen from
-digests of their microbatches, which the barrier compares (barrier.py). Invariant: a step that is done again after a
-failure has the same microbatches, or the recovery is said not to be exact (Position.differs).
+The order, augmentation and position depend on the job's seed, not on the script's. The step barrier compares digests of
+the microbatches to check that the ranks read the same data (parallel/step_barrier.py). Invariant: a step that is
+recomputed after a failure has the same microbatches, or the recovery is reported as inexact (Position.differs).
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from .stream import Position, Steps
 
 
 class DataSource(Protocol):
-    """What the executor reads from."""
+    """The interface through which the executor reads microbatches."""
 
     names: tuple[str, ...] | None
-    """How batches that are dictionaries are taken apart; see batch.pair()."""
+    """How dictionary batches are unpacked; see microbatch.pair()."""
 
     @property
     def position(self) -> Position:
-        """What belongs to the state of the job."""
+        """The part of the source that belongs to the job's state."""
 
     def resume(self) -> None:
-        """A generation begins: any step may be asked for next."""
+        """Prepare for a new generation, which may request any step next."""
 
     def want(self, wanted: Mapping[int, int]) -> None:
-        """This rank asks for other microbatches from now on; see wanted()."""
+        """Change the microbatches that this rank requests; see wanted()."""
 
     def begin(self, step: int) -> None:
-        """The microbatches of `step` are asked for next. May be called ahead, and again."""
+        """Prepare for requests for the microbatches of `step`. May be called early, and repeatedly."""
 
     def microbatch(self, step: int, microbatch: int) -> Batch:
-        """(inputs, targets) of one microbatch of the step that was begun."""
+        """(inputs, targets) of one microbatch of the step passed to begin()."""
 
     def digests(self, step: int) -> Mapping[int, int]:
-        """Microbatch -> digest of what this rank has read of `step`."""
+        """The digest of each microbatch of `step` that this rank has read."""
 
     def close(self) -> None:
-        """Nothing is read any more."""
+        """Release the source's resources."""
 
 
 class StreamSource:
@@ -62,35 +62,35 @@ class StreamSource:
         self.names: tuple[str, ...] | None = ()
 
     def resume(self) -> None:
-        """What was read is kept by step."""
+        """Nothing to do, because the items that were read are retained by step."""
 
     def want(self, wanted: Mapping[int, int]) -> None:
-        """Every rank reads all of them."""
+        """Nothing to do, because every rank reads all microbatches."""
 
     def begin(self, step: int) -> None:
         """Read the step's microbatches; every rank reads all, so positions agree."""
         self.position.read(step)
 
     def microbatch(self, step: int, microbatch: int) -> Batch:
-        """A copy: a layer may change its input in place, and the step may have to be done again."""
+        """Return a copy, because a layer may change its input in place and the step may be recomputed."""
         read = self.position.read(step)[microbatch]
         return pair(copied(read), "a microbatch of the data stream", self.names)
 
     def digests(self, step: int) -> dict[int, int]:
-        """Of all of the step's microbatches."""
+        """The digests of all of the step's microbatches."""
         return dict(enumerate(self.position.digests(step)))
 
     def close(self) -> None:
-        """The stream is the user's."""
+        """Nothing to do, because the user owns the stream."""
 
 
 def readers(path: Path, *, every_hop: bool) -> list[int]:
-    """The rank of each read of a microbatch: for the first hop's input and the last one's target, or for every hop."""
+    """The rank for each read of a microbatch: the first hop (input) and the last (target), or every hop."""
     return [hop.rank for hop in (path.hops if every_hop else (path.hops[0], path.hops[-1]))]
 
 
 def wanted(plan: Plan, rank: int, *, every_hop: bool = False) -> dict[int, int]:
-    """Microbatch -> how often `rank` asks for it in a step."""
+    """How often `rank` requests each microbatch in a step."""
     counts = (readers(path, every_hop=every_hop).count(rank) for path in plan.paths)
     return {microbatch: count for microbatch, count in enumerate(counts) if count}
 
@@ -105,9 +105,19 @@ def make_source(
     wanted: Mapping[int, int] | None = None,
     once: bool = False,
 ) -> DataSource:
-    """Source for a user's data. Raises ConfigError when it is no kind that is known.
+    """Create the source for a user's data.
 
-    `shuffle`: a plain dataset; a DataLoader says so itself. `wanted`: see there; None: all. `once`: step 1 alone.
+    Args:
+        data: A map-style dataset, a DataLoader, or an iterable with state_dict() and load_state_dict().
+        microbatch_size: Samples per microbatch.
+        microbatches: Microbatches per step.
+        seed: The job's seed.
+        shuffle: Whether to shuffle a plain dataset. A DataLoader uses its own setting.
+        wanted: The result of wanted(); None for all microbatches.
+        once: Whether only step 1 is read.
+
+    Raises:
+        ConfigError: `data` is of an unsupported kind.
     """
     wanted = dict.fromkeys(range(microbatches), 2) if wanted is None else wanted
     size = microbatch_size
@@ -120,8 +130,8 @@ def make_source(
         return StreamSource(data, microbatches=microbatches, seed=seed)
     if isinstance(data, DataLoader):
         raise ConfigError(
-            "a DataLoader over an iterable dataset cannot go back after a failure: use torchdata's StatefulDataLoader, "
-            "which takes the same arguments"
+            "a DataLoader over an iterable dataset cannot be rewound after a failure: use torchdata's "
+            "StatefulDataLoader, which takes the same arguments"
         )
     if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
         counted = Counted(len(data), size=size, count=microbatches, seed=seed, shuffle=shuffle)
@@ -133,7 +143,7 @@ def make_source(
 
 
 def _positioned(loader: Any) -> bool:
-    """Whether the script has put a StatefulDataLoader to some position, or has begun to read it: it goes on there."""
+    """Whether the script has set or advanced the position of a StatefulDataLoader, which then resumes from there."""
     return getattr(loader, "next_iter_state", None) is not None or (
         hasattr(loader, "state_dict") and getattr(loader, "_iterator", None) is not None
     )

@@ -1,14 +1,14 @@
-"""A stream that only goes forward, read step by step, so that steps can be done again with the very same items.
+"""Reads a forward-only stream step by step, so that steps can be recomputed with the same items.
 
-    stream ──▶ | step 5 | step 6 | step 7 |        each with the position before it
-                 kept until nobody can         └── read ahead by one: its digests go with the state after step 6
-                 go back before them
+    stream ──▶ | step 5 | step 6 | step 7 |        each with the stream's position before it
+                 retained until no rank        └── read one step ahead: its digests are part of the state after step 6
+                 can roll back to them
 
-Whatever the script seeded, a step is read with generators that are seeded by the job's seed and the step's number, and
-an epoch begins with those of its number. A survivor does a step again with what it read the first time. A process that
-lost it goes on from the captured position, and sees from the digests whether it reads what was read before: a stream
-need not say all that decides what comes next (a shuffle buffer, a generator in a worker process). Not here: what
-follows from that (engine.py).
+Each step is read with generators seeded from the job's seed and the step number, and each epoch starts with generators
+seeded from the epoch number, whatever the script has seeded. A surviving rank recomputes a step from the items that it
+retained. A restarted rank resumes from the snapshotted position, and uses the digests to check that it reads the same
+items, because a stream's state may be incomplete (a shuffle buffer, a generator in a worker process). trainer/engine.py
+handles a mismatch.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from .digest import digest
 
 CPU: Final = torch.device("cpu")
 KEPT_BYTES_MAX: Final = 1 << 28
-"""Items of older steps are dropped beyond that: to go back there, the stream itself has to."""
+"""Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
 _EPOCH, _STEP = 0xE90C, 0x57E9
 
 
 class Stream(Protocol):
-    """What a user gives, or a sampler's order (order.py)."""
+    """A user's stream, or a sampler's order (sampler.py)."""
 
     def __iter__(self) -> Iterator[Any]: ...
     def state_dict(self) -> Any: ...
@@ -41,22 +41,22 @@ class Stream(Protocol):
 
 
 class Position(Protocol):
-    """What decides which data comes next, as the state of a job holds it."""
+    """The part of the job's state that determines which data comes next."""
 
     def state(self, step: int) -> Any:
-        """The position after `step`, as capturable values."""
+        """The position after `step`, as values that a snapshot can store."""
 
     def load_state(self, step: int, state: Any) -> None:
-        """Go on after `step`."""
+        """Resume after `step`."""
 
     def forget(self, step: int) -> None:
-        """No step up to this one will be done again."""
+        """Release the steps up to `step`, which will not be recomputed."""
 
     def differs(self, step: int) -> bool:
-        """Whether what comes after `step` is known to be other data than it was before the position was loaded."""
+        """Whether the data after `step` is known to differ from what it was before the position was loaded."""
 
     def reload(self, step: int) -> None:
-        """Go on after `step` as a process does that has only the position."""
+        """Resume after `step` from the position alone, as a restarted process does."""
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class _Read:
 
 
 class Steps:
-    """See the module's docstring. `count` items a step; `what` names the stream in errors."""
+    """A stream divided into steps of `count` items. `what` names the stream in error messages."""
 
     def __init__(self, stream: Stream, *, count: int, seed: int, what: str) -> None:
         self._stream = stream
@@ -86,13 +86,13 @@ class Steps:
         self._lost = False
 
     def read(self, step: int) -> list[Any]:
-        """The items of `step`; reads as far as that."""
+        """The items of `step`. Reads the stream up to that step."""
         while self._newest < step:
             self._read_next()
         return self._read[step].items
 
     def digests(self, step: int) -> list[int]:
-        """Of each item of a step that was read."""
+        """The digest of each item of a step that was read."""
         read = self._read[step]
         if not read.digests:
             read.digests = [digest(item) for item in read.items]
@@ -107,7 +107,7 @@ class Steps:
             with rng.seeded(CPU, rng.key(self._seed, _STEP, step)):
                 items = [self._next() for _ in range(self._count)]
         except Exception:
-            self._load(self._newest, {**before, "next": []})  # not in the midst of a step
+            self._load(self._newest, {**before, "next": []})  # Never stop in the middle of a step.
             raise
         self._newest, self._read[step] = step, _Read(before, items)
         self._prune()
@@ -126,7 +126,7 @@ class Steps:
         try:
             return next(self._iterator)
         except StopIteration:
-            raise ConfigError(f"{self._what} gives nothing, not even at the start of an epoch") from None
+            raise ConfigError(f"{self._what} yields no items, even at the start of an epoch") from None
 
     def _prune(self) -> None:
         room = KEPT_BYTES_MAX
@@ -139,27 +139,29 @@ class Steps:
 
     def _position(self) -> Any:
         if self._given is not None:
-            return self._given  # a stream that was put somewhere may say so only once it is read
-        # A stream may hand out what it goes on changing, and may begin an epoch to know where it is.
+            return self._given  # After load_state_dict(), a stream may report the position only once it is read.
+        # state_dict() may return objects that the stream keeps changing, and may start an epoch.
         with rng.seeded(CPU, rng.key(self._seed, _EPOCH, self._epoch)):
             return {"stream": copy.deepcopy(self._stream.state_dict()), "epoch": self._epoch}
 
     def state(self, step: int) -> Any:
-        """See Position. With the digests of the next step's items if that was read already."""
+        """See Position. Includes the digests of the next step's items if those were already read."""
         if step + 1 in self._read:
             return {**self._read[step + 1].before, "next": self.digests(step + 1)}
-        assert step == self._newest, "a position that is not kept any more"
+        assert step == self._newest, "the position is no longer retained"
         return {**self._position(), "next": []}
 
     def load_state(self, step: int, state: Any) -> None:
-        """See Position. What this process has read itself is better than any position."""
+        """See Position. Items that this process has already read take precedence over the position."""
         if step + 1 in self._read or (self._begun and self._newest == step):
             return
         self._load(step, state)
 
     def _load(self, step: int, state: Any) -> None:
         if not isinstance(state, dict) or "stream" not in state:
-            raise ConfigError("the saved state has no position of a data stream: it was written with other data")
+            raise ConfigError(
+                "the saved state has no data stream position: it was written with a different kind of data"
+            )
         self._given = {"stream": state["stream"], "epoch": state["epoch"]}
         self._stream.load_state_dict(copy.deepcopy(state["stream"]))
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
@@ -172,7 +174,7 @@ class Steps:
 
     @property
     def unsure(self) -> bool:
-        """Whether the position was loaded, and what came after it is known: `differs` is going to read."""
+        """Whether a position was loaded with the digests of the next step, so that `differs` will read the stream."""
         return bool(self._expected)
 
     def differs(self, step: int) -> bool:
@@ -180,9 +182,9 @@ class Steps:
         expected, self._expected = self._expected, []
         if expected:
             self.read(step + 1)
-            # Another number of microbatches a step is another run, but the same stream.
+            # A different number of microbatches per step changes the run, but not the stream.
             self._lost = any(old != new for old, new in zip(expected, self.digests(step + 1), strict=False))
-            if self._lost:  # what is captured now must tell what should have come, not this
+            if self._lost:  # Later snapshots must record the expected items, not these.
                 self._read[step + 1] = _Read(self._read[step + 1].before, [], expected)
         return self._lost
 
@@ -197,18 +199,18 @@ class Steps:
         return self._read[step].items if step in self._read else []
 
     def give(self, step: int) -> dict[str, Any]:
-        """A step for a rank whose stream cannot go on as this one does."""
+        """Export a step for a rank whose stream cannot resume at the same position."""
         return {"items": self.read(step), "before": self._read[step].before}
 
     def take(self, step: int, given: dict[str, Any]) -> None:
-        """What another rank gives; this one's own stream is not read any more."""
+        """Import a step from another rank's give(). This rank's own stream is no longer read."""
         self._read[step] = _Read(given["before"], given["items"])
         self._newest, self._begun = step, True
         self._prune()
 
 
 def _nbytes(value: Any) -> int:
-    """Of the tensors in a batch."""
+    """The total size of the tensors in a batch."""
     waiting, size = deque([value]), 0
     while waiting:
         value = waiting.pop()

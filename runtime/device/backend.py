@@ -1,9 +1,9 @@
-"""The one seam for devices: which one a rank uses, its generators, its copies into the arenas.
+"""The device abstraction: selects a rank's device, lists its generators, and copies state into the snapshot arenas.
 
     engine ── choose_device() ──▶ device ── lock(), mark(), copy_to_host() ──▶ snapshots
 
-Besides this file only the data plane (comm/group.py) knows where a tensor lies: what others write runs on tensors of
-any device, and reads values by `tolist()` or `cpu()`. The CUDA half is not yet run: docs/design/fault-model.md says so.
+Only this module and the data plane (comm/group.py) depend on the device type. All other code must work with tensors on
+any device, and read values with `tolist()` or `cpu()`. The CUDA code has never been run (docs/design/fault-model.md).
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ log = logging.getLogger(__name__)
 
 
 class CpuDevice:
-    """Host memory: copies are memcpy in the calling thread (the GIL is released)."""
+    """The CPU. Copies are a memcpy in the calling thread, with the GIL released."""
 
     def __init__(self) -> None:
         self.device = torch.device("cpu")
 
     def lock(self, memory: memoryview) -> None:
-        """A processor copies into any memory."""
+        """Nothing to do: the CPU can copy into any memory."""
 
     def unlock(self, memory: memoryview) -> None:
-        """Undo `lock`."""
+        """Nothing to do."""
 
     def mark(self) -> Any:
-        """State up to here is what a copy must see; nothing to record on a CPU."""
+        """Nothing to record, because CPU operations are synchronous."""
         return None
 
     def copy_to_host(self, destinations: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
@@ -45,7 +45,7 @@ class CpuDevice:
 
 
 class CudaDevice:
-    """One GPU: copies run on a low-priority side stream into page-locked arenas. Not yet run."""
+    """One GPU. Copies run on a low-priority side stream into page-locked arenas. Untested on real hardware."""
 
     def __init__(self, index: int) -> None:
         self.device = torch.device("cuda", index)
@@ -53,18 +53,22 @@ class CudaDevice:
         self._stream = torch.cuda.Stream(self.device, priority=0)
 
     def lock(self, memory: memoryview) -> None:
-        """Page-lock an arena, before the first copy into it. Refused, it stays pageable: slower, still right."""
+        """Page-lock an arena before the first copy into it. If that fails, copies are slower but still correct."""
         runtime = torch.cuda.cudart()
         if error := int(runtime.cudaHostRegister(_address(memory), memory.nbytes, 0)):
-            runtime.cudaGetLastError()  # or the next kernel of the training would raise it
-            log.warning("an arena of %d bytes is not page-locked: CUDA error %d", memory.nbytes, error)
+            runtime.cudaGetLastError()  # Clear the error, or the next training kernel would raise it.
+            log.warning(
+                "a snapshot arena of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
+                memory.nbytes,
+                error,
+            )
 
     def unlock(self, memory: memoryview) -> None:
         """Undo `lock`, before the memory is unmapped."""
         torch.cuda.cudart().cudaHostUnregister(_address(memory))
 
     def mark(self) -> Any:
-        """An event after the optimizer step; the copy stream waits for it."""
+        """Record an event after the optimizer step, for the copy stream to wait on."""
         event = torch.cuda.Event()
         event.record()
         return event
@@ -100,17 +104,20 @@ def prefer_huge_pages(tensor: torch.Tensor) -> None:
 
 
 def choose_device(name: str | None, local_rank: int) -> Device:
-    """ "cpu", "cuda" or None: a GPU if there are any. Ranks share them where they are more. Raises ConfigError."""
+    """Select the device for `name`: "cpu", "cuda", or None for a GPU if there is one. Raises ConfigError.
+
+    If a host has more ranks than GPUs, the ranks share them.
+    """
     if name not in (None, "cpu", "cuda"):
-        raise ConfigError(f"device is 'cpu' or 'cuda', got {name!r}")
+        raise ConfigError(f"device must be 'cpu' or 'cuda', got {name!r}")
     available = torch.cuda.device_count() if name != "cpu" and torch.cuda.is_available() else 0
     if name == "cuda" and not available:
-        raise ConfigError("device is 'cuda', and this host has no GPU that torch can use")
+        raise ConfigError("device is 'cuda', but this host has no GPU that torch can use")
     return CudaDevice(local_rank % available) if available else CpuDevice()
 
 
 def generators(device: torch.device) -> dict[str, torch.Generator]:
-    """Those that modules on `device` may draw from, by the names that snapshots have them under."""
+    """The generators that modules on `device` may draw from, by their names in snapshots."""
     found = {"torch": torch.default_generator}
     if device.type == "cuda":
         found["cuda"] = torch.cuda.default_generators[device.index or 0]
@@ -118,12 +125,12 @@ def generators(device: torch.device) -> dict[str, torch.Generator]:
 
 
 def uses_gpu() -> bool:
-    """Whether this process has used a GPU: a fork of it could not."""
+    """Whether this process has initialized CUDA, after which a forked child cannot use it."""
     return bool(torch.cuda.is_initialized())
 
 
 def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str:
-    """What bits depend on besides the plan: build, threads, instruction set, device. Compared between ranks."""
+    """Describe what else affects the results: torch build, threads, instruction set, device. Ranks compare this."""
     parts = [
         f"torch {torch.__version__}",
         f"threads {torch.get_num_threads()}",
@@ -137,5 +144,5 @@ def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str
 
 
 def pinned_as(loader: Any) -> dict[str, Any]:
-    """The argument by which a DataLoader lays its batches where this one does."""
+    """The DataLoader argument that pins batches if `loader` does."""
     return {"pin_memory": loader.pin_memory}

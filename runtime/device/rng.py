@@ -1,13 +1,13 @@
-"""Random numbers keyed by where they are used, not by which process uses them.
+"""Random numbers that depend on where they are used, not on which process uses them.
 
-Before each layer of each microbatch Python's, numpy's and torch's generators are seeded from (seed, step, microbatch,
-unit), so dropout and all else that a layer draws is the same in every layout, after every recovery, and in a recomputed
-forward. So are they before an update, by its step: replicas that add noise add the same. The user's own generators,
-between steps, are left as they were and are captured with the state.
+Before each layer of each microbatch, the generators of Python, numpy and torch are seeded from (seed, step, microbatch,
+layer). Dropout and any other draws are therefore the same in every layout, after every recovery, and in a recomputed
+forward pass. Before an optimizer update they are seeded from the step, so replicas that add noise add the same noise.
+The generator states that the user's code sees between steps are preserved, and are part of the snapshot.
 
-torch reads a generator's state with the generator's mutex held, and allocates a Python object meanwhile: a garbage
-collection then may hand the GIL to a thread that waits for that mutex with the GIL held, and the process stands still
-for good. So whatever here touches a generator does it one thread at a time.
+Every access to a torch generator here holds `one_at_a_time`, to avoid a deadlock. torch allocates a Python object while
+it holds the generator's mutex. A garbage collection at that moment can pass the GIL to another thread, which then waits
+for the mutex while it holds the GIL.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import torch
 from .backend import generators
 
 Seeds = int | tuple[int, int, int]
-"""One for all generators; or one for Python's, for numpy's and for torch's."""
+"""One seed for all generators, or one each for Python, numpy and torch."""
 _MASK = (1 << 64) - 1
 one_at_a_time = threading.RLock()
 
@@ -51,27 +51,27 @@ def seed(device: torch.device, value: Seeds) -> None:
 
 
 def number(generator: torch.Generator | None = None) -> int:
-    """A seed, drawn as torch's DataLoader and RandomSampler draw theirs; None: from the process' generator."""
+    """Draw a seed as torch's DataLoader and RandomSampler do. None draws from the global generator."""
     return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
 
 
 def states(device: torch.device) -> dict[str, torch.Tensor]:
-    """Of torch's generators for `device`, by name."""
+    """The states of torch's generators for `device`, by name."""
     with one_at_a_time:
         return {name: generator.get_state() for name, generator in generators(device).items()}
 
 
 def set_states(states: Mapping[str, Any], device: torch.device) -> None:
-    """Undo `states`."""
+    """Restore the result of states()."""
     with one_at_a_time:
         for name, generator in generators(device).items():
-            if name in states:  # what was captured on another device has no state for this one's
+            if name in states:  # A state captured on another device type has no entry for this generator.
                 generator.set_state(states[name])
 
 
 @contextmanager
 def preserved(device: torch.device) -> Iterator[None]:
-    """Leave Python's, numpy's and torch's generators as they were found."""
+    """Restore the generators of Python, numpy and torch on exit."""
     found = _found(device)
     try:
         yield
@@ -92,14 +92,14 @@ def _put(found: tuple[Any, Any, Mapping[str, Any]], device: torch.device) -> Non
 
 @contextmanager
 def seeded(device: torch.device, value: Seeds) -> Iterator[None]:
-    """Python's, numpy's and torch's generators seeded by `value`; afterwards as they were found."""
+    """Seed the generators of Python, numpy and torch with `value`, and restore them on exit."""
     with preserved(device):
         seed(device, value)
         yield
 
 
 def capture(device: torch.device) -> dict[str, Any]:
-    """State of Python's, numpy's, torch's and the device's generators, as capturable values."""
+    """The states of the generators of Python, numpy, torch and the device, as values that a snapshot can store."""
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     return {
@@ -120,7 +120,7 @@ def capture(device: torch.device) -> dict[str, Any]:
 
 
 def restore(state: dict[str, Any], device: torch.device) -> None:
-    """Undo `capture`."""
+    """Restore the result of capture()."""
     python, numpy_state = state["python"], state["numpy"]
     random.setstate((python["version"], tuple(python["internal"].tolist()), python["gauss"]))
     keys = numpy_state["keys"].numpy().astype(np.uint32)
@@ -137,17 +137,17 @@ def restore(state: dict[str, Any], device: torch.device) -> None:
 
 
 class Private:
-    """Generators of its own for code that runs now and then and draws from the process'."""
+    """A private RNG state for code that runs intermittently and draws from the global generators."""
 
     def __init__(self, value: Seeds) -> None:
-        """`value` seeds them."""
+        """Seed the private state with `value`."""
         self._device = torch.device("cpu")
         with seeded(self._device, value):
             self._own = _found(self._device)
 
     @contextmanager
     def __call__(self) -> Iterator[None]:
-        """Python's, numpy's and torch's generators are as this code left them; afterwards as they were found."""
+        """Swap the private state into the global generators, and swap it out again on exit."""
         with preserved(self._device):
             _put(self._own, self._device)
             try:

@@ -1,4 +1,4 @@
-"""Tells whether tensors in host memory were written to, without reading them.
+"""Detects whether tensors in host memory were written to, without reading them.
 
 Torch's version counter misses writes through `.data`, numpy and raw pointers, so this asks the kernel:
 
@@ -120,7 +120,7 @@ class WriteTracker:
             return None
         files = {area.path: _stamp(area.path) for area in inside if area.inode}
         if any(area.inode and (files[area.path] or (0,))[0] != area.inode for area in inside):
-            return None  # the file was deleted or replaced, so a write to it would go unnoticed
+            return None  # The file was deleted or replaced, so a write to it would go unnoticed.
         pages = range(-(-start // mmap.PAGESIZE), stop // mmap.PAGESIZE)
         protected = self._protect(pages)
         if not protected and not all(area.inode for area in inside):
@@ -150,13 +150,13 @@ class WriteTracker:
         try:
             fcntl.ioctl(self._userfaultfd, _UFFDIO_REGISTER, struct.pack("4Q", *span, _REGISTER_WP, 0))
             fcntl.ioctl(self._userfaultfd, _UFFDIO_WRITEPROTECT, struct.pack("3Q", *span, _MODE_WP))
-        except OSError:  # for example, another userfaultfd has this memory
+        except OSError:  # For example, another userfaultfd has registered this memory.
             return False
         return True
 
     @cached_property
     def _pagemap(self) -> int:
-        """A descriptor of the page table; -1 if there is none, or if it does not show a page that was written."""
+        """A descriptor for /proc/self/pagemap; -1 if that is missing, or does not show a test write."""
         with contextlib.suppress(OSError), mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE) as probe:
             descriptor = self._owned(os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC))
             probe[0] = 1
@@ -167,7 +167,7 @@ class WriteTracker:
 
     @cached_property
     def _userfaultfd(self) -> int:
-        """-1 if the kernel is too old, or a seccomp profile forbids the system call."""
+        """A userfaultfd descriptor; -1 if the kernel is too old, or a seccomp profile forbids the system call."""
         number = _USERFAULTFD.get(platform.machine())
         descriptor = ctypes.CDLL(None).syscall(number, os.O_CLOEXEC | _USER_MODE_ONLY) if number else -1
         if descriptor >= 0:

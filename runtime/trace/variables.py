@@ -42,7 +42,7 @@ Children = Iterator[tuple[str, Any]]
 
 
 def script_variables(entries: Sequence[Entry]) -> dict[str, Variable]:
-    """The variables of the calling script, as "scope:path". `entries`: the tensors that are protected."""
+    """The variables of the calling script, keyed by "scope:path". `entries` are the protected tensors."""
     search = _Search(entries)
     for scope, names in _scopes():
         for name, value in names.items():
@@ -52,7 +52,7 @@ def script_variables(entries: Sequence[Entry]) -> dict[str, Variable]:
 
 
 def _scopes() -> Iterator[tuple[str, dict[str, Any]]]:
-    """Outermost first, so that an object gets the same name wherever in the loop the search runs."""
+    """Yield the scopes outermost first, so that an object gets the same name wherever in the loop the search runs."""
     yield "", dict(vars(sys.modules["__main__"]))
     for frame, _ in reversed(list(traceback.walk_stack(inspect.currentframe()))):
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED and _is_own(frame.f_globals.get("__name__")):
@@ -208,7 +208,7 @@ class _Search:
             is_module = is_of(value, torch.nn.Module)
             try:
                 kind, digest, children = self._describe(value, submodule=in_module and is_module)
-            except Exception as error:  # An object of any class may be here, and must not end the script.
+            except Exception as error:  # The object can be of any class, and must not crash the script.
                 log.debug("cannot inspect %s: %r", name, error)
                 continue
             if kind != "value":

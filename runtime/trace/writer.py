@@ -43,7 +43,7 @@ class Tracer:
         self._owner, self._snapshot_every, self._trainer = owner, snapshot_every, trainer
         self._rank, self._incarnation = int(os.environ.get("RANK", "0")), int(os.environ.get(env.INCARNATION, "0"))
         self._path = Path(folder) / f"{self._rank}.{self._incarnation}.jsonl"
-        self._path.touch()  # tells a script that never commits from one that protects nothing
+        self._path.touch()  # Distinguishes a script that never commits from one that protects nothing.
         self._resuming = self._incarnation > 0
         self._hook: RemovableHandle | None = None
 
@@ -63,13 +63,13 @@ class Tracer:
             self.resumed()
 
     def resumed(self) -> None:
-        """The loop is about to compute its first step. Of several calls the last one counts."""
+        """Record the variables before the loop's first step. If this is called several times, the last call counts."""
         self._remove_hook()
         if self._resuming:
             self._write("resume", variables=script_variables(self._owner.entries()))
 
     def committed(self, loss: float, finish: Callable[[], None] | None = None) -> None:
-        """A step has been committed. If it is the last one to trace, `finish` is called and the process exits."""
+        """Record a committed step. After the last step to trace, call `finish` and exit the process."""
         self._remove_hook()
         self._resuming = False
         entries = self._owner.entries()
@@ -104,13 +104,13 @@ class Tracer:
 
 
 def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """A StateOwner's metadata under names for users: what a recovery must reproduce, and what is only logged."""
+    """Split a StateOwner's metadata, with user-facing names, into what must be reproduced and what is only logged."""
     topics = {name: value for name, value in metadata.items() if name not in BOOKKEEPING}
     objects, logged = dict(topics.pop("user", {})), {}
     if (report := topics.pop("report", None)) is not None:  # only a Trainer has one
         topics["ledger"] = report["ledger"]
         topics[MEMORY_NAME] = topics.pop("loop", {}).get("memory")
-        logged = {"metrics": report["metrics"], GENERATORS_NAME: topics.pop("rng")}  # its steps seed their own
+        logged = {"metrics": report["metrics"], GENERATORS_NAME: topics.pop("rng")}  # A Trainer reseeds in every step.
     else:
         run = objects.pop("run")
         topics |= {MEMORY_NAME: run["memory"], "data": run["data"]}

@@ -1,4 +1,4 @@
-"""The demo of recovery from neighbours: whom it kills, and the chart it draws. No job is started."""
+"""The demo of recovery from neighbours: which ranks it kills, and its chart. No job is started."""
 
 from __future__ import annotations
 
@@ -60,6 +60,6 @@ def test_ticks_are_few_round_and_inside() -> None:
     assert curve.ticks(3.0, 3.0) == [3.0]
 
 
-def test_words_of_kills_close_together_stand_above_each_other() -> None:
+def test_labels_of_nearby_kills_are_stacked() -> None:
     assert curve.levels([(10, 20), (25, 20), (50, 20), (28, 20), (70, 20)]) == [0, 1, 0, 2, 0]
     assert curve.levels([]) == []

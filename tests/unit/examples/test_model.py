@@ -1,6 +1,6 @@
-"""The example's model, text and script: claims that a pipeline, and a rank that starts often, rely on.
+"""The example's model, text and script: the properties that pipelines and frequent restarts rely on.
 
-One process, no agent. What the pipeline makes of these layers is tested in tests/multiprocess.
+These tests run in one process without an agent. tests/multiprocess tests the layers in a pipeline.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 def _build(cfg: model.DecoderConfig, seed: int = 0) -> torch.nn.Sequential:
-    """All units in one process. A tie, the runtime's business, becomes a shared Parameter."""
+    """All layers in one process. A tie, which the runtime normally maintains, becomes a shared Parameter."""
     torch.manual_seed(seed)
     units = torch.nn.Sequential(*(build() for build in model.build_layers(cfg)))
     if cfg.tied:
@@ -37,7 +37,7 @@ def _tokens(cfg: model.DecoderConfig, batch: int = 2) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(("preset", "millions"), [("tiny", 0.10), ("demo", 1.67), ("small", 5.41), ("84m", 84.46)])
-def test_a_preset_has_the_size_it_says(preset: str, millions: float) -> None:
+def test_a_preset_has_its_documented_size(preset: str, millions: float) -> None:
     assert model.count_parameters(model.PRESETS[preset]) / 1e6 == pytest.approx(millions, abs=0.005)
 
 
@@ -55,7 +55,7 @@ def test_twenty_steps_of_adamw_lower_the_loss(options: dict[str, object]) -> Non
         assert all(p.grad is not None and p.grad.isfinite().all() for p in net.parameters())
         optimizer.step()
         losses.append(loss.item())
-    assert losses[0] == pytest.approx(math.log(cfg.vocab), abs=0.1)  # it starts out knowing nothing
+    assert losses[0] == pytest.approx(math.log(cfg.vocab), abs=0.1)  # The untrained model predicts uniformly.
     assert losses[-1] < losses[0] - 1.5
 
 
@@ -121,7 +121,7 @@ def test_a_rotated_product_depends_only_on_the_distance() -> None:
     assert scores.diagonal(0)[0] != pytest.approx(scores.diagonal(-5)[0].item(), abs=1e-3)
 
 
-def test_the_stream_between_units_stays_float32_under_autocast() -> None:
+def test_the_residual_stream_stays_float32_under_autocast() -> None:
     cfg = model.PRESETS["tiny"]
     net = _build(cfg)
     with torch.autocast("cpu", dtype=torch.bfloat16):
@@ -232,7 +232,7 @@ def test_a_changed_file_changes_the_text(tmp_path: Path) -> None:
     assert bytes(text.load_tokens(pattern, tmp_path / "cache").numpy()) == b"other second third"
 
 
-def test_a_cache_file_that_was_cut_short_is_written_anew(tmp_path: Path) -> None:
+def test_a_truncated_cache_file_is_rewritten(tmp_path: Path) -> None:
     pattern = _corpus(tmp_path)
     text.load_tokens(pattern, tmp_path / "cache")
     (kept,) = (tmp_path / "cache").iterdir()
@@ -243,7 +243,7 @@ def test_a_cache_file_that_was_cut_short_is_written_anew(tmp_path: Path) -> None
 
 def test_without_a_writable_cache_the_text_is_the_same(tmp_path: Path) -> None:
     pattern = _corpus(tmp_path)
-    (tmp_path / "occupied").write_bytes(b"")  # a file where the folder would be: refused to root as well
+    (tmp_path / "occupied").write_bytes(b"")  # A file in the folder's place also stops root.
     assert bytes(text.load_tokens(pattern, tmp_path / "occupied").numpy()) == b"first second third"
 
 
@@ -265,7 +265,7 @@ def test_the_cap_cuts_the_text_alike_with_and_without_a_cache(tmp_path: Path) ->
     assert bytes(text._read(files, 9).numpy()) == b"first sec"
 
 
-def test_a_single_file_is_mapped_where_it_lies(tmp_path: Path) -> None:
+def test_a_single_file_is_mapped_in_place(tmp_path: Path) -> None:
     (tmp_path / "[odd].txt").write_bytes(b"a name that looks like a pattern")
     tokens = text.load_tokens(str(tmp_path / "[odd].txt"), tmp_path / "cache")
     assert bytes(tokens.numpy()) == b"a name that looks like a pattern"
@@ -306,7 +306,7 @@ def test_tests_and_installed_packages_are_no_part_of_the_library(tmp_path: Path)
 
 @pytest.fixture
 def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """One plain process with a small text: no agent, no ranks, nothing of an outer job."""
+    """A plain process with a small text, and without an agent or any outer job's environment."""
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "HOLDFAST_AGENT", "HOLDFAST_FAULTS"):
         monkeypatch.delenv(name, raising=False)
     (tmp_path / "text.txt").write_bytes(b"the quick brown fox jumps over the lazy dog. " * 400)
@@ -358,13 +358,13 @@ def test_the_rate_warms_up_and_then_falls_to_a_tenth() -> None:
 
 
 @pytest.mark.parametrize("wrong", [["--steps", "0"], ["--lr", "0"], ["--preset", "huge"], ["--clip", "-1"]])
-def test_an_argument_that_makes_no_sense_ends_with_exit_code_2(wrong: list[str]) -> None:
+def test_an_invalid_argument_exits_with_code_2(wrong: list[str]) -> None:
     with pytest.raises(SystemExit) as left:
         pretrain.parse_arguments(wrong)
     assert left.value.code == 2
 
 
-def test_a_layout_that_cannot_be_is_one_line_and_exit_code_2(alone: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_impossible_layout_is_one_line_and_exit_code_2(alone: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         pretrain.main(["--preset", "tiny", "--stages", "3", "--data", str(alone / "text.txt")])
     assert left.value.code == 2

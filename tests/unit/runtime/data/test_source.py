@@ -47,7 +47,7 @@ class Numbers:
 
 
 class Dice(Numbers):
-    """Draws from every generator a dataset may know."""
+    """Draws from every global generator."""
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
         drawn = torch.tensor([random.random(), np.random.random(), torch.rand(()).item()])
@@ -55,7 +55,7 @@ class Dice(Numbers):
 
 
 class Counting:
-    """Counts from its position; an epoch has `length` microbatches, of which the position is the number read."""
+    """Counts up from its position, which is the number of microbatches read in an epoch of `length`."""
 
     def __init__(self, length: int) -> None:
         self.length = length
@@ -101,7 +101,7 @@ def test_a_dataset_smaller_than_a_microbatch_repeats() -> None:
 
 
 def test_a_shuffled_dataset_needs_no_history() -> None:
-    """A replacement that asks for step 9 first gets what a survivor gets that read all steps."""
+    """A replacement rank that starts at step 9 gets the same data as a survivor that read all steps."""
     survivor = make_source(Numbers(13), microbatch_size=2, microbatches=3, seed=5)
     for step in range(1, 9):
         read(survivor, step, 3)
@@ -128,7 +128,7 @@ def test_random_augmentation_is_the_same_on_every_rank_and_leaves_the_generators
     assert not torch.equal(last.microbatch(4, 1)[0], mine)
 
 
-def test_a_stream_goes_on_over_epochs_within_a_step() -> None:
+def test_a_step_can_span_two_epochs_of_a_stream() -> None:
     source = make_source(Counting(3), microbatch_size=1, microbatches=2, seed=0)
     assert [read(source, step, 2) for step in (1, 2, 3)] == [[1, 2], [3, 4], [5, 6]]
 
@@ -144,7 +144,7 @@ def test_a_stream_put_back_to_the_position_before_a_step_reads_that_step_again()
 
 
 class Buffered(Counting):
-    """A shuffle buffer, whose content its state does not hold."""
+    """A shuffle buffer whose state_dict() omits its content."""
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         buffer: list[int] = []
@@ -170,8 +170,8 @@ def test_a_stream_draws_from_the_jobs_generators_whatever_the_script_seeded() ->
     assert found[0] == found[1]
 
 
-def test_who_has_read_a_step_reads_it_again_and_who_has_lost_it_knows_that_it_cannot() -> None:
-    """A shuffle buffer in the middle of a job: the position after step 2 does not say what is in it."""
+def test_a_survivor_rereads_a_step_and_a_replacement_detects_different_data() -> None:
+    """The position after step 2 does not include the content of a shuffle buffer."""
     survivor = loaded(Buffered(9))
     steps = {step: read(survivor, step, 3) for step in (1, 2, 3)}
     saved = survivor.position.state(2)
@@ -182,7 +182,7 @@ def test_who_has_read_a_step_reads_it_again_and_who_has_lost_it_knows_that_it_ca
     replacement = loaded(Buffered(9))
     replacement.position.load_state(2, saved)
     assert replacement.position.differs(2)
-    # All go on from what the position says: other data, but the same for everybody.
+    # All ranks resume from the position alone, so the data changes but is the same on every rank.
     for source in (survivor, replacement):
         source.position.reload(2)
     assert [read(survivor, step, 3) for step in (3, 4)] == [read(replacement, step, 3) for step in (3, 4)]
@@ -193,7 +193,7 @@ def test_who_has_read_a_step_reads_it_again_and_who_has_lost_it_knows_that_it_ca
     assert not other.position.differs(2)
 
 
-def test_what_a_layer_does_to_its_input_does_not_reach_the_step_that_is_done_again() -> None:
+def test_in_place_changes_to_an_input_do_not_affect_a_recomputed_step() -> None:
     class Ones(Counting):
         def __iter__(self) -> Iterator[Any]:
             while True:
@@ -218,7 +218,7 @@ def test_a_dataloader_gives_the_order_and_augmentation_of_the_job_with_any_numbe
         return loaded(DataLoader(Dice(7), 5, shuffle=True, **options), **given)
 
     alone, ahead = made(0), made(2, wanted={0: 1, 2: 1})
-    for step in (1, 2, 3, 3, 2, 6):  # on, again, back, elsewhere
+    for step in (1, 2, 3, 3, 2, 6):  # forward, repeated, backward, and a jump
         expected = read(alone, step, 3)
         ahead.resume() if step != 2 else None
         ahead.begin(step)
@@ -232,7 +232,7 @@ def test_a_dataloader_gives_the_order_and_augmentation_of_the_job_with_any_numbe
 
 
 @pytest.mark.parametrize("stopped", [HELD, LET_GO, 0])
-def test_a_signal_to_the_whole_job_ends_who_loads_data_but_not_the_rank(
+def test_a_signal_to_the_job_stops_the_data_workers_but_not_the_rank(
     stopped: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(signal_handling, "_SIGCHLD_handler_set", False)
@@ -244,9 +244,9 @@ def test_a_signal_to_the_whole_job_ends_who_loads_data_but_not_the_rank(
     source = loaded(DataLoader(Numbers(7), num_workers=1))
     (worker,) = set(multiprocessing.active_children()) - others
     assert worker.pid is not None
-    read(source, 1, 1)  # it is up, with the handlers of torch's workers
+    read(source, 1, 1)  # Now the worker runs, with torch's signal handlers.
     ended = os.pidfd_open(worker.pid)  # its first thread is a zombie before the process has ended
-    # Not from its parent, to which torch's workers listen.
+    # The signal must not come from the worker's parent, which torch's workers treat specially.
     told = subprocess.Popen(["sh", "-c", f"kill -TERM {worker.pid}"])
     try:
         with contextlib.nullcontext() if stopped else pytest.raises(RuntimeError, match="killed by signal: Terminated"):
@@ -277,8 +277,8 @@ def test_no_process_that_loads_data_outlives_the_training() -> None:
     assert set(multiprocessing.active_children()) == others
 
 
-def test_replicas_that_list_their_files_in_another_order_are_found_out_in_the_first_step() -> None:
-    """They read different microbatches, but the first one both."""
+def test_replicas_with_different_file_orders_are_detected_in_the_first_step() -> None:
+    """Replicas read different microbatches, but both read the first one."""
     listed = [(torch.tensor(i), 0) for i in range(12)]
     found = []
     for data, mine in ((listed, 1), (listed, 2), (listed[::-1], 2)):
@@ -291,7 +291,7 @@ def test_replicas_that_list_their_files_in_another_order_are_found_out_in_the_fi
 
 
 @pytest.mark.parametrize("kind", ["weighted", "batches", "whole", "random"])
-def test_a_samplers_order_is_the_jobs_and_goes_on_in_the_middle_of_an_epoch(kind: str) -> None:
+def test_a_samplers_order_follows_the_jobs_seed_and_resumes_mid_epoch(kind: str) -> None:
     def made(seed: int) -> DataSource:
         torch.manual_seed(seed)
         own = torch.Generator().manual_seed(seed)
@@ -315,14 +315,14 @@ def test_a_samplers_order_is_the_jobs_and_goes_on_in_the_middle_of_an_epoch(kind
 
 
 class Whole(Numbers):
-    """Is asked for batches, not for samples."""
+    """A dataset that returns complete batches."""
 
     def __getitem__(self, index: Any) -> tuple[torch.Tensor, torch.Tensor]:
         return torch.tensor(index), -torch.tensor(index)
 
 
 class Shuffling:
-    """A sampler as people write it."""
+    """A typical custom sampler."""
 
     def __iter__(self) -> Iterator[int]:
         order = list(range(5))
@@ -334,8 +334,8 @@ class Shuffling:
         return 5
 
 
-def test_a_distributed_samplers_share_is_not_taken_for_the_whole() -> None:
-    """It is the Trainer that divides the data."""
+def test_a_distributed_samplers_sharding_is_ignored() -> None:
+    """The Trainer divides the data itself."""
     shares = [DistributedSampler(Numbers(6), 2, rank) for rank in range(2)]  # type: ignore[arg-type]
     seen = [read(loaded(DataLoader(Numbers(6), 2, sampler=share)), 1, 3) for share in shares]
     assert torch.equal(torch.stack(seen[0]), torch.stack(seen[1]))
@@ -343,19 +343,19 @@ def test_a_distributed_samplers_share_is_not_taken_for_the_whole() -> None:
 
 
 class Balanced(DistributedSampler[int]):
-    """Of another order than its parent, as wrappers of samplers are."""
+    """Has a different order from its base class, as sampler wrappers do."""
 
     def __iter__(self) -> Iterator[int]:
         return iter([3, 3, 1, 3, 3, 1])
 
 
-def test_a_distributed_sampler_with_an_order_of_its_own_is_asked_for_it() -> None:
+def test_a_distributed_sampler_subclass_keeps_its_own_order() -> None:
     data: Any = Numbers(6)
     source = loaded(DataLoader(data, 2, sampler=Balanced(data, 1, 0)))
     assert torch.cat(read(source, 1, 3)).tolist() == [3, 3, 1, 3, 3, 1]
 
 
-def test_a_dictionary_is_a_batch_by_the_names_in_it() -> None:
+def test_a_dictionary_batch_is_unpacked_by_name() -> None:
     samples = [{"mask": torch.ones(1), "ids": torch.zeros(1), "labels": torch.tensor(7)}] * 4
     source = loaded(DataLoader(samples, 2))  # type: ignore[arg-type]
     mask, ids = source.microbatch(1, 0)[0]
@@ -366,7 +366,7 @@ def test_a_dictionary_is_a_batch_by_the_names_in_it() -> None:
     source.names = ("ids",)
     assert source.microbatch(1, 2)[0].tolist() == [[0], [0]]
     source.names = ("ids", "positions", "mask")
-    with pytest.raises(ConfigError, match="the first layer's forward wants positions before mask"):
+    with pytest.raises(ConfigError, match="the first layer's forward takes positions before mask"):
         source.microbatch(2, 0)
 
 
@@ -385,16 +385,19 @@ class Endless(IterableDataset[int]):
     [
         ([], "the dataset is empty"),
         (DataLoader(Endless()), "use torchdata's StatefulDataLoader, which takes the same arguments"),
-        (DataLoader(NAMELESS), "a sample of the dataset is a dictionary of x, y: one of labels"),
-        (DataLoader(Numbers(4), batch_sampler=[]), "the DataLoader's sampler gives nothing"),
+        (
+            DataLoader(NAMELESS),
+            "a sample of the dataset is a dictionary of x, y: it must contain exactly one of labels",
+        ),
+        (DataLoader(Numbers(4), batch_sampler=[]), "the DataLoader's sampler yields no items"),
         (7, "data must be a map-style dataset .* got builtins.int"),
         (iter(()), "data must be a map-style dataset"),
         ([(torch.zeros(1),)] * 4, r"a sample of the dataset must be a pair \(input, target\), got builtins.list of 1"),
         ([torch.zeros(2)] * 4, "a sample of the dataset must be a pair"),
-        ([(torch.zeros(n), 0) for n in range(4)], "the samples of the dataset do not stack to a microbatch"),
+        ([(torch.zeros(n), 0) for n in range(4)], "the samples of the dataset cannot be stacked into a microbatch"),
     ],
 )
-def test_what_is_no_data_is_said_in_a_line(data: Any, message: str) -> None:
+def test_invalid_data_is_refused_with_one_line(data: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         make_source(data, microbatch_size=2, microbatches=1, seed=0).microbatch(1, 0)
     assert "\n" not in str(caught.value)
@@ -405,5 +408,5 @@ def test_a_stream_that_has_nothing_even_at_the_start_of_an_epoch_is_refused() ->
         def __iter__(self) -> Iterator[tuple[int, int]]:
             return iter(())
 
-    with pytest.raises(ConfigError, match="the data stream gives nothing"):
+    with pytest.raises(ConfigError, match="the data stream yields no items"):
         make_source(Dry(1), microbatch_size=1, microbatches=1, seed=0).begin(1)

@@ -1,6 +1,6 @@
-"""Jobs whose tensors lie on an accelerator: imagined (support/elsewhere.py), and a GPU where there is one.
+"""Jobs on an accelerator: a simulated one (support/elsewhere.py), and a GPU if there is one.
 
-Its kernels need not round as the CPU's do: a job is compared with one rank on the same device.
+Its kernels may round differently from the CPU's, so each job is compared with a single rank on the same device.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def make(request: pytest.FixtureRequest) -> Make:
 
 
 class Abroad(Crew):
-    """Ranks in threads that can make tensors on the imagined device."""
+    """Ranks in threads that can create tensors on the simulated device."""
 
     def _worker(self, rank: int, incarnation: int) -> Any:
         with Accelerator():
@@ -52,7 +52,7 @@ class Abroad(Crew):
 
 
 class Tied(Block):
-    """Has a weight of the layer before it."""
+    """Shares a weight with the previous layer."""
 
     holdfast_ties = {"linear.weight": (2, "linear.weight")}  # noqa: RUF012
 
@@ -82,7 +82,7 @@ def arguments(**layout: Any) -> dict[str, Any]:
     ],
     ids=["stages and replicas", "ZeRO-1", "shadows"],
 )
-def test_ranks_on_an_accelerator_train_and_come_back_from_a_loss_with_the_bits_of_one(
+def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
     layout: dict[str, Any], rung: str, make: Make, host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     device = make()
@@ -125,8 +125,8 @@ def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int,
     assert found == [(device, [2.0]), (device, [1.0])]
 
 
-def test_what_mixes_an_accelerator_with_the_host_is_refused_here_as_by_a_gpu(make: Make) -> None:
-    """Or the tests above would show nothing."""
+def test_the_simulated_accelerator_refuses_mixed_devices_like_a_gpu(make: Make) -> None:
+    """Otherwise the tests above would prove nothing."""
     with Accelerator():
         there, here = torch.ones(3, device=make().device), torch.ones(3)
         for mix in (torch.add, torch.Tensor.add_, torch.dot, lambda one, other: torch.cat([one, other])):

@@ -14,7 +14,7 @@ from holdfast.runtime.device import rng
 
 CPU = torch.device("cpu")
 
-# A collection in the midst of reading a state, which yields the GIL, is what stops a process without our lock.
+# Without Holdfast's lock, a garbage collection that releases the GIL while a state is being read deadlocks.
 THREADS = """
 import gc, sys, threading, time
 import torch
@@ -43,16 +43,16 @@ print("done")
 """
 
 
-def test_threads_that_seed_and_read_generators_never_stand_still() -> None:
+def test_threads_that_seed_and_read_generators_never_deadlock() -> None:
     run = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, timeout=120)
     assert run.stdout == "done\n", run.stderr
 
 
-def test_captured_generators_go_on_where_they_were() -> None:
+def test_restored_generators_continue_their_sequences() -> None:
     with rng.seeded(CPU, 5):
 
         def draw() -> tuple[Any, ...]:
-            """Normal values are made in pairs, and the second one is part of a generator's state."""
+            """Normal values are generated in pairs, and the second one is part of the generator's state."""
             normal = random.gauss(), np.random.randn(), torch.randn(1, dtype=torch.float64).item()
             return normal, (random.random(), np.random.rand()), torch.rand(3)
 

@@ -1,4 +1,4 @@
-"""State with a standard interface survives a restart: optimizers' own, generators, and what a trainer holds."""
+"""State with a standard interface survives a restart: optimizer extras, generators, and a trainer's attributes."""
 
 import argparse
 import copy
@@ -52,7 +52,7 @@ class Counted(torch.optim.Adam):
 
 
 class GlobalKey(torch.optim.Optimizer):
-    """Keeps a value under a key that is no parameter, and float32 momentum for bfloat16 weights."""
+    """Stores a value under a key that is not a parameter, and float32 momentum for bfloat16 weights."""
 
     def __init__(self, parameters):
         super().__init__(parameters, {})
@@ -92,7 +92,7 @@ class Slow(torch.optim.Optimizer):
 
 
 @pytest.mark.parametrize("kind", [Counted, GlobalKey, Slow])
-def test_an_optimizer_continues_with_all_that_its_own_state_dict_returns(kind):
+def test_an_optimizer_resumes_with_everything_in_its_state_dict(kind):
     def script(seed):
         torch.manual_seed(seed)
         model = nn.Linear(3, 2).to(torch.bfloat16 if kind is GlobalKey else torch.float32)
@@ -152,7 +152,7 @@ def test_a_loose_parameter_and_a_tensor_can_be_passed():
     assert (scale.item(), centre.tolist()) == (2.0, [2.0, 2.0])
 
 
-def test_objects_are_restored_into_those_of_the_new_process_and_named_where_there_is_none():
+def test_objects_are_restored_in_place_and_missing_ones_are_reported():
     def value(n):
         mean = argparse.Namespace(sum=np.full(2, n / 2), seen={n}, call=print)
         return {"mean": mean, ("a", 1): deque([n], maxlen=2), "dtype": torch.float16}
@@ -190,7 +190,7 @@ class Owner:
         return copy.deepcopy([module.state_dict() for module in (self.loss, self.probes[0], self.teacher)])
 
 
-def test_all_that_a_trainer_holds_is_restored_and_a_large_module_is_stored_only_once_it_changes(monkeypatch):
+def test_a_trainers_attributes_are_restored_and_a_large_module_is_stored_only_once_it_changes(monkeypatch):
     monkeypatch.setattr(held, "SMALL_BYTES", 1000)
     old, new = Owner(0), Owner(1)
     old.train()
@@ -201,7 +201,7 @@ def test_all_that_a_trainer_holds_is_restored_and_a_large_module_is_stored_only_
     assert new.state.unrestored() == []
 
 
-def test_what_a_callback_has_not_created_again_is_named():
+def test_an_object_that_a_callback_has_not_recreated_is_reported():
     def script(callback):
         return protect(held.with_held({}, {}, lambda: {"Average": callback}))
 
@@ -328,7 +328,7 @@ def test_replicas_share_a_snapshot_only_if_no_code_of_the_user_updates_them(kind
         dist.destroy_process_group()
 
 
-def test_ddp_broadcasts_its_buffers_in_the_next_step_if_the_unbroken_run_does():
+def test_ddp_broadcasts_its_buffers_in_the_next_step_if_an_uninterrupted_run_does():
     def script():
         model = nn.parallel.DistributedDataParallel(nn.BatchNorm1d(1), init_sync=False)
         with torch.no_grad():

@@ -1,4 +1,4 @@
-"""What a script forgets to give to protect() is told by name, and nothing else is."""
+"""State that a script forgets to pass to protect() is reported by name, and nothing else is."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from holdfast.runtime.protect.unprotected_state import overlooked
 
 
 class Holder:
-    """A user's own object that keeps the state of others."""
+    """A user's object that holds the state of other objects."""
 
     def __init__(self, *parts: Any) -> None:
         self.parts = list(parts)
 
 
 def test_an_optimizer_a_scheduler_and_a_scaler_that_were_forgotten_are_named() -> None:
-    before = next(overlooked([], {}, None, None))  # of other tests
+    before = next(overlooked([], {}, None, None))  # Left over from other tests.
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.AdamW(model.parameters())
     first, second = ConstantLR(optimizer), StepLR(optimizer, 3)
@@ -58,7 +58,7 @@ def test_an_optimizer_a_scheduler_and_a_scaler_that_were_forgotten_are_named() -
         ("enumerates", ["the count of enumerate() (use run.batch)"]),
     ],
 )
-def test_what_a_loop_carries_from_step_to_step_is_named(idiom: str, said: list[str]) -> None:
+def test_state_carried_between_steps_is_reported(idiom: str, said: list[str]) -> None:
     model, data, memory = torch.nn.GRUCell(2, 2), torch.ones(8, 2), dict[str, Any]()
     batches, loader = Batches(DataLoader(data)), DataLoader(data.clone())
     loop, second = (next(batches) for _ in range(4)), iter(loader)

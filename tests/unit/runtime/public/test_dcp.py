@@ -1,4 +1,4 @@
-"""holdfast.dcp: torch's own checkpoints in memory that outlives the ranks."""
+"""holdfast.dcp stores torch.distributed.checkpoint data in memory that survives rank restarts."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_the_newest_save_is_read_and_the_only_one_kept(memory: Path) -> None:
     assert [path.name for path in memory.iterdir()] == ["dcp-3"]
 
 
-def test_a_save_that_is_broken_off_leaves_the_one_before_and_no_trace_in_the_next(
+def test_an_interrupted_save_keeps_the_previous_one_and_does_not_affect_the_next(
     memory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dcp.save(state(1.0), storage_writer=holdfast.dcp.Writer())
@@ -58,12 +58,12 @@ def test_a_save_that_is_broken_off_leaves_the_one_before_and_no_trace_in_the_nex
     assert not (memory / "dcp-2" / "left").exists()
 
 
-def test_without_a_checkpoint_or_a_memory_one_line_says_so(memory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_checkpoint_or_memory_folder_is_a_config_error(memory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not holdfast.dcp.saved()
     with pytest.raises(ConfigError, match="no checkpoint is in memory"):
         holdfast.dcp.Reader()
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(ConfigError, match="of one host"):
+    with pytest.raises(ConfigError, match="supports one host only"):
         holdfast.dcp.Writer()
     monkeypatch.delenv("HOLDFAST_MEMORY")
     with pytest.raises(ConfigError, match="holdfast run"):

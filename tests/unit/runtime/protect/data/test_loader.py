@@ -1,4 +1,4 @@
-"""A user's loader goes on at the exact next batch, and draws what it would have drawn."""
+"""A user's loader resumes at exactly the next batch, with the same random numbers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SAMPLES, SIZE, STEPS = 10, 3, 11
 
 
 class Images(Dataset[Any]):
-    """Sample i is i and what all generators give at the time; counts how often each was loaded, in workers too."""
+    """Sample i is i plus a draw from each generator. Counts how often each sample is loaded, also in workers."""
 
     def __init__(self, length: int = SAMPLES) -> None:
         self.loaded = torch.zeros(length, dtype=torch.int64).share_memory_()
@@ -61,7 +61,7 @@ class Plain(Images):
 
 
 class Shuffled:
-    """A user's sampler that draws from the process' generators, bit by bit."""
+    """A custom sampler that draws lazily from the global generators."""
 
     def __iter__(self) -> Iterator[int]:
         left = list(range(SAMPLES))
@@ -73,7 +73,7 @@ class Shuffled:
 
 
 class Secretive:
-    """A user's sampler with a generator that nobody knows, and no epochs."""
+    """A custom sampler with a private generator and no set_epoch()."""
 
     def __init__(self) -> None:
         self._random = random.Random(3)
@@ -99,12 +99,12 @@ def seeded(value: int) -> torch.Generator:
 
 
 def train(batches: Batches, steps: int) -> list[Any]:
-    """Each step's batch, epoch, and what the training loop draws."""
+    """Each step's batch and epoch, and the training loop's own random draws."""
     return [(next(batches), batches.epoch, draw()) for _ in range(steps)]
 
 
 def kept(state: Any) -> Any:
-    """As a snapshot brings it back."""
+    """The state after a round trip through a snapshot."""
     coded, tensors = metadata.encode(state, is_tensor=lambda value: isinstance(value, torch.Tensor))
     return metadata.decode(json.loads(json.dumps(coded)), [tensor.clone() for _, tensor in tensors])
 
@@ -118,14 +118,14 @@ def same(one: Any, other: Any) -> bool:
 
 
 def resumed(make: Callable[[], Any], after: int, steps: int = STEPS) -> tuple[list[Any], list[Any], Any]:
-    """What an unbroken run sees after a step, what one sees that begins there, and the loader of that."""
+    """The results after a step of an uninterrupted run and of a run that resumes there, and the latter's loader."""
     rng.seed(CPU, 1)
     unbroken = Batches(make())
     train(unbroken, after)
     state, generators = kept(unbroken.state_dict()), kept(rng.capture(CPU))
     expected = train(unbroken, steps - after)
     unbroken.close()
-    rng.seed(CPU, 2)  # whatever the script does until it comes to the loop
+    rng.seed(CPU, 2)  # Stands for the script's setup code.
     loader = make()
     again = Batches(loader)
     again.load_state_dict(state)
@@ -154,7 +154,7 @@ SAMPLERS: dict[str, Callable[[Images], dict[str, Any]]] = {
 
 @pytest.mark.parametrize("name", SAMPLERS)
 @pytest.mark.parametrize("after", [2, 4, 9], ids=lambda n: f"after {n}")
-def test_a_loader_goes_on_with_the_next_batch_and_the_same_random_numbers(name: str, after: int) -> None:
+def test_a_loader_resumes_with_the_next_batch_and_the_same_random_numbers(name: str, after: int) -> None:
     expected, found, _ = resumed(lambda: DataLoader(data := Images(), **SAMPLERS[name](data)), after)
     assert same(expected, found)
 
@@ -177,7 +177,7 @@ def stack(samples: list[torch.Tensor]) -> torch.Tensor:
     ],
     ids=["they stay", "anew each epoch"],
 )
-def test_so_it_does_with_workers(name: str, options: dict[str, Any]) -> None:
+def test_a_loader_with_workers_resumes_with_the_next_batch(name: str, options: dict[str, Any]) -> None:
     def make() -> DataLoader[Any]:
         return DataLoader(data := Images(), num_workers=2, **SAMPLERS[name](data), **options)
 
@@ -187,7 +187,7 @@ def test_so_it_does_with_workers(name: str, options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_what_came_before_is_not_loaded_again(workers: int) -> None:
+def test_earlier_samples_are_not_loaded_again(workers: int) -> None:
     def make() -> DataLoader[Any]:
         return DataLoader(Images(), batch_size=SIZE, num_workers=workers)
 
@@ -198,7 +198,7 @@ def test_what_came_before_is_not_loaded_again(workers: int) -> None:
 
 @pytest.mark.parametrize("name", ["in order", "shuffled", "shuffled by a generator", "with replacement", "distributed"])
 @pytest.mark.parametrize("workers", [0, 2])
-def test_a_script_gets_the_batches_and_random_numbers_that_it_gets_without_us(name: str, workers: int) -> None:
+def test_batches_and_random_numbers_are_the_same_as_without_holdfast(name: str, workers: int) -> None:
     def make() -> DataLoader[Any]:
         return DataLoader(data := Plain(), num_workers=workers, **SAMPLERS[name](data))
 
@@ -212,7 +212,7 @@ def test_a_script_gets_the_batches_and_random_numbers_that_it_gets_without_us(na
     assert same(train(Batches(make()), len(plain)), plain)
 
 
-def test_with_random_augmentation_too_if_there_are_no_workers() -> None:
+def test_random_augmentation_without_workers_is_the_same_as_without_holdfast() -> None:
     rng.seed(CPU, 1)
     plain = [(batch, 0, draw()) for batch in DataLoader(Images(), batch_size=SIZE, shuffle=True)]
     rng.seed(CPU, 1)
@@ -220,7 +220,7 @@ def test_with_random_augmentation_too_if_there_are_no_workers() -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_sampler_and_dataset_are_told_the_epoch(workers: int) -> None:
+def test_set_epoch_is_called_on_sampler_and_dataset(workers: int) -> None:
     data = Images()
     sampler = DistributedSampler(data, 2, 1)
     found = train(Batches(DataLoader(data, batch_size=5, sampler=sampler, num_workers=workers)), 3)
@@ -229,12 +229,12 @@ def test_sampler_and_dataset_are_told_the_epoch(workers: int) -> None:
 
 
 def order(loader: DataLoader[Any], *seeds: int) -> list[int]:
-    """Of the first epoch on a rank whose generators of Python, numpy and torch have these seeds."""
+    """The first epoch's order on a rank with these seeds for Python, numpy and torch."""
     rng.seed(CPU, (seeds[0], seeds[1], seeds[2]))
     return [int(index) for batch, _, _ in train(Batches(loader), 4) for index in batch]
 
 
-def test_ranks_shuffle_apart_or_alike_as_their_generators_are() -> None:
+def test_ranks_shuffle_alike_only_if_their_generators_are_seeded_alike() -> None:
     def shuffled(**options: Any) -> DataLoader[Any]:
         return DataLoader(Plain(), batch_size=SIZE, **options)
 
@@ -267,11 +267,11 @@ class Stream(IterableDataset[Any]):
 
 
 class Told(Stream):
-    """Knows its position."""
+    """A stream with a state_dict()."""
 
     def __init__(self, length: int = SAMPLES) -> None:
         super().__init__(length)
-        self.state = {"next": 0}  # which is its state at the end of an epoch, too
+        self.state = {"next": 0}  # This is also its state at the end of an epoch.
 
     def __iter__(self) -> Iterator[Any]:
         while self.state["next"] < self.length:
@@ -288,7 +288,7 @@ class Told(Stream):
 
 
 class Own(DataLoader[Any]):
-    """A subclass that gives what it likes: here, as Accelerate's, one batch is always read ahead."""
+    """A subclass with its own iteration. Like Accelerate's loader, it always reads one batch ahead."""
 
     def __iter__(self) -> Any:
         batches = super().__iter__()
@@ -313,7 +313,7 @@ class Own(DataLoader[Any]):
     ],
     ids=["stream", "stream with state", "subclass", "subclass with generator", "state", "iterable", "list"],
 )
-def test_what_has_no_numbers_goes_on_too(make: Callable[[], Any], after: int) -> None:
+def test_a_loader_without_indices_resumes(make: Callable[[], Any], after: int) -> None:
     expected, found, _ = resumed(make, after)
     assert same(expected, found)
 
@@ -324,13 +324,13 @@ def test_a_stream_is_read_again_with_workers() -> None:
         assert same(expected, found)
 
 
-def test_one_that_knows_its_position_reads_only_the_last_batch_again() -> None:
+def test_a_stream_with_a_state_dict_reads_only_the_last_batch_again() -> None:
     _, _, loader = resumed(lambda: DataLoader(Told(), batch_size=SIZE), 2, steps=4)
     assert loader.dataset.read == SIZE + 4
     assert Batches(loader).exact == ""
 
 
-def test_it_says_what_may_be_other_data_after_a_restart() -> None:
+def test_a_loader_that_may_yield_different_data_after_a_restart_is_reported() -> None:
     assert Batches([1]).exact == Batches(range(2)).exact == Batches(DataLoader(Images(), shuffle=True)).exact == ""
     assert "Stream" in Batches(Stream()).exact
     assert "DataLoader" in Batches(DataLoader(Told(), num_workers=1)).exact
@@ -339,7 +339,7 @@ def test_it_says_what_may_be_other_data_after_a_restart() -> None:
     assert "Images.noise" in Batches(DataLoader(torch.utils.data.Subset(data, [0]))).exact
 
 
-# ---- what goes wrong --------------------------------------------------------------------------------------
+# ---- errors -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -347,13 +347,13 @@ def test_it_says_what_may_be_other_data_after_a_restart() -> None:
     [5, [], DataLoader([]), DataLoader(Plain(2), batch_size=3, drop_last=True)],
     ids=lambda x: type(x).__name__,
 )
-def test_a_loader_that_gives_nothing_is_refused_at_once(loader: Any) -> None:
+def test_an_empty_loader_is_refused_at_once(loader: Any) -> None:
     with pytest.raises(ConfigError) as refused:
         Batches(loader)
     assert "\n" not in str(refused.value)
 
 
-def test_an_iterator_that_ends_says_that_it_cannot_begin_again() -> None:
+def test_an_exhausted_iterator_is_refused_in_the_next_epoch() -> None:
     batches = Batches(iter([1, 2]))
     assert [next(batches), next(batches)] == [1, 2]
     with pytest.raises(ConfigError, match="epoch 1"):
@@ -375,7 +375,7 @@ def test_a_batch_that_could_not_be_read_is_tried_again() -> None:
     assert next(batches).tolist() == [3, 4, 5]
 
 
-def test_workers_end_when_it_is_closed() -> None:
+def test_close_stops_the_workers() -> None:
     before = set(multiprocessing.active_children())
     batches = Batches(DataLoader(Plain(), num_workers=2, persistent_workers=True))
     next(batches)
@@ -386,7 +386,7 @@ def test_workers_end_when_it_is_closed() -> None:
 
 
 class Endless(Told):
-    """Its position goes on from epoch to epoch."""
+    """Its position continues across epochs."""
 
     def __iter__(self) -> Iterator[Any]:
         first = self.state["next"] - self.state["next"] % self.length
@@ -396,7 +396,7 @@ class Endless(Told):
 
 
 class Rewinds(Told):
-    """Its position is set when it is next read: to the one that was loaded, else to 0."""
+    """Its position is set at the next read: to the loaded one, or else to 0."""
 
     loaded = 0
 
@@ -411,7 +411,7 @@ class Rewinds(Told):
 
 
 def frameworks_loop(dataset: Any, state: Any = None, ahead: int = 1) -> tuple[list[int], list[Any], str]:
-    """Samples, the state before each, and what is not exact. A step is committed when the next batch is there."""
+    """The samples, the state before each, and the doubt. A step is committed once the next batch has been read."""
     epochs, samples, states = Epochs(DataLoader(dataset), lambda: None), [], []
     if state is not None:
         epochs.load_state_dict(state)
@@ -428,17 +428,17 @@ def frameworks_loop(dataset: Any, state: Any = None, ahead: int = 1) -> tuple[li
 
 @pytest.mark.parametrize("ahead", [1, 2])
 @pytest.mark.parametrize(("kind", "expected"), [(Endless, [*range(1, 10)]), (Rewinds, [1, 2, 3] * 3)])
-def test_a_frameworks_loop_goes_on_where_a_loader_with_a_state_was(kind: type, expected: list[int], ahead: int) -> None:
+def test_a_frameworks_loop_resumes_from_the_loaders_state(kind: type, expected: list[int], ahead: int) -> None:
     samples, states, _ = frameworks_loop(kind(3), ahead=ahead)
     assert samples == expected
     for after, state in enumerate(states):
         assert frameworks_loop(kind(3), state, ahead)[::2] == (expected[after:], "")
 
 
-def test_a_loaders_state_that_no_snapshot_can_hold_ends_no_frameworks_loop_and_is_missed() -> None:
+def test_an_unstorable_loader_state_is_reported_and_does_not_stop_a_frameworks_loop() -> None:
     dataset: Any = Endless(3)
     dataset.state["seen"] = {1}
-    assert "was not kept" in frameworks_loop(Endless(3), frameworks_loop(dataset)[1][4])[2]
+    assert "was not saved" in frameworks_loop(Endless(3), frameworks_loop(dataset)[1][4])[2]
 
 
 class Collator:

@@ -345,7 +345,7 @@ def test_persistent_workers_of_a_validation_draw_their_seed_once_in_the_job():
     assert differences.line() == ""
 
 
-def test_persistent_workers_of_a_loader_that_is_made_in_the_loop_draw_nothing_and_say_so():
+def test_persistent_workers_created_in_the_loop_draw_no_seed_and_this_is_reported():
     workers.OtherLoaders().loop_begins()
     before = torch.get_rng_state()
     list(DataLoader(Numbers(), num_workers=1, persistent_workers=True))
