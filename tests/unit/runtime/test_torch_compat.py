@@ -44,12 +44,9 @@ def buckets(ddp):
 
 def test_ddp_has_buckets_unless_it_delays_all_gradients(wrap):
     assert torch_compat.has_buckets(wrap())
-    model = nn.Linear(2, 2)
-    model.bias.requires_grad_(False)  # DDP needs one parameter that is not delayed.
-    delayed = {
-        "delay_all_reduce_named_params": [("weight", model.weight)],
-        "param_to_hook_all_reduce": model.weight,
-    }
+    model = nn.Sequential(layer := nn.Linear(2, 2))
+    layer.bias.requires_grad_(False)  # DDP needs one parameter that is not delayed.
+    delayed = {"delay_all_reduce_named_params": [("0.weight", layer.weight)], "param_to_hook_all_reduce": layer.weight}
     assert not torch_compat.has_buckets(DistributedDataParallel(model, **delayed))
 
 
