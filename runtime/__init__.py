@@ -1,4 +1,4 @@
-"""What runs inside a rank. `from holdfast.runtime import Trainer` is the entry point."""
+"""The code that runs inside a rank's process, including `Trainer` and the implementation of `protect()`."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ def in_background(work: Callable[[], T], name: str) -> Future[T]:
     def run() -> None:
         try:
             future.set_result(work())
-        except BaseException as error:  # for the main thread, which raises it
+        except BaseException as error:  # re-raised in the main thread
             future.set_exception(error.with_traceback(None))
 
     threading.Thread(target=run, name=name, daemon=True).start()

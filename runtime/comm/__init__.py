@@ -1,1 +1,1 @@
-"""Communication between ranks: connections that last, and groups of one generation over them."""
+"""Communication between ranks: persistent TCP connections, and a group per generation that uses them."""

@@ -1,16 +1,16 @@
-"""Activations and gradients between the ranks of a path: what is sent, under which tag, in which shape.
+"""The wire protocol for activations and their gradients between pipeline stages.
 
-    tag = ((step parity, microbatch, hop), direction)      messages with one tag are matched in their order
-    header      shapes, order in memory, dtypes and whether gradients flow: before every activation, since a microbatch
-                padded to its longest sample has a shape of its own
-    room        elements to receive into before the header is here: the largest of that hop in earlier runs
-    rest        what is beyond the room; all of it in a generation's first run
+    tag       (step parity, microbatch, hop, direction); messages with the same tag are matched in order
+    header    shapes, memory layouts, dtypes and requires_grad; precedes every activation, because shapes may vary
+    room      the part that is received before the header is known: as large as this hop's largest earlier activation
+    rest      the elements that do not fit into the room; all of them in a generation's first run
 
-Both ends know the room without asking, as they saw the same activations; a shorter tensor is sent filled up to it, as
-every message must have the size that is waited for. Per path, since two of them
-may hand on other things at one hop: one an embedding's output, the other a block's. Gradients need no header: both ends
-know the activation; which outputs were used goes with them. A receive is posted into fresh memory, one
-action ahead, so at most look-ahead + 1 buffers exist per direction.
+Both ends know the size of the room, because they have seen the same activations. A smaller tensor is padded to it,
+because a message must have exactly the size of its receive. Sizes are tracked per path, since two paths may send
+different tensors at the same hop, such as an embedding's output and a block's.
+
+Gradients need no header, because both ends know the activation. They are sent with flags for which outputs were used. A
+receive is posted into new memory one action ahead, so at most two buffers exist per direction.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .group import Group, Work
 from .tags import STEP
 
 HEADER_TENSORS: Final = 8
-"""So many tensors are described in the header, whose size is fixed. A second message describes any others."""
+"""Number of tensors that the fixed-size header describes. A second message describes any others."""
 DIMS_MAX: Final = 8
 _FIELDS: Final = 3 + 2 * DIMS_MAX
 _HEADER_SIZE: Final = 1 + HEADER_TENSORS * _FIELDS
@@ -41,25 +41,25 @@ _DTYPES: Final = (
 _FORWARD, _BACKWARD, _HEADER, _REST = 0, 1, 2, 3
 Tensors = tuple[torch.Tensor, ...]
 Gradients = tuple[torch.Tensor | None, ...]
-"""None: of an output that nothing made use of."""
+"""An entry is None if the corresponding output was not used."""
 Room = tuple[tuple[torch.dtype, int], ...]
 
 
 def order_in_memory(tensor: torch.Tensor) -> tuple[int, ...]:
-    """Its dimensions from the outermost to the innermost; as they are numbered if there are gaps."""
+    """Return the dims from outermost to innermost in memory, or in their logical order if the tensor has gaps."""
     numbered = tuple(range(tensor.dim()))
     order = tuple(sorted(numbered, key=tensor.stride, reverse=True))
     return order if order == numbered or tensor.permute(order).is_contiguous() else numbered
 
 
 def laid_out(tensor: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
-    """The same values without gaps, with the dimensions in this order in memory. Kernels may round by that."""
+    """Return the same values, stored densely with the dims in `order`. A kernel's rounding may depend on the layout."""
     straight = tensor.permute(order)
     return tensor if straight.is_contiguous() else numbered_again(straight.contiguous(), order)
 
 
 def handed_on(tensor: torch.Tensor) -> torch.Tensor:
-    """A layer's output as another rank would get it, and later its gradient: so the next layer rounds alike here."""
+    """Lay out a layer's output and its gradient as a transfer would, so that rounding is the same within a rank."""
     order = order_in_memory(tensor)
     tensor = laid_out(tensor, order)
     if tensor.grad_fn is not None:
@@ -78,13 +78,13 @@ def numbered_again(straight: torch.Tensor, order: tuple[int, ...]) -> torch.Tens
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """Shape, dtype, whether gradients flow, and order in memory of each tensor that crosses a boundary."""
+    """The shape, dtype, requires_grad and memory layout of each tensor that is sent between stages."""
 
     tensors: tuple[tuple[tuple[int, ...], torch.dtype, bool, tuple[int, ...]], ...]
 
     @staticmethod
     def of(tensors: Tensors) -> Spec:
-        """Spec of actual tensors."""
+        """Describe `tensors`."""
         return Spec(tuple((tuple(t.shape), t.dtype, t.requires_grad, order_in_memory(t)) for t in tensors))
 
     def __str__(self) -> str:
@@ -92,12 +92,12 @@ class Spec:
 
     @property
     def room(self) -> Room:
-        """What these tensors take."""
+        """The dtype and number of elements of each tensor."""
         return tuple((dtype, math.prod(shape)) for shape, dtype, *_ in self.tensors)
 
     @staticmethod
     def unpack(message: torch.Tensor) -> Spec:
-        """Undo `packed`."""
+        """Decode the output of packed()."""
         count, *values = message.tolist()
         rows = [values[i * _FIELDS : (i + 1) * _FIELDS] for i in range(count)]
         dims = [[tuple(row[at : at + row[2]]) for at in (3, 3 + DIMS_MAX)] for row in rows]
@@ -107,13 +107,13 @@ class Spec:
 
 @lru_cache(maxsize=256)
 def packed(spec: Spec) -> torch.Tensor:
-    """A spec as numbers, not to be written to: most microbatches have the shapes of others."""
+    """Encode a spec as a tensor. Do not modify the result: it is cached, because most microbatches repeat a shape."""
     if any(len(shape) > DIMS_MAX for shape, *_ in spec.tensors):
-        raise ConfigError(f"a layer may hand on tensors of at most {DIMS_MAX} dimensions, got {spec}")
+        raise ConfigError(f"a layer's outputs may have at most {DIMS_MAX} dimensions, got {spec}")
     values = [len(spec.tensors)]
     for shape, dtype, grad, order in spec.tensors:
         if dtype not in _DTYPES:
-            raise ConfigError(f"a layer hands on {dtype}, which cannot be sent to another rank")
+            raise ConfigError(f"a layer returns {dtype}, which cannot be sent to another rank")
         rest = [0] * (DIMS_MAX - len(shape))
         values += [_DTYPES.index(dtype), int(grad), len(shape), *shape, *rest, *order, *rest]
     return torch.tensor(values + [0] * (_HEADER_SIZE - len(values)))
@@ -121,7 +121,7 @@ def packed(spec: Spec) -> torch.Tensor:
 
 @dataclass(slots=True)
 class Pending:
-    """Operations under way and the tensors that they use."""
+    """Transfers in progress, and the tensors that they use."""
 
     works: list[Work]
     tensors: Tensors
@@ -129,7 +129,7 @@ class Pending:
 
 @dataclass(slots=True)
 class Incoming:
-    """An activation under way: its header, and what fits into the room."""
+    """An activation that is being received: its header, and the part that fits into the room."""
 
     src: int
     step: int
@@ -148,13 +148,13 @@ class Wire:
         self._hops = max(len(path.hops) for path in plan.paths)
         first: dict[Path, int] = {}
         self._ways = [first.setdefault(path, microbatch) for microbatch, path in enumerate(plan.paths)]
-        """By microbatch, the first one that has the same path: it stands for the path."""
+        """For each microbatch, the first microbatch with the same path, which serves as that path's id."""
         self._device = device
         self._rooms: dict[tuple[int, int], Room] = {}
         self._seen: dict[tuple[int, int], Room] = {}
 
     def begin(self) -> None:
-        """A run begins, on all ranks: from now on there is room for what the runs before it had."""
+        """Start a run, on all ranks. The rooms grow to the largest sizes seen in earlier runs."""
         self._rooms = dict(self._seen)
 
     def _tag(self, step: int, microbatch: int, hop: int, direction: int) -> int:
@@ -162,14 +162,14 @@ class Wire:
         return STEP[position * 4 + direction]
 
     def _see(self, spec: Spec, microbatch: int, hop: int) -> None:
-        """Remember the largest; both ends do. Raises ConfigError for what is of another kind than before."""
+        """Track the largest sizes, at both ends. Raises ConfigError if the number or dtypes of the tensors changed."""
         way = (self._ways[microbatch], hop)
         room = spec.room
         known = self._seen.get(way, room)
         if [dtype for dtype, _ in known] != [dtype for dtype, _ in room]:
             raise ConfigError(
-                f"microbatch {microbatch} leaves hop {hop} as {spec}, earlier ones as tensors of other types or "
-                "another number of them; only shapes may differ between microbatches"
+                f"microbatch {microbatch} leaves hop {hop} as {spec}, but earlier microbatches had different dtypes or "
+                "a different number of tensors; only shapes may differ between microbatches"
             )
         self._seen[way] = tuple((dtype, max(size, old)) for (dtype, size), (_, old) in zip(room, known, strict=True))
 
@@ -203,7 +203,7 @@ class Wire:
         return incoming
 
     def wait_forward(self, incoming: Incoming) -> tuple[Tensors, list[bool]]:
-        """Wait for an activation; its tensors, and for which of them the sender wants gradients."""
+        """Wait for an activation. Returns its tensors, and for each whether the sender needs its gradient."""
         (header,) = self.wait(incoming.header)
         if (more := int(header[0]) - HEADER_TENSORS) > 0:
             rest, tag = (
@@ -220,8 +220,8 @@ class Wire:
         self.wait(incoming.body)
         found = []
         for body, rest, (shape, _, _, order) in zip(bodies, rests, spec.tensors, strict=True):
-            whole = body[: math.prod(shape)] if not len(rest) else torch.cat([body, rest]) if len(body) else rest
-            found.append(numbered_again(whole.view([shape[dim] for dim in order]), order))
+            flat = body[: math.prod(shape)] if not len(rest) else torch.cat([body, rest]) if len(body) else rest
+            found.append(numbered_again(flat.view([shape[dim] for dim in order]), order))
         return tuple(found), [grad for _, _, grad, _ in spec.tensors]
 
     def _receive(self, sizes: Sequence[tuple[int, torch.dtype]], incoming: Incoming, direction: int) -> Pending:
@@ -241,7 +241,7 @@ class Wire:
         return Pending([self._group.isend(tensor.view(-1), dst, tag) for tensor in payload], payload)
 
     def receive_backward(self, like: Tensors, src: int, step: int, microbatch: int, hop: int) -> Pending:
-        """Post the receive of the gradients of our outputs, from the rank of `hop`."""
+        """Post the receive for the gradients of this rank's outputs `like`, from the rank of `hop`."""
         orders = [order_in_memory(t) for t in like]
         fresh = [torch.empty_like(t.permute(order)) for t, order in zip(like, orders, strict=True)]
         used = [torch.empty(len(like), dtype=torch.bool)] if like else []
@@ -257,7 +257,7 @@ class Wire:
         return tuple(g if used else None for g, used in zip(found[:-1], found[-1].tolist(), strict=True))
 
     def wait(self, pending: Pending) -> Tensors:
-        """Wait until all of `pending` is done; its tensors."""
+        """Wait for all transfers of `pending`, and return its tensors."""
         for work in pending.works:
             self._group.wait(work)
         return pending.tensors

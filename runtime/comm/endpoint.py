@@ -1,15 +1,15 @@
-"""A process' end of the TCP connections between ranks. They outlive generations: a failure costs only what changed.
+"""A process's TCP connections to other ranks. They outlive generations, so a recovery reopens only the affected ones.
 
     sender ══ secret, rank ══ | generation, tag, bytes | data | ... ══▶ a reader thread ──▶ the generation's Mailbox
 
-A connection carries one direction, and the sender makes it when it first has something to say. So the sender alone
-decides whether one is used again, and two ranks never have to agree on it. It is, unless the peer has another address,
-a message on it was cut off, or the kernel has trouble with it. Why not gloo: docs/adr/0015-connections-that-last.md.
-Not here: tensors and collectives (group.py). Invariants:
+A connection carries data in one direction, and the sender opens it for its first message. The sender alone decides
+whether to reuse it, so two ranks never have to agree on that. A connection is reused unless the peer's address has
+changed, a message on it was interrupted, or the kernel reports a problem with it.
+docs/adr/0015-connections-that-last.md explains why this does not use gloo. Invariants:
 
-* a message reaches the mailbox of the generation in which it was sent, or none;
-* nothing is taken from whoever does not know the address, which holds a secret and is told to members only;
-* no caller blocks on a socket: what is not sent at once a thread sends.
+- A message reaches the mailbox of the generation in which it was sent, or no mailbox.
+- A sender must present the secret in the receiver's address, which only members of the job receive.
+- No caller blocks on a socket: a thread sends whatever cannot be written immediately.
 """
 
 from __future__ import annotations
@@ -35,29 +35,29 @@ from .mailbox import WAIT_S, Bytes, Mailbox, Message
 
 SECRET_BYTES: Final = 16
 CONNECT_S: Final = 30.0
-"""Longest wait for a peer's address, for its listener, and for the first bytes of whoever connects here."""
+"""Timeout for learning a peer's address, for connecting to it, and for the first bytes of an incoming connection."""
 CLOSE_S: Final = 2.0
 ACCEPT_AGAIN_S: Final = 0.1
 INLINE_BYTES: Final = 1 << 18
-"""Up to this size the caller writes a message itself: that takes less than to wake a thread."""
+"""The caller writes messages up to this size itself, which is faster than waking a thread."""
 _HELLO: Final = struct.Struct(f"<{SECRET_BYTES}sI")
 _HEADER: Final = struct.Struct("<QIQ")
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 12))
-"""The connections of a host that vanished end after three minutes, and firewalls do not forget idle ones."""
+"""Closes connections to an unreachable host after three minutes, and keeps firewalls from dropping idle ones."""
 _ESTABLISHED: Final = 1
 
 
 class Endpoint:
-    """Of one trainer in one process. Any thread may send; the rest is the main thread's, but for `learn`."""
+    """The connections of one trainer in one process. Only send() and learn() may be called off the main thread."""
 
     def __init__(self, host: str, rank: int) -> None:
-        """`host`: the address of this host that others reach. Nothing is opened before listen()."""
+        """`host` is this host's address as other hosts reach it. No socket is opened before listen()."""
         self.rank = rank
         self.address = b""
         self.address_since = 0
-        """First generation that was formed with this address; 0: none yet."""
+        """The first generation that was formed with this address, or 0 if there is none yet."""
         self.last_form = 0
-        """Generation as of which the addresses of others are known."""
+        """The generation as of which the other ranks' addresses are known."""
         self.connects = 0
         """Connections made so far."""
         self._host, self._secret = host, os.urandom(SECRET_BYTES)
@@ -65,13 +65,13 @@ class Endpoint:
         self._changed = threading.Condition()
         self._known: dict[int, bytes] = {}
         self._lacking: set[int] = set()
-        self._ask: Callable[[tuple[int, ...]], None] = lambda who: None
+        self._ask: Callable[[tuple[int, ...]], None] = lambda ranks: None
         self._outgoing: dict[int, _Connection] = {}
         self._reading: dict[socket.socket, threading.Thread] = {}
         self._closed = threading.Event()
 
     def listen(self) -> None:
-        """Take connections from now on, at `address`. Raises PeerLost if no socket can be had."""
+        """Start accepting connections, and set `address`. Raises PeerLost if the socket cannot be opened."""
         if self.address:
             return
         try:
@@ -84,16 +84,17 @@ class Endpoint:
     # ---- generations ----------------------------------------------------------------------------------
 
     def begin(self, mailbox: Mailbox, links: Collection[int], ask: Callable[[tuple[int, ...]], None]) -> None:
-        """Messages are of that mailbox' generation from now on.
+        """Switch to the generation of `mailbox`.
 
-        `links`: ranks whose addresses and connections are kept. `ask` has further addresses given to learn().
+        Addresses and connections are retained for the ranks in `links`. `ask` requests other addresses, which arrive
+        through learn().
         """
         with self._changed:
             self._mailbox, self._ask, self._lacking = mailbox, ask, set()
             self._keep(links)
 
     def form(self, ranks: Collection[int], addresses: Mapping[int, bytes]) -> None:
-        """The generation stands, of these ranks. `addresses`: those that are new since `last_form`."""
+        """Record the members of the newly formed generation, and the `addresses` that are new since `last_form`."""
         with self._changed:
             self._known.update(addresses)
             self._keep(ranks)
@@ -101,7 +102,7 @@ class Endpoint:
             self.address_since = self.address_since or self.last_form
 
     def learn(self, generation: int, addresses: Mapping[int, bytes]) -> None:
-        """Addresses that were asked for in that generation (any thread)."""
+        """Record addresses that were requested in `generation`. Any thread may call this."""
         with self._changed:
             if generation == self._mailbox.generation:
                 self._known.update(addresses)
@@ -109,16 +110,16 @@ class Endpoint:
                 self._changed.notify_all()
 
     def leave(self) -> None:
-        """The generation is over: what is still being sent is cut off, with its connection."""
+        """End the generation, closing every connection that still has a message to send."""
         with self._changed:
             for rank in [rank for rank, connection in self._outgoing.items() if connection.busy]:
-                if not self._outgoing[rank].address:  # it was never reached: its address is asked for again
+                if not self._outgoing[rank].address:  # never connected, so request its address again
                     self._known.pop(rank, None)
                 self._outgoing.pop(rank).close()
             self._changed.notify_all()
 
     def close(self) -> None:
-        """End all connections; what was sent is still delivered. Waits for the threads, which hold tensors."""
+        """Close all connections, and wait for the threads, which hold tensors. Data already sent is still delivered."""
         with self._changed:
             self._closed.set()
             threads = [*self._reading.values(), *(connection.thread for connection in self._outgoing.values())]
@@ -138,7 +139,7 @@ class Endpoint:
     # ---- sending --------------------------------------------------------------------------------------
 
     def send(self, mailbox: Mailbox, message: Message, peer: int, tag: int) -> None:
-        """Start sending; `mailbox` hears how it ends. Raises Fenced or PeerLost if that one is over."""
+        """Start a send, whose outcome is reported to `mailbox`. Raises Fenced or PeerLost if its generation ended."""
         with self._changed:
             mailbox.check()
             connection = self._outgoing.get(peer)
@@ -147,14 +148,14 @@ class Endpoint:
             if peer not in self._outgoing:
                 try:
                     self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._find(mailbox, peer))
-                except RuntimeError as error:  # no thread
+                except RuntimeError as error:  # the thread could not be started
                     raise PeerLost(f"cannot connect to rank {peer}: {error}") from None
                 self.connects += 1
             connection = self._outgoing[peer]
         connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
 
     def _find(self, mailbox: Mailbox, peer: int) -> bytes:
-        """The address of that rank; waits for it. Raises TimeoutError."""
+        """Return the peer's address, requesting and awaiting it if necessary. Raises TimeoutError."""
         with self._changed:
             if peer in self._known:
                 return self._known[peer]
@@ -192,14 +193,15 @@ class Endpoint:
     def _accept(self, listener: socket.socket) -> None:
         while not self._closed.is_set():
             try:
-                if readable(listener, WAIT_S):  # accept() takes a descriptor before it waits
+                if readable(listener, WAIT_S):  # accept() would reserve a file descriptor while it waits
                     self._serve(listener.accept()[0], self._read)
-            except OSError as error:  # closed; or out of descriptors or threads, which Linux tells no end of
-                self._mailbox.fail(f"cannot take a connection: {error}")
+            # The listener is closed, or descriptors or threads ran out. Linux does not signal when that ends, so retry.
+            except OSError as error:
+                self._mailbox.fail(f"cannot accept a connection: {error}")
                 self._closed.wait(ACCEPT_AGAIN_S)
 
     def _read(self, sock: socket.socket) -> None:
-        """All messages of one connection."""
+        """Read the messages of one connection until it closes."""
         source = generation = -1
         try:
             sock.settimeout(CONNECT_S)
@@ -216,7 +218,7 @@ class Endpoint:
                 mailbox.end_of(source, f"from rank {source}: {error}")
 
     def _take(self, sock: socket.socket, source: int, generation: int, tag: int, nbytes: int) -> None:
-        # No message is of a later generation: that is formed only after this rank has begun it.
+        # A message cannot belong to a later generation, because one is formed only after this rank has entered it.
         mailbox = self._mailbox if self._mailbox.generation == generation else None
         receive = mailbox.claim(source, tag, nbytes) if mailbox is not None else None
         data = _receive(sock, receive.data if receive is not None else np.empty(nbytes, np.uint8))
@@ -227,11 +229,11 @@ class Endpoint:
 
 
 class _Connection:
-    """To one rank. Its thread connects, and then sends what could not be sent at once, in order."""
+    """A connection to one rank. Its thread connects, then sends in order whatever could not be written immediately."""
 
     def __init__(self, mailbox: Mailbox, rank: int, peer: int, find: Callable[[], bytes]) -> None:
         self.mailbox = mailbox
-        """Of the generation that used it last."""
+        """The mailbox of the generation that last used this connection."""
         self.address = b""
         self._peer = peer
         self._socket: socket.socket | None = None
@@ -244,11 +246,11 @@ class _Connection:
 
     @property
     def busy(self) -> bool:
-        """Whether a message is not wholly written yet."""
+        """Whether a message is not yet completely written."""
         return self._queued > 0
 
     def reuse(self, mailbox: Mailbox) -> bool:
-        """Go on in that generation, unless the peer has closed it or the kernel waits for a sign of life."""
+        """Try to reuse the connection in a new generation. Fails if it is closed, or is retransmitting or probing."""
         with self._lock:
             if self._socket is None or self._queued:
                 return False
@@ -257,11 +259,11 @@ class _Connection:
             return state == _ESTABLISHED and not retransmits and not probes
 
     def send(self, mailbox: Mailbox, header: bytes, message: Message) -> None:
-        """After all that was given before."""
+        """Send a message after all earlier ones."""
         with self._lock:
             sent = 0
             if self._socket is not None and not self._queued and len(message.data) <= INLINE_BYTES:
-                with contextlib.suppress(OSError):  # no room, or an error that the thread will meet too
+                with contextlib.suppress(OSError):  # the buffer is full, or the thread will hit the same error
                     flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
                     sent = self._socket.sendmsg([header, message.data.data], (), flags)
             if sent == len(header) + len(message.data):
@@ -271,7 +273,7 @@ class _Connection:
                 self._queue.put((mailbox, header, message, sent))
 
     def close(self) -> None:
-        """Its thread ends, whatever it waits for in the socket."""
+        """Stop the thread, even if it is blocked on the socket."""
         with self._lock:
             self._closed = True
             self._queue.put(None)
@@ -309,14 +311,14 @@ class _Connection:
 
 
 def _prepare(sock: socket.socket) -> None:
-    sock.settimeout(None)  # whatever default the script has set
+    sock.settimeout(None)  # override any default that the script has set
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in ((socket.TCP_NODELAY, 1), *_KEEPALIVE):
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def _receive(sock: socket.socket, into: Bytes) -> Bytes:
-    """Fill it; as a rule in one call, during which the GIL is free. Raises OSError."""
+    """Fill `into`, usually with one system call that releases the GIL. Raises OSError."""
     rest = into.data
     while rest:
         count = sock.recv_into(rest, 0, socket.MSG_WAITALL)
@@ -327,5 +329,5 @@ def _receive(sock: socket.socket, into: Bytes) -> Bytes:
 
 
 def _shut(sock: socket.socket) -> None:
-    with contextlib.suppress(OSError):  # the peer was faster
+    with contextlib.suppress(OSError):  # the peer has already closed it
         sock.shutdown(socket.SHUT_RDWR)

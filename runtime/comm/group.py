@@ -1,15 +1,15 @@
-"""All communication of one rank in one generation: used, woken and dropped as one thing.
+"""All communication of one rank in one generation, which can be aborted and discarded as a unit.
 
-    Group(generation, ...)  form(ranks, addresses): who is in it
-        isend / irecv       tensors, wherever they lie: tagged, asynchronous, until wait(work)
-        allgather, reduce   control data, in host memory: what ranks agree on
-        abort(fenced)       from the session's thread: frees whoever waits, at once
-        close()             forget everything but the connections (endpoint.py)
+    form(ranks, addresses)    set the members
+    isend, irecv, wait        tagged, asynchronous transfers of tensors on any device
+    allgather, reduce         collectives for control data in host memory
+    abort(fenced)             called by the session's thread; wakes all waiting threads immediately
+    close()                   discard everything except the connections (endpoint.py)
 
-Receive into fresh memory only: a message that was under way when its generation ended may still be written there.
+Receive only into new memory: a message that was in transit when its generation ended may still be written there.
 
-Tensors of a GPU cross by page-locked host memory: so a GPU never waits for another rank, and what frees a rank from a
-dead peer is the same with and without GPUs. Why not NCCL: docs/adr/0003-one-group.md.
+GPU tensors are staged in pinned host memory. A GPU therefore never waits for another rank, and aborting works the same
+way with and without GPUs. docs/adr/0003-one-group.md explains why this does not use NCCL.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from .tags import GATHER, REDUCE
 
 @dataclass(frozen=True, slots=True)
 class _Landing:
-    """A receive into host memory, for a tensor that lies elsewhere."""
+    """A receive into host memory, for a tensor on another device."""
 
     message: Message
     room: torch.Tensor
@@ -40,11 +40,11 @@ class _Landing:
 
 
 Work = Message | _Landing
-"""What isend and irecv return; only ever passed back to `wait`."""
+"""The handle that isend() and irecv() return. Pass it to wait()."""
 
 
 class Group:
-    """See the module's docstring. Any thread may send, receive and wait; collectives are the main thread's."""
+    """The communicator of one generation. Any thread may send, receive and wait; collectives are main-thread only."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class Group:
         generation: int,
         *,
         links: Collection[int] = (),
-        ask: Callable[[tuple[int, ...]], None] = lambda who: None,
+        ask: Callable[[tuple[int, ...]], None] = lambda ranks: None,
     ) -> None:
-        """A group of this rank alone, until form(). `links`: those of the group before it.
+        """Create a group that contains only this rank until form() is called.
 
-        `ask` has the addresses of ranks delivered that are not known.
+        `links` are the previous group's links. `ask` requests unknown addresses, which arrive through deliver().
         """
         self.generation = generation
         self.rank = endpoint.rank
@@ -69,20 +69,20 @@ class Group:
 
     @property
     def links(self) -> tuple[int, ...]:
-        """Ranks that it talks to; until it has come to a step's barrier also those of the group before it."""
+        """The ranks that this rank communicates with. Until the first reduce(), it includes the previous group's."""
         return tuple(sorted(self._before | self._talked))
 
     def form(self, ranks: Sequence[int], addresses: Mapping[int, bytes]) -> None:
-        """`ranks`: those of the generation, ascending, this one among them; there may be gaps between them."""
+        """Set the generation's members. `ranks` is sorted, includes this rank, and may have gaps."""
         self.ranks = tuple(ranks)
         self._endpoint.form(ranks, addresses)
 
     def deliver(self, generation: int, addresses: Mapping[int, bytes]) -> None:
-        """Addresses of other ranks in that generation arrived."""
+        """Record addresses of other ranks that were requested in `generation`."""
         self._endpoint.learn(generation, addresses)
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
-        """Start sending a contiguous tensor, of any device. Raises Fenced or PeerLost."""
+        """Start sending a contiguous tensor on any device. Raises Fenced or PeerLost."""
         sent = tensor if tensor.is_cpu else _host_memory(tensor).copy_(tensor)  # waits until the GPU has computed it
         message = Message(bytes_of(sent.resolve_conj() if sent.is_conj() else sent))
         self._talked.add(dst)
@@ -98,20 +98,20 @@ class Group:
         return message if room is tensor else _Landing(message, room, tensor)
 
     def wait(self, work: Work, *, forever: bool = False) -> None:
-        """Wait for an operation; `forever` for a message that may never be sent.
+        """Wait for an operation. Pass `forever` for a message that may never be sent.
 
-        Raises Fenced (ordered to leave) or PeerLost (connection broke).
+        Raises Fenced if the coordinator ended the generation, or PeerLost if a connection failed.
         """
         self._mailbox.wait(work.message if isinstance(work, _Landing) else work, forever=forever)
-        if isinstance(work, _Landing):  # in this thread: its stream is the one that uses the tensor
+        if isinstance(work, _Landing):  # copy in this thread, whose stream uses the tensor
             work.target.copy_(work.room, non_blocking=True)
 
     def allgather(self, vector: torch.Tensor) -> list[torch.Tensor]:
-        """`vector` of every rank, in the order of `ranks`. All ranks pass the same shape and dtype."""
+        """Return every rank's `vector`, in the order of `ranks`. All ranks must pass the same shape and dtype."""
         size, place = len(self.ranks), self.ranks.index(self.rank)
         rows = torch.empty((size, *vector.shape), dtype=vector.dtype)
         rows[0] = vector
-        have = 1  # rows of this rank and of those that follow it; each time as many again come from further away
+        have = 1  # Rows received so far, for this rank and the ranks after it. The number doubles in each round.
         while have < size:
             more = min(have, size - have)
             before, after = self.ranks[(place - have) % size], self.ranks[(place + have) % size]
@@ -122,10 +122,12 @@ class Group:
         return list(rows.roll(place, 0))
 
     def reduce(self, vector: torch.Tensor, add: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]) -> torch.Tensor:
-        """All ranks' vectors added, on every rank. `add` must give the same bits in any order."""
+        """All-reduce `vector`. `add` must give identical bits in any order of addition."""
         size, place = len(self.ranks), self.ranks.index(self.rank)
-        self._before = set()  # a step ends so: by now it has talked to all that it will, but for those below
-        paired = 1 << size.bit_length() - 1  # so many double what they know in each round; the others have one of them
+        # This ends a step, so the rank has contacted all of its peers except those in this reduction.
+        self._before = set()
+        # This many ranks do recursive doubling; each remaining rank delegates to one of them.
+        paired = 1 << size.bit_length() - 1
         if place >= paired:
             self._swap(self.ranks[place - paired], vector, None)
             return self._swap(self.ranks[place - paired], None, vector)
@@ -140,7 +142,7 @@ class Group:
         return vector
 
     def _swap(self, peer: int, sent: torch.Tensor | None, like: torch.Tensor | None) -> torch.Tensor:
-        """Send `sent`, and receive something `like` that; None for nothing."""
+        """Send `sent`, and receive a tensor shaped like `like`. None skips that direction."""
         received = torch.empty_like(like) if like is not None else torch.empty(0)
         works = [self.irecv(received, peer, REDUCE[0])] if like is not None else []
         works += [self.isend(sent, peer, REDUCE[0])] if sent is not None else []
@@ -152,14 +154,14 @@ class Group:
             self.wait(work)
 
     def allgather_bytes(self, data: bytes) -> dict[int, bytes]:
-        """`data` of every rank, by rank, ascending; lengths may differ. What many say alike comes to each rank once."""
+        """Return every rank's `data`, in rank order. Lengths may differ, and a rank receives equal values only once."""
         size, place = len(self.ranks), self.ranks.index(self.rank)
         head = torch.tensor([len(data), *struct.unpack("<2q", digest_of(data))])
         heads = [tuple(row) for row in torch.stack(self.allgather(head)).tolist()] * 2  # places wrap around
         known, have = {heads[place]: data}, 1
 
         def lacking(at: int, more: int) -> list[tuple[int, ...]]:
-            """What the rank at that place gets in this round of allgather()."""
+            """Return the headers of the values that the rank at position `at` receives in this round."""
             has = set(heads[at : at + have])
             return [head for head in dict.fromkeys(heads[at + have : at + have + more]) if head not in has]
 
@@ -177,15 +179,15 @@ class Group:
         return {rank: known[head] for rank, head in zip(self.ranks, heads, strict=False)}
 
     def abort(self, fenced: Fenced) -> None:
-        """Free whoever waits. At any time, idempotent."""
+        """Wake all waiting threads with `fenced`. It is idempotent, and may be called at any time."""
         self._mailbox.fail(fenced)
 
     def close(self) -> None:
-        """Drop what is under way."""
+        """Cancel all transfers in progress."""
         self._mailbox.fail("the group is closed")
         self._endpoint.leave()
 
 
 def _host_memory(like: torch.Tensor) -> torch.Tensor:
-    """Room for a tensor that lies elsewhere; page-locked for a GPU, which otherwise copies twice."""
+    """Allocate a host buffer shaped like `like`. For a GPU it is pinned, which avoids a second copy."""
     return torch.empty(like.shape, dtype=like.dtype, pin_memory=like.is_cuda)

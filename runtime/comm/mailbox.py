@@ -1,12 +1,10 @@
-"""The messages of one generation: which receive each is for, and who waits for what. No sockets.
+"""Matches one generation's messages with their receives, and wakes the threads that wait for them. No sockets.
 
-    post(receive) ──┐  matched by sender and tag, in their order     a message that comes first is kept until its
-    a message     ──┴▶ the receive is done ──▶ wait() returns        receive is posted
+Messages and receives are matched in order by sender and tag. A message that arrives early is buffered until its receive
+is posted. Invariants:
 
-Any thread may call. Invariants:
-
-* a wait ends as soon as the generation does, whatever its peer and its connection do;
-* a message has exactly the size of its receive, or waiting for it raises.
+- A wait ends as soon as the generation ends, regardless of the peer and the connection.
+- A message has exactly the size of its receive; otherwise waiting for it raises an error.
 """
 
 from __future__ import annotations
@@ -25,22 +23,22 @@ from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
 Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 T = TypeVar("T")
 WAIT_S: Final = 1800.0
-"""Not a detector: a peer may compile, or be debugged, for as long as that before a step is redone."""
+"""Not a failure detector: a peer may spend this long compiling or in a debugger before the step is repeated."""
 
 
 @dataclass(slots=True, eq=False)
 class Message:
-    """One that is sent, or waited for. It keeps its memory alive, which may be in use beyond its generation."""
+    """A send or a receive. It keeps its memory alive, which may still be accessed after its generation has ended."""
 
     data: Bytes
     source: int = -1
-    """Of a receive."""
+    """The sending rank, for a receive."""
     done: bool = False
     error: str = ""
 
 
 class Mailbox:
-    """See the module's docstring."""
+    """The pending messages and receives of one generation. Thread-safe."""
 
     def __init__(self, generation: int) -> None:
         self.generation = generation
@@ -52,10 +50,10 @@ class Mailbox:
         self._broken = ""
         self._ended: dict[int, str] = {}
 
-    # ---- who sends and receives -----------------------------------------------------------------------
+    # ---- called by senders and receivers --------------------------------------------------------------
 
     def post(self, receive: Message, tag: int) -> None:
-        """Have the next message of its source with that tag go there."""
+        """Post a receive for the next message from its source with this tag."""
         with self._lock:
             data = _first(self._arrived, (receive.source, tag))
             if data is None:
@@ -64,7 +62,7 @@ class Mailbox:
         self._fill(receive, data)
 
     def wait(self, message: Message, *, forever: bool = False) -> None:
-        """Until it is done. Raises Fenced, PeerLost, or ProtocolViolation for a message of another size."""
+        """Wait for completion. Raises Fenced, PeerLost, or ProtocolViolation if the message has the wrong size."""
         waker: SimpleQueue[None] | None = None
         with self._lock:
             if not (message.done or self.over or message.source in self._ended):
@@ -74,8 +72,8 @@ class Mailbox:
                 waker.get(timeout=None if forever else WAIT_S)
         if self._fenced is not None or not message.done:
             self.check()
-            why = self._ended.get(message.source, f"nothing came for {WAIT_S:.0f} s")
-            raise PeerLost(f"communication broke: {why}", generation=self.generation)
+            why = self._ended.get(message.source, f"no message arrived for {WAIT_S:.0f} s")
+            raise PeerLost(f"communication failed: {why}", generation=self.generation)
         if message.error:
             raise ProtocolViolation(message.error, generation=self.generation)
 
@@ -85,22 +83,22 @@ class Mailbox:
         return self._fenced is not None or bool(self._broken)
 
     def check(self) -> None:
-        """Raise Fenced or PeerLost if it is over."""
+        """Raise Fenced or PeerLost if the generation has ended."""
         if self._fenced is not None:
             raise self._fenced.again()
         if self._broken:
-            raise PeerLost(f"communication broke: {self._broken}", generation=self.generation)
+            raise PeerLost(f"communication failed: {self._broken}", generation=self.generation)
 
-    # ---- connections ----------------------------------------------------------------------------------
+    # ---- called by connections ------------------------------------------------------------------------
 
     def claim(self, source: int, tag: int, nbytes: int) -> Message | None:
-        """The receive that a message is to be read into; None: it is to be read elsewhere, and given to deliver()."""
+        """Return the receive to read a message into. If None, read it into new memory and pass that to deliver()."""
         with self._lock:
             posted = self._posted.get((source, tag))
             return _first(self._posted, (source, tag)) if posted and len(posted[0].data) == nbytes else None
 
     def deliver(self, source: int, tag: int, data: Bytes) -> None:
-        """A whole message, for a receive that was not there when it began."""
+        """Deliver a complete message for which claim() found no receive."""
         with self._lock:
             receive = _first(self._posted, (source, tag))
             if receive is None:
@@ -110,7 +108,7 @@ class Mailbox:
         self._fill(receive, data)
 
     def finish(self, message: Message) -> None:
-        """It is done."""
+        """Mark a message as complete, and wake the thread that waits for it."""
         with self._lock:
             message.done = True
             waker = self._waiting.pop(message, None)
@@ -118,14 +116,14 @@ class Mailbox:
             waker.put(None)
 
     def end_of(self, source: int, why: str) -> None:
-        """That rank sends nothing more. No error unless something of it is waited for: it may be done."""
+        """Record that `source` closed its connection. This is an error only if a message from it is awaited."""
         with self._lock:
             self._ended[source] = why
             for message in [message for message in self._waiting if message.source == source]:
                 self._waiting.pop(message).put(None)
 
     def fail(self, why: str | Fenced) -> None:
-        """End every wait, now and later, and let go of all messages. A fence counts before what broke."""
+        """Fail all current and future waits, and drop all messages. Fenced takes precedence over a connection error."""
         with self._lock:
             if isinstance(why, Fenced):
                 self._fenced = self._fenced or why
@@ -140,14 +138,14 @@ class Mailbox:
             receive.data[:] = data
         else:
             receive.error = (
-                f"rank {receive.source} sent {len(data)} bytes where {len(receive.data)} were expected: do all ranks "
-                "make the same layers?"
+                f"rank {receive.source} sent {len(data)} bytes where {len(receive.data)} were expected: check that all "
+                "ranks build the same layers"
             )
         self.finish(receive)
 
 
 def _first(queues: dict[tuple[int, int], deque[T]], key: tuple[int, int]) -> T | None:
-    """Take the first of a queue; one that is empty then goes."""
+    """Pop the first item of a queue, and remove the queue if that empties it."""
     queue = queues.get(key)
     if queue is None:
         return None

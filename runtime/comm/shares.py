@@ -28,7 +28,7 @@ class Shares:
     """The memory of one reduction, by peer. All tensors are contiguous, and both ends list them in the same order."""
 
     flags: torch.Tensor
-    """Bytes in host memory that each replica reports to all others."""
+    """Bytes in host memory that each replica sends to all others."""
     scatter_out: ByRank
     scatter_in: ByRank
     gather_out: Sequence[torch.Tensor]
@@ -37,7 +37,7 @@ class Shares:
 
 
 class ShareTransport(Protocol):
-    """Carries reductions. One thread at a time."""
+    """The transport for gradient reductions. Use it from one thread at a time."""
 
     def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
         """Do the all-to-all, call `add` with the peers' flags, and start the all-gather. Raises Fenced or PeerLost."""
@@ -55,7 +55,7 @@ class SocketShares:
         self._gathering: list[Work] = []
 
     def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
-        """See ShareTransport."""
+        """Do the all-to-all, call `add` with the peers' flags, and start the all-gather."""
         group, peers = self._group, list(shares.scatter_in)
         works = self._post(group.irecv, shares.scatter_in, EXCHANGE[0])
         self._gathering += self._post(group.irecv, shares.gather_in, EXCHANGE[1])
@@ -74,7 +74,7 @@ class SocketShares:
         self._gathering += self._post(group.isend, dict.fromkeys(peers, shares.gather_out), EXCHANGE[1])
 
     def wait(self) -> None:
-        """See ShareTransport."""
+        """Wait for every all-gather that was started."""
         works, self._gathering = self._gathering, []
         for work in works:
             self._group.wait(work)

@@ -1,9 +1,9 @@
-"""Which tags each kind of message between ranks has. Messages of two ranks are told apart by them alone.
+"""The range of tags for each kind of message. Only tags distinguish the messages between two ranks.
 
-    activations and gradients of a step | exchange of gradients | ties | shadows | ZeRO-1 | parcels |
-    layers that move | requests for weights | collectives
+    activations and their gradients | gradient reduction | tied weights | shadow layers | ZeRO-1 | state transfers |
+    layer migration | requests for weights | collectives
 
-Each kind numbers its own messages from 0: what the number means stands there. Invariant: no tag is of two kinds.
+Each kind numbers its messages from 0, and the module that sends them defines the numbers. The ranges do not overlap.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Tags:
-    """`count` tags, from `first` on."""
+    """A range of `count` tags that starts at `first`."""
 
     first: int
     count: int
 
     def __getitem__(self, number: int) -> int:
-        """The tag of that message."""
+        """Return the tag of message `number`."""
         assert 0 <= number < self.count, f"message {number} of a kind that has {self.count}"
         return self.first + number
 

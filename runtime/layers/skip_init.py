@@ -1,10 +1,10 @@
-"""Makes a layer without drawing its initial weights, for when they are overwritten: drawing is most of the making.
+"""Builds a layer without initialising its weights, which saves most of the build time when a restore follows.
 
-    make() under a TorchFunctionMode ── random fills of parameters are left out ──▶ did anything depend on them?
-                                                                 no: that is the layer     yes: None, make it in full
+`make()` runs under a TorchFunctionMode that skips random fills of parameters. If anything depends on the skipped
+values, the attempt returns None and the caller builds the layer normally.
 
-torch's meta device would leave out more: tables and masks that no snapshot holds. Invariant: but for the values of its
-parameters, a layer that is returned is what `make` gives in full.
+The meta device would skip too much: it also omits tables and masks that snapshots do not contain. Invariant: except for
+its parameter values, a returned layer is identical to one that was built normally.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ _BLIND: Final = frozenset(
         ),
     }
 )
-"""They show no value of their tensor, but in the tensor that they return."""
+"""Operations that expose their input's values only through a returned tensor, if at all."""
 _IN_PLACE: Final = frozenset(
     {*_FILLS, "zero_", "fill_", "constant_", "copy_", "mul_", "div_", "add_", "clamp_", "erfinv_"}
 )
-"""They change their first tensor and nothing else."""
+"""Operations that modify their first tensor and nothing else."""
 
 
 class _Depends(BaseException):
-    """Something is about to use values that were not drawn. No `except Exception` of the script's may take it."""
+    """An operation depends on skipped values. It is a BaseException so that `except Exception` cannot catch it."""
 
 
 class _Unfilled(TorchFunctionMode):
@@ -65,10 +65,10 @@ class _Unfilled(TorchFunctionMode):
         super().__init__()
         self._clone_operands = clone_operands
         self._device = device
-        self._generators: dict[str, torch.Tensor] = {}  # as they were when the first fill was left out
-        self._owed: list[Callable[[], object]] = []  # what was left out, in its order
+        self._generators: dict[str, torch.Tensor] = {}  # RNG state at the first skipped fill
+        self._skipped: list[Callable[[], object]] = []  # in their original order
         self._seen: list[weakref.ref[torch.Tensor]] = []
-        self._of_parameters: dict[int, object] = {}  # memory by its identity, which stays taken
+        self._of_parameters: dict[int, object] = {}  # storages by id; the reference prevents reuse of the id
         self._unfilled: dict[int, object] = {}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -82,20 +82,20 @@ class _Unfilled(TorchFunctionMode):
         if (draws or (name in _IN_PLACE and undrawn[:1] == [True])) and named.get("generator") is None:
             self._check_generators()
             self._generators = self._generators or rng.states(self._device)
-            self._show(tensors[0])
-            self._owed.append(_later(func, args, named, self._operand))
+            self._mark_unfilled(tensors[0])
+            self._skipped.append(_later(func, args, named, self._operand))
             return tensors[0]
         if any(undrawn) and name not in _BLIND:
             raise _Depends
         result = func(*args, **named)
         self._check_generators()
         if any(undrawn):
-            self._show(tensors[0])
+            self._mark_unfilled(tensors[0])
         if any(undrawn) and isinstance(result, torch.Tensor):
             if id(_memory(result)) not in self._unfilled:  # a copy
                 copy, again = result.detach(), _later(func, args, named, torch.Tensor.detach)
-                self._owed.append(lambda: copy.copy_(again()))
-            self._show(result)
+                self._skipped.append(lambda: copy.copy_(again()))
+            self._mark_unfilled(result)
         return result
 
     def _operand(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -104,34 +104,34 @@ class _Unfilled(TorchFunctionMode):
         return tensor.detach().clone() if has_values and self._clone_operands else tensor.detach()
 
     def _check_generators(self) -> None:
-        """What draws now gets other random numbers than it would have, had the fills before it taken theirs."""
+        """Abort if random numbers were drawn after a skipped fill, because they would differ from a normal build."""
         now = rng.states(self._device) if self._generators else {}
         if any(not state.equal(self._generators[name]) for name, state in now.items()):
             raise _Depends
 
-    def _show(self, tensor: torch.Tensor) -> torch.Tensor:
-        """It shows values that were not drawn."""
+    def _mark_unfilled(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Record that the tensor's storage contains uninitialised values."""
         memory = _memory(tensor)
         self._unfilled[id(memory)] = memory
         self._seen.append(weakref.ref(tensor))
         return tensor
 
     def left_outside(self, module: nn.Module) -> bool:
-        """Whether values that were not drawn live on in anything but its parameters."""
+        """Whether any live tensor other than the module's parameters refers to uninitialised values."""
         own = {id(parameter) for parameter in module.parameters()}
         others = [tensor for ref in self._seen if (tensor := ref()) is not None and id(tensor) not in own]
         return any(id(_memory(tensor)) in self._unfilled for tensor in others)
 
-    def make_up(self) -> None:
-        """Do what was left out: a function may have kept some of what it made, in a cache, for its next call."""
+    def replay(self) -> None:
+        """Run the skipped operations. The layer function may have cached some of its tensors for its next call."""
         rng.set_states(self._generators, self._device)
         with torch.no_grad():
-            for call in self._owed:
+            for call in self._skipped:
                 call()
 
 
 def _later(func: Any, args: Any, named: Any, operand: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[], Any]:
-    """The call, on what `operand` returns for its tensors now."""
+    """Return a deferred call, with `operand` applied to its tensor arguments immediately."""
     args, named = tree_map_only(torch.Tensor, operand, (args, named))
     return partial(func, *args, **named)
 
@@ -141,23 +141,23 @@ def _memory(tensor: torch.Tensor) -> object:
 
 
 def unfilled(make: Callable[[], object], device: torch.device) -> nn.Module | None:
-    """What `make` returns, with any values in its parameters; None if it has to be made in full."""
+    """Return the result of `make` with uninitialised parameters, or None if it must be built normally."""
     return _attempt(make, _Unfilled(device, clone_operands=False))
 
 
 def deferred(make: Callable[[], object], device: torch.device) -> tuple[nn.Module, Callable[[], None]] | None:
-    """Like unfilled(), with a function that gives the parameters their values later. That function sets generators."""
+    """Like unfilled(), but also return a function that initialises the parameters later and changes the RNG state."""
     mode = _Unfilled(device, clone_operands=True)
     made = _attempt(make, mode)
-    return None if made is None else (made, mode.make_up)
+    return None if made is None else (made, mode.replay)
 
 
 def _attempt(make: Callable[[], object], mode: _Unfilled) -> nn.Module | None:
     made = None
-    # An error of its own comes again when it is made in full.
+    # A genuine error is raised again when the layer is built normally.
     with contextlib.suppress(_Depends, RuntimeError, ValueError, TypeError), mode:
         made = make()
     if isinstance(made, nn.Module) and not mode.left_outside(made):
         return made
-    mode.make_up()
+    mode.replay()
     return None

@@ -1,8 +1,7 @@
-"""A rank's training state, named: modules by unit, parameters, optimizer, scheduler, and their entries.
+"""A rank's training state: its layers (`units`), parameters, optimizer and scheduler, as named tensors.
 
-Building is layout-independent: each unit is built (if given as a factory) under generators seeded from
-(seed, unit), so a rank builds only its own units and gets what any other layout would have got. Optimizer
-state is read and written per parameter, so it can move with its layer.
+A layer function runs with the RNG seeded from (seed, layer index), so a rank can build only its own layers and get the
+same weights as in any other layout. Optimizer state is read and written per parameter, so it can move with its layer.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ from .skip_init import unfilled
 
 LayerSpec = nn.Module | Callable[[], nn.Module]
 Key = tuple[int, str]
-"""A parameter: its unit, and its path in the module."""
+"""Identifies a parameter by its layer and its path in that layer's module."""
 SAME = "holdfast_same"
-"""Attribute of Parameters that were one (ties.py): the same object."""
+"""An attribute that holds the same marker object on all copies of one tied Parameter (tied_weights.py)."""
 
 
 def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
-    """The module of a unit, on its device. Factories run under generators seeded by (seed, unit).
+    """Return a layer's module on `device`. A layer function runs with the RNG seeded from (seed, unit).
 
-    `filled` False: its parameters may have any values.
+    If `filled` is false, the parameters may be uninitialised.
     """
     made = layer if isinstance(layer, nn.Module) else make_layer(layer, unit, seed, device, filled=filled)
     return made.to(device)
@@ -44,7 +43,7 @@ def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device, *, 
 def make_layer(
     layer: Callable[[], nn.Module], unit: int, seed: int, device: torch.device, *, filled: bool = True
 ) -> nn.Module:
-    """What a factory gives for a unit, where it puts it. Raises ConfigError."""
+    """Call a layer function, without moving the result to `device`. Raises ConfigError."""
     with rng.seeded(device, rng.key(seed, 0x1A7E5, unit)):
         try:
             module = layer() if filled else unfilled(layer, device)
@@ -58,23 +57,24 @@ def make_layer(
 
 
 def check_layers(layers: Sequence[Any]) -> list[LayerSpec]:
-    """The user's ordered list of layers. Raises ConfigError naming the first that is none."""
+    """Return the user's layers as a list. Raises ConfigError for the first item that is not a valid layer."""
     if not isinstance(layers, Iterable):
-        raise ConfigError(f"layers is an ordered list of modules, or functions that return one; got {type(layers)}")
+        raise ConfigError(f"layers must be a list of modules, or of functions that return one; got {type(layers)}")
     listed = list(layers)
     for unit, layer in enumerate(listed):
         if not isinstance(layer, nn.Module) and not callable(layer):
             raise ConfigError(
-                f"layers[{unit}] is a {type(layer).__qualname__}; give nn.Modules or functions that return one"
+                f"layers[{unit}] is a {type(layer).__qualname__}; pass nn.Modules or functions that return one"
             )
     return listed
 
 
 def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> list[nn.Module]:
-    """Parts that the script has put in evaluation mode, to stay there: a frozen batch norm, or a whole frozen layer.
+    """Return the submodules that the script put in evaluation mode on purpose, such as a frozen batch norm or layer.
 
-    A model that was loaded is all in evaluation mode, and nobody meant anything by it. All its layers are put in
-    training mode, also those of other ranks: the answer must be the same when one of them moves here.
+    A freshly loaded model is entirely in evaluation mode, which is not treated as intentional. All of its layers are
+    then switched to training mode, including those of other ranks, so that the result is the same if one of them
+    migrates here.
     """
     loaded = [layer for layer in layers if isinstance(layer, nn.Module) and not layer.training]
     if len(loaded) == len(layers):
@@ -90,19 +90,19 @@ def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> li
 
 
 class NamedParameters(list[nn.Parameter]):
-    """What the optimizer's function is given: the list of parameters that this rank trains, with their names."""
+    """The argument of the optimizer function: a list of this rank's trainable parameters that also has their names."""
 
     def __init__(self, names: Mapping[nn.Parameter, str]) -> None:
         super().__init__(names)
         self._names = names
 
     def named_parameters(self) -> list[tuple[str, nn.Parameter]]:
-        """(name, parameter): the model's own names, or "layer.name" for a list of layers."""
+        """Return (name, parameter) pairs, with the model's own names, or "LAYER.NAME" for a list of layers."""
         return [(self._names[parameter], parameter) for parameter in self]
 
 
 class ModelState:
-    """Everything of a rank that an optimizer step changes, by name."""
+    """All state of a rank that a training step changes, addressed by name."""
 
     def __init__(
         self,
@@ -112,17 +112,17 @@ class ModelState:
         user: Mapping[str, Any],
         same: Mapping[Key, Key] | None = None,
     ) -> None:
-        """`same`: parameters that have the memory of another one here. The optimizer is given that one only."""
+        """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised."""
         self.modules = dict(sorted(modules.items()))
         for unit, module in self.modules.items():
             if any(is_lazy(p) for p in [*module.parameters(), *module.buffers()]):
                 raise ConfigError(
-                    f"layer {unit} ({type(module).__name__}) has lazy parameters: give it its sizes, so that a "
-                    "replacement can be built without data"
+                    f"layer {unit} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
+                    "replacement process can build it without data"
                 )
             if any(_sparse(part) for part in module.modules()):
                 raise ConfigError(
-                    f"layer {unit} ({type(module).__name__}) has an embedding with sparse=True: leave it out"
+                    f"layer {unit} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False"
                 )
         self._own = {
             f"{unit}.{path}": part
@@ -130,7 +130,7 @@ class ModelState:
             for path, part in module.named_modules()
             if type(part).get_extra_state is not nn.Module.get_extra_state
         }
-        """Modules that keep more than tensors, and say what."""
+        """Modules that define get_extra_state()."""
         self.parameters: dict[Key, nn.Parameter] = {
             (unit, name): parameter
             for unit, module in self.modules.items()
@@ -141,17 +141,17 @@ class ModelState:
             unit: [p for (u, _), p in self.parameters.items() if u == unit] for unit in self.modules
         }
         self.shards: Shards | None = None
-        # What the optimizer updates: of one memory the first parameter, of parameters that are cut the own parts.
+        # The optimizer updates the first of the parameters that share memory, and only this rank's ZeRO-1 shards.
         self._same = {key: first for key, first in (same or {}).items() if key in self.parameters}
         self.trained = {key: self.parameters[self._same.get(key, key)] for key in self.parameters}
         names: dict[nn.Parameter, str] = {}
         for (unit, name), parameter in self.trained.items():
             names.setdefault(parameter, name if hasattr(modules[unit], "block_prefix") else f"{unit}.{name}")
         self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
-        self._kept = self._keeps()
+        self._kept = self._optimizer_state()
         self.scheduler = scheduler(self.optimizer) if scheduler is not None and self.optimizer is not None else None
         if isinstance(self.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-            raise ConfigError("ReduceLROnPlateau needs a metric in step(): give a scheduler of the step alone")
+            raise ConfigError("ReduceLROnPlateau needs a metric in step(): use a scheduler that needs no metric")
         self.user = dict(user)
         for name, value in self.user.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
@@ -160,17 +160,17 @@ class ModelState:
                 )
 
     def shard(self, plan: Plan, rank: int, *, proven: bool) -> None:
-        """Have the optimizer update only this rank's parts of what has several holders (ZeRO-1).
+        """Shard the optimizer over the replicas of each layer (ZeRO-1).
 
-        `proven`: the process before this one did the same. Raises ConfigError for an optimizer that would then compute
-        other numbers.
+        `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
+        would change its results.
         """
         self.shards = make_shards(plan, rank, self.parameters)
         if self.shards is not None and self.optimizer is not None:
             self.trained = self.shards.take_over(self.optimizer, self.parameters, proven=proven)
-            self._kept = self._keeps()
+            self._kept = self._optimizer_state()
 
-    def _keeps(self) -> OptimizerState | None:
+    def _optimizer_state(self) -> OptimizerState | None:
         if self.optimizer is None:
             return None
         return OptimizerState(self.optimizer, {f"{u}.{name}": p for (u, name), p in self.trained.items()}, self._entry)
@@ -178,7 +178,7 @@ class ModelState:
     # ---- capture ------------------------------------------------------------------------------------
 
     def entries(self) -> list[Entry]:
-        """Every tensor of the state, in a fixed order."""
+        """Return every tensor of the state, in a fixed order."""
         found = []
         for unit, module in self.modules.items():
             for name, parameter in module.named_parameters():
@@ -189,7 +189,7 @@ class ModelState:
         return found
 
     def _entry(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
-        """What the optimizer keeps of a parameter, or of this rank's part of it."""
+        """Return the entry for one optimizer state tensor of a parameter, or of this rank's shard of it."""
         region = self.region(name, state)
         if region is None:
             return Entry(name, state, tensor)
@@ -197,15 +197,15 @@ class ModelState:
         return Entry(name, state, tensor, whole=tuple(self.parameters[int(unit), path].shape), start=region[0])
 
     def region(self, name: str, state: str) -> tuple[int, int] | None:
-        """The elements of an optimizer's state that this rank keeps; None: all."""
+        """Return this rank's element range of an optimizer state tensor, or None if it is not sharded."""
         return self.shards.region(name, state) if self.shards is not None else None
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What the optimizer will keep after its first step (optimizer.py)."""
+        """Return the entries that the optimizer will have after its first step (state/optimizer.py)."""
         return self._kept.future_entries(at_most=at_most) if self._kept is not None else []
 
     def check_movable(self) -> None:
-        """Raise ConfigError if the optimizer stacks the state of a whole group in one tensor, as Muons may."""
+        """Raise ConfigError if the optimizer stacks a group's state in one tensor, as some Muon implementations do."""
         if self._kept is not None and (key := self._kept.stacked()):
             raise ConfigError(
                 f"the optimizer keeps one {key} for all parameters of a group, so layers cannot move: give each "
@@ -217,7 +217,7 @@ class ModelState:
         return self._kept.groups() if self._kept is not None else []
 
     def metadata(self) -> dict[str, Any]:
-        """Everything of the state that is not an entry, as capturable values."""
+        """Return all state other than the entries, as values that can be snapshotted."""
         meta: dict[str, Any] = {"user": {name: value.state_dict() for name, value in self.user.items()}}
         meta["extra"] = self.extra()
         if self._kept is not None:
@@ -228,20 +228,20 @@ class ModelState:
         return meta
 
     def extra(self) -> dict[str, Any]:
-        """What modules keep beside tensors (get_extra_state), by their names. A forward may change it."""
+        """Return get_extra_state() of each module that defines it, by name. A forward pass may change this state."""
         return {name: module.get_extra_state() for name, module in self._own.items()}
 
     # ---- restore ------------------------------------------------------------------------------------
 
     def load_extra(self, extra: Mapping[str, Any]) -> None:
-        """Undo `extra`; modules that are not in it keep what they have."""
+        """Load the output of extra(). Modules that it does not mention are unchanged."""
         for name in self._own.keys() & extra.keys():
             self._own[name].set_extra_state(extra[name])
 
     def load(self, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
-        """Put a captured state in place; tensors are copied. `moments` False: load_moments() follows.
+        """Copy a snapshot into the state. If `moments` is false, the caller must call load_moments() afterwards.
 
-        Raises ConfigError if a tensor is missing: the snapshot is of another model.
+        Raises ConfigError if a tensor is missing, which means that the snapshot comes from a different model.
         """
         with torch.no_grad():
             for unit, module in self.modules.items():
@@ -261,7 +261,7 @@ class ModelState:
             value.load_state_dict(metadata["user"][name])
 
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
-        """What the optimizer keeps for each parameter. `keep`: it may have these very tensors."""
+        """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""
         if self._kept is not None:
             self._kept.load_moments(tensors, metadata.get("scalars", {}), keep=keep)
 
@@ -276,44 +276,44 @@ class ModelState:
         for parameter in self.trained.values():
             parameter.grad = None
         for key, first in self._same.items():
-            self.parameters[key].data = self.parameters[first].data  # some optimizers put new memory in place
+            self.parameters[key].data = self.parameters[first].data  # some optimizers replace a parameter's storage
         if self.scheduler is not None:
             self.scheduler.step()
 
     def buffers(self, unit: int) -> list[torch.Tensor]:
-        """Those that belong to the state: a forward may change them."""
+        """Return a layer's persistent buffers, which a forward pass may modify."""
         return [buffer for _, buffer in _persistent(self.modules[unit])]
 
     def keys(self, units: Iterable[int]) -> list[tuple[int, str]]:
-        """The trained parameters of these units, in order."""
+        """Return the keys of these layers' trainable parameters, in order."""
         wanted = set(units)
         return [key for key in self.parameters if key[0] in wanted]
 
     @property
     def learning_rate(self) -> float:
-        """Of the first group; nan without parameters."""
+        """The learning rate of the first group, or NaN if this rank has no trainable parameters."""
         return float(self.optimizer.param_groups[0]["lr"]) if self.optimizer is not None else float("nan")
 
 
 def _make_optimizer(
     make: Callable[[list[nn.Parameter]], torch.optim.Optimizer], parameters: list[nn.Parameter]
 ) -> torch.optim.Optimizer | None:
-    """The user's optimizer over what this rank trains; None if that is nothing."""
+    """Call the user's optimizer function. Returns None if this rank has no trainable parameters."""
     if not parameters:
         return None
     try:
         made: Any = make(parameters)
     except (RuntimeError, ValueError, TypeError) as error:
-        raise ConfigError(f"the optimizer cannot be made: {one_line(error)}") from error
+        raise ConfigError(f"the optimizer cannot be created: {one_line(error)}") from error
     if not isinstance(made, torch.optim.Optimizer):
         raise ConfigError(f"the optimizer function must return a torch optimizer, got {type(made).__qualname__}")
-    # Of `model.parameters()` those are left out that are frozen, or trained by other ranks.
+    # The function may have used `model.parameters()`. Remove those that are frozen or trained by other ranks.
     given = {id(parameter) for parameter in parameters}
     for group in made.param_groups:
         ours = [id(parameter) in given for parameter in group["params"]]
         for key in ("params", "param_names") if "param_names" in group else ("params",):
             group[key] = list(itertools.compress(group[key], ours))
-    # With ZeRO-1 each place of a tied weight is updated by itself, and the script knows of only one of them.
+    # With ZeRO-1, each copy of a tied weight is updated separately, but the script can refer to only one of them.
     grouped = {id(parameter) for group in made.param_groups for parameter in group["params"]}
     for copy in (one for one in parameters if id(one) not in grouped and SAME in vars(one)):
         for group in made.param_groups:
@@ -329,7 +329,7 @@ def _make_optimizer(
 
 
 def kind_of(module: nn.Module) -> str:
-    """What a module's tensors are, as a short text; empty if it has none."""
+    """Return a short hash of the names, shapes and types of a module's tensors; empty if it has none."""
     tensors = [(name, p.shape, p.dtype, p.requires_grad) for name, p in module.named_parameters()]
     tensors += [(name, buffer.shape, buffer.dtype, False) for name, buffer in _persistent(module)]
     tensors = [(name_in_block(module, name), *rest) for name, *rest in tensors]  # type: ignore[misc]
@@ -337,27 +337,27 @@ def kind_of(module: nn.Module) -> str:
 
 
 def name_in_block(layer: LayerSpec, name: str) -> str:
-    """A tensor's name without what tells one block of a model from another (model/layers.py)."""
+    """Return a tensor's name without the prefix that distinguishes one block from another (model/layers.py)."""
     return name.removeprefix(getattr(layer, "block_prefix", ""))
 
 
 def one_line(error: BaseException) -> str:
-    """An error's class and text."""
+    """Format an error's class and message on one line."""
     return f"{type(error).__name__}: {' '.join(str(error).split())}"
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Memory may be there for the next process; the set-up is not to blame."""
+    """Whether this is an out-of-memory error. It is not a configuration error, because a restart may succeed."""
     return isinstance(error, torch.OutOfMemoryError) or "can't allocate memory" in str(error)
 
 
 def _sparse(module: nn.Module) -> bool:
-    """Whether its gradients are sparse: they have no norm, and no place in an exchange."""
+    """Whether the module has sparse gradients, which norms and gradient reduction do not support."""
     return isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse and module.weight.requires_grad
 
 
 def _persistent(module: nn.Module) -> Iterable[tuple[str, torch.Tensor]]:
-    """Buffers that belong to the state: those that state_dict would save."""
+    """Return the buffers that state_dict() includes."""
     buffers = list(module.named_buffers())
     kept = module.state_dict(keep_vars=True) if buffers else {}
     return [(name, buffer) for name, buffer in buffers if name in kept]

@@ -1,15 +1,14 @@
-"""One parameter in several layers: every layer has it as its own, and all of them stay equal.
+"""Tied weights: each layer gets its own copy of a shared parameter, and all copies stay equal.
 
     layers    [ embedding | block | block | head ]     the same Parameter, or the same module listed again
-    a Tie        (0, "w")                  (3, "w")     every place of one parameter, in order
-    a step         g0  ◀──────────────────   g3         gradients are added up from the last place to the first,
-                   Σ   ──────────────────▶   Σ          as backward goes; the sum comes back to all
+    a Tie        (0, "w")                  (3, "w")     every occurrence (`place`) of one parameter, in order
 
-Each place has a gradient of its own, which is summed over microbatches before it meets the others': so a sum has the
-same bits wherever the places are. Those on one rank are one memory, one state of the optimizer and one update. What a
-layer remembers of its inputs (buffers, as a batch norm's averages) is each place's own. The sum is in
-pipeline/tied_gradients.py. Invariant: copies begin with the first place's value and get the same
-gradients; that they are updated alike is seen when ranks join (engine.py).
+Each place has its own gradient, which is summed over microbatches before it is added to those of the other places
+(pipeline/tied_gradients.py). The sum is therefore bit-identical wherever the places are. Places on the same rank share
+their memory, optimizer state and update. Each place has its own buffers, such as batch-norm statistics.
+
+Invariant: all copies start with the first place's value and receive the same gradients. When ranks join,
+trainer/resume_checks.py verifies that the copies also have the same optimizer settings.
 """
 
 from __future__ import annotations
@@ -31,24 +30,24 @@ from .state import SAME, Key, LayerSpec, build_unit, make_layer, one_line
 
 @dataclass(frozen=True, slots=True, order=True)
 class Tie:
-    """One parameter, by all its names (unit, path in its module) in order."""
+    """One tied parameter, as the ordered list of its places: (layer, path in the layer's module)."""
 
     places: tuple[Key, ...]
 
     @property
     def names(self) -> list[str]:
-        """As tensors of the state are named, "unit.path"."""
+        """The places as state tensor names: "LAYER.PATH"."""
         return [f"{unit}.{name}" for unit, name in self.places]
 
 
-# ---- which there are --------------------------------------------------------------------------------------------
+# ---- finding ties -----------------------------------------------------------------------------------------------
 
 
 def find_ties(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> tuple[Tie, ...]:
-    """Those by a shared Parameter, and those that a layer declares (`holdfast_ties = {"name": (unit, "name")}`).
+    """Find shared Parameters, and ties that a layer declares with `holdfast_ties = {"name": (layer, "name")}`.
 
-    Declarations are read from every layer given as a module and from the hosted ones; a function that makes a layer may
-    carry the attribute too. Ranks tell each other what they found (join_ties).
+    Declarations are read from all layers passed as modules, from hosted layers, and from attributes of layer functions.
+    agree() merges the findings of all ranks.
     """
     found: list[tuple[Key, ...]] = []
     owners: dict[int, Key] = {}
@@ -64,20 +63,20 @@ def find_ties(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> 
 
 
 def join_ties(found: Iterable[Iterable[Key]]) -> tuple[Tie, ...]:
-    """Names of the same parameter, some at a time, as one tie for each parameter: what overlaps is one."""
+    """Merge overlapping sets of places into one Tie per parameter."""
     groups: dict[Key, set[Key]] = {}
     for names in found:
-        whole = set(names).union(*(groups.get(name, ()) for name in names))
-        groups.update(dict.fromkeys(whole, whole))
-    return tuple(sorted({Tie(tuple(sorted(whole))) for whole in groups.values() if len(whole) > 1}))
+        merged = set(names).union(*(groups.get(name, ()) for name in names))
+        groups.update(dict.fromkeys(merged, merged))
+    return tuple(sorted({Tie(tuple(sorted(merged))) for merged in groups.values() if len(merged) > 1}))
 
 
-def agree(told: Iterable[Iterable[Sequence[str]]], trained: Iterable[Iterable[str]]) -> tuple[Tie, ...]:
-    """The ties of a job, from those that each rank found and the parameters that each trains, by name.
+def agree(reports: Iterable[Iterable[Sequence[str]]], trained: Iterable[Iterable[str]]) -> tuple[Tie, ...]:
+    """Return the job's ties, given the names of each rank's ties and trainable parameters.
 
-    Frozen ones are left out. Raises ConfigError if a parameter is trained at some of its places only.
+    Frozen ties are omitted. Raises ConfigError if a parameter is trainable at only some of its places.
     """
-    split = [[name.partition(".") for name in names] for found in told for names in found]
+    split = [[name.partition(".") for name in names] for found in reports for names in found]
     known, ties = {name for names in trained for name in names}, []
     for tie in join_ties([(int(unit), path) for unit, _, path in names] for names in split):
         frozen, moving = (sorted(name for name in tie.names if (name in known) is there) for there in (False, True))
@@ -87,15 +86,18 @@ def agree(told: Iterable[Iterable[Sequence[str]]], trained: Iterable[Iterable[st
     return tuple(ties)
 
 
-# ---- at the start -----------------------------------------------------------------------------------------------
+# ---- building layers --------------------------------------------------------------------------------------------
 
 
 def separate(layers: Sequence[LayerSpec], modules: dict[int, nn.Module]) -> None:
-    """Give each layer its own modules and Parameters where it shares them with an earlier one. `modules` is updated.
+    """Give each layer its own copies of the modules and Parameters that it shares with an earlier layer, in `modules`.
 
-    Two places of one Parameter would add their gradients in an order that depends on what a rank hosts. What is frozen
-    stays shared. A new Parameter has the old one's memory and attributes. Raises ConfigError for what cannot be copied,
-    and for functions that give a module which another layer has: a rank that calls one of them only would not know.
+    Otherwise autograd would add the gradients of two places in an order that depends on the layout. Frozen parts stay
+    shared. A new Parameter shares the original's memory and attributes.
+
+    Raises:
+        ConfigError: A module cannot be copied, or a layer function returns a module that another layer also has. A rank
+            that calls only one of the functions could not detect that tie.
     """
     taken: dict[int, int] = {}
     for unit, module in sorted(modules.items()):
@@ -114,7 +116,7 @@ def separate(layers: Sequence[LayerSpec], modules: dict[int, nn.Module]) -> None
 
 
 def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
-    """Undo separate() for Parameters: any place that stays has the one that the script knows, and may look for."""
+    """Undo separate() for Parameters, so that any remaining place has the object that the script may refer to."""
     for tie in ties:
         here = [(modules[unit], path) for unit, path in tie.places if unit in modules]
         for module, path in here[1:]:
@@ -125,10 +127,11 @@ def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
 
 
 def living(kind: type) -> list[Any]:
-    """Every such object of this process.
+    """Return all live instances of `kind` in this process.
 
-    Objects refer to their class. gc.get_objects() would give tuples too that another thread is still filling, which
-    then fails there: a session's first connection, which imports, would be lost, and the job wait for its rank.
+    They are found through their references to their class. gc.get_objects() would also return tuples that another
+    thread is still filling, which makes that thread fail. That could break the session's first connection, which
+    imports modules, and leave the job waiting for this rank.
     """
     kinds: list[type] = [kind]
     for one in kinds:
@@ -140,11 +143,11 @@ def living(kind: type) -> list[Any]:
 def refuse_parts(
     layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module], before: Collection[int], seed: int
 ) -> None:
-    """Raise ConfigError if a function here gives a weight that another rank has too: a tie that none can see.
+    """Raise ConfigError if a hosted layer function returns a weight that a layer on another rank also has.
 
-    `before`: id() of every Parameter that lived before the functions of `modules` were called. Functions that make
-    their layers give nothing of that, and nothing that another module has: only where that is not so, the other layers
-    are looked at, each made once.
+    No rank could detect such a tie otherwise. `before` contains the id() of every Parameter that existed before the
+    functions were called. The other layers are built, once each, only if a function returned one of those Parameters or
+    something that another module also contains.
     """
     made = {unit: module for unit, module in modules.items() if not isinstance(layers[unit], nn.Module)}
     given = {id(p): unit for unit, module in made.items() for p in module.parameters() if p.requires_grad}
@@ -158,7 +161,7 @@ def refuse_parts(
 
 
 def _in_others(made: Iterable[nn.Module], given: Collection[int]) -> bool:
-    """Whether a module outside of these has a part of them."""
+    """Whether any module outside of `made` contains one of their submodules or parameters."""
     inside = {id(part) for module in made for part in module.modules()}
     others = [vars(module) for module in living(nn.Module) if id(module) not in inside]
     held = [part for other in others for kind in ("_parameters", "_modules") for part in other.get(kind, {}).values()]
@@ -167,13 +170,13 @@ def _in_others(made: Iterable[nn.Module], given: Collection[int]) -> bool:
 
 def _not_made(maker: int, later: int, earlier: int) -> ConfigError:
     return ConfigError(
-        f"layer {later} has weights that layer {earlier} has too, and the function that gives layer {maker} did not "
-        "make them: list the modules themselves, or declare holdfast_ties"
+        f"layer {later} shares weights with layer {earlier}, and the function of layer {maker} did not create them: "
+        "list the modules themselves, or declare holdfast_ties"
     )
 
 
 def _parts(module: nn.Module) -> list[nn.Module | nn.Parameter]:
-    """What no two layers may share: trained parameters, and modules that have some, or buffers."""
+    """Return the parts that two layers must not share: trainable parameters, and modules with those or with buffers."""
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     return [*trained, *(part for part in module.modules() if _has_state(part))]
 
@@ -190,7 +193,7 @@ def _separated(module: nn.Module, shared: set[int]) -> nn.Module:
             own[id(parameter)] = fresh = nn.Parameter(parameter.detach())
             parameter.__dict__.setdefault(SAME, object())
             fresh.__dict__.update(parameter.__dict__)
-    # What is in `own` stands for itself: only shared modules are copied, and names inside a layer stay aliases.
+    # `own` is deepcopy's memo, so only shared modules are copied, and aliases within a layer are preserved.
     if id(module) in shared:
         return copy.deepcopy(module, own)
     for part in [part for part in module.modules() if id(part) not in shared]:
@@ -210,10 +213,10 @@ def equalise(
     one_memory: bool,
     filled: bool = True,
 ) -> dict[Key, Key]:
-    """Give every hosted copy the first place's initial value; which copies have the memory of which.
+    """Set every hosted copy to the first place's initial value. Returns which copies share the memory of which place.
 
-    `one_memory`: copies on this rank are to have the memory of the first of them. `filled` False: any value will do.
-    Raises ConfigError for a declared tie between things that are not alike.
+    With `one_memory`, all copies on this rank share the memory of the first of them. If `filled` is false, the value
+    may be uninitialised. Raises ConfigError if a declared tie joins parameters of different shapes or dtypes.
     """
     same: dict[Key, Key] = {}
     built: dict[int, nn.Module] = {}
@@ -230,7 +233,7 @@ def equalise(
         for place in here:
             parameter = _parameter(modules, place, tie)
             if (parameter.shape, parameter.dtype) != (value.shape, value.dtype):
-                raise ConfigError(f"{_name(place)} is tied to {_name(first)}, which has another shape or type")
+                raise ConfigError(f"{_name(place)} is tied to {_name(first)}, which has a different shape or dtype")
             if place == here[0]:
                 if parameter.data_ptr() != value.data_ptr():
                     parameter.data.copy_(value)

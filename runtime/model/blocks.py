@@ -13,7 +13,7 @@ _Named = tuple[str, nn.Module]
 
 
 def find_blocks(model: nn.Module, split_at: SplitAt | None = None) -> dict[str, nn.Module]:
-    """The blocks by path: the modules that `split_at` names, or the members of the outermost module lists.
+    """Return the blocks by path: the modules that `split_at` names, or the members of the outermost module lists.
 
     Raises:
         ConfigError: The model has no such list, or `split_at` names something that the model does not have.
@@ -66,9 +66,9 @@ def _named(model: nn.Module, wanted: str | type[nn.Module]) -> list[nn.Module]:
     if isinstance(wanted, type):
         found = [module for module in model.modules() if isinstance(module, wanted) and module is not model]
         if not found:
-            raise ConfigError(f"split_at names the class {wanted.__name__}, and the model has no such submodule")
+            raise ConfigError(f"split_at names the class {wanted.__name__}, but the model has no such submodule")
         return found
     module = dict(model.named_modules()).get(wanted)
     if module is None or module is model:
-        raise ConfigError(f"split_at names {wanted!r}, and the model has no such submodule")
+        raise ConfigError(f"split_at names {wanted!r}, but the model has no such submodule")
     return list(_callable_members(module)) if _is_list(module) else [module]

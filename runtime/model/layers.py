@@ -1,8 +1,9 @@
-"""A model's layers as modules, which is how the optimizer, snapshots, checkpoints and migration see them.
+"""Presents a split model's layers as modules, for the optimizer, snapshots, checkpoints and migration.
 
-Each layer is a view of the model's module tree that contains only the tensors which that layer uses, under the model's
-own names. Subtrees that belong to one layer are the model's own modules; the modules above them are empty shells.
-A parameter that several layers use is in each of them under its first name, which makes it a tie (ties.py).
+Each layer is a view of the model's module tree that contains only the tensors that the layer uses, under the model's
+own names. Subtrees that belong to one layer are the model's own modules; the modules above them are empty shells. A
+parameter that several layers use appears in each under its first name, which makes it a tied weight
+(layers/tied_weights.py).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class ModelLayer(nn.Module):
     def __init__(self, block: str) -> None:
         super().__init__()
         self.block_prefix = f"{block}." if block else ""
-        """Start of the names of its block's tensors. Without it, the tensors of equal blocks have equal names."""
+        """The prefix of its block's tensor names. Removing it gives identical blocks identical names."""
 
 
 class _ExtraState(ModelLayer):
@@ -39,11 +40,11 @@ class _ExtraState(ModelLayer):
 
 
 def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:
-    """One module for each layer of the traces, which are those of training and of evaluation."""
+    """Return one module per layer. `traces` are the traces for training and for evaluation."""
     traces = list(traces)
     users = _users(parts, traces)
     own: dict[str, set[int]] = {}  # module path -> layers that use its own tensors
-    below: dict[str, set[int]] = {}  # the same with all its submodules; -1 if one of the parameters has another name
+    below: dict[str, set[int]] = {}  # the same, including submodules; contains -1 if something in it is an alias
     for path, module in reversed(parts.modules.items()):
         names = [parts.parameter_names[id(p)] for p in module.parameters(recurse=False)]
         names += [join(path, key) for key in module._buffers if join(path, key) in parts.buffers]
@@ -61,7 +62,7 @@ def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:
 
 
 def _users(parts: ModelParts, traces: list[Trace]) -> dict[str, set[int]]:
-    """What no trace used still belongs to the state, in one layer."""
+    """Map each tensor to the layers that use it. An unused tensor is still state, so it goes to its nearest layer."""
     return {
         name: {layer for trace in traces for layer in trace.users.get(name, ())} or {_nearest_layer(name, traces[0])}
         for name in (*parts.parameters, *parts.buffers)
@@ -92,9 +93,9 @@ def _view(
         if layer in users.get(join(path, key), ()):
             shell._parameters[key] = parameter
     if any(layer in users.get(join(path, key), ()) for key in real._buffers):
-        # The same dictionary, because a forward may put another tensor in a buffer's place.
+        # Share the dictionary, because a forward pass may replace a buffer with another tensor.
         shell._buffers = real._buffers
-        # Those of other layers are not this layer's state: its copy of them may be stale.
+        # Other layers' buffers are not this layer's state, because its copies of them may be stale.
         shell._non_persistent_buffers_set = {
             key for key in real._buffers if layer not in users.get(join(path, key), ())
         }

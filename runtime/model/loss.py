@@ -18,7 +18,7 @@ from .nested_tensors import replace_tensors
 
 @dataclass(frozen=True, slots=True)
 class Scored:
-    """What the last layer gives for one microbatch."""
+    """The last layer's results for one microbatch."""
 
     loss: Any
     """A scalar, or (sum, count)."""
@@ -41,7 +41,7 @@ class Objective:
         self._defaults = {"use_cache": False} if caches and (any_keyword or "use_cache" in taken) else {}
 
     def prepare(self, batch: tuple[Any, Any], device: torch.device) -> Callable[[], Scored]:
-        """The forward of `batch`, on a copy of it: a model may modify its input, and a step may be redone."""
+        """Return a function that runs a copy of `batch`: a model may modify its input, and a step may be repeated."""
         inputs, target = batch
         inputs, target = replace_tensors(
             (dict(inputs) if isinstance(inputs, Mapping) else inputs, target),
@@ -56,8 +56,8 @@ class Objective:
             target = next((inputs[name] for name in TARGETS if name in inputs), inputs) if target is None else target
         elif self._loss is None:
             raise ConfigError(
-                "the data gives (input, target) pairs, so Trainer needs loss=fn(output, target); or give dictionaries "
-                "of the model's arguments, with the labels, to a model that returns its own loss"
+                "the data yields (input, target) pairs, so Trainer needs loss=fn(output, target); to use the model's "
+                "own loss, yield dictionaries of its arguments, including the labels"
             )
         return lambda: self._score(args, kwargs, target)
 
@@ -90,7 +90,7 @@ def _is_scalar(value: Any) -> bool:
 
 
 def averaged_over(func: Any, args: Any, kwargs: Mapping[str, Any]) -> torch.Tensor | None:
-    """How many targets a call of `cross_entropy` or `nll_loss` averages over; None for any other call."""
+    """Return the number of targets that a `cross_entropy` or `nll_loss` call averages; None for any other call."""
     if func is not nn.functional.cross_entropy and func is not nn.functional.nll_loss:
         return None
     bound = inspect.signature(func).bind(*args, **kwargs)
@@ -103,7 +103,7 @@ def averaged_over(func: Any, args: Any, kwargs: Mapping[str, Any]) -> torch.Tens
 
 
 def weighted(loss: torch.Tensor, counts: list[torch.Tensor]) -> torch.Tensor | tuple[torch.Tensor, float]:
-    """A model's mean loss as (sum, count) if it comes from one cross-entropy: padding must not bias the step."""
+    """Convert a mean loss from a single cross-entropy to (sum, count), so that padding does not bias the step."""
     if len(counts) != 1:
         return loss
     count = float(counts[0].cpu())

@@ -17,7 +17,7 @@ SCALARS: Final = (type(None), bool, int, float, str)
 
 
 def _items(value: Any) -> list[tuple[Any, Any]] | None:
-    """The keys and members of a container; None for anything else."""
+    """Return the keys and members of a container, or None for any other value."""
     if isinstance(value, (tuple, list)):
         return list(enumerate(value))
     if isinstance(value, slice):
@@ -30,7 +30,7 @@ def _items(value: Any) -> list[tuple[Any, Any]] | None:
 
 
 def tensors_in(value: Any) -> Iterator[torch.Tensor]:
-    """Every tensor in `value`, in order."""
+    """Yield every tensor in `value`, in order."""
     if isinstance(value, torch.Tensor):
         yield value
     elif not isinstance(value, SCALARS):
@@ -39,7 +39,7 @@ def tensors_in(value: Any) -> Iterator[torch.Tensor]:
 
 
 def replace_tensors(value: Any, replace: Callable[[torch.Tensor], torch.Tensor], *, in_place: bool = True) -> Any:
-    """`value` with each tensor replaced. Containers in which nothing changes are returned as they are.
+    """Return `value` with each tensor replaced. Containers in which nothing changes are not copied.
 
     Args:
         in_place: Update mutable containers instead of copying them, since their owner may read them later.
@@ -97,7 +97,7 @@ def describe(value: Any, slot: str, types: dict[str, type], leaf: Callable[[Any,
 
 
 def rebuild(description: Description, types: Mapping[str, type], leaf: Callable[[list[Any]], Any]) -> Any:
-    """Undo `describe`. Raises KeyError for a container class that is not in `types`."""
+    """Rebuild a value from the output of describe(). Raises KeyError for a container class missing from `types`."""
     if isinstance(description, list):
         return leaf(description)
     if not isinstance(description, dict):

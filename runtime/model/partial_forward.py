@@ -1,14 +1,15 @@
 """Runs a model's own forward for a range of its layers, skipping the work of the earlier ones.
 
-Outside of blocks the forward runs under a TorchFunctionMode that sorts every operation into one of two kinds:
+Outside of blocks, the forward runs under a TorchFunctionMode that sorts every operation into one of two kinds:
 
     depends only on the batch (masks, positions, rotary tables)      runs on every stage, and is never sent
     depends on a weight, draws random numbers, or calls a block      is numbered, and runs on one stage only
 
 The stage that runs a numbered operation writes a *note*: a JSON description of its result. Later stages rebuild the
-result from the note, with the tensors that they were sent and stand-ins for all others. At the first layer beyond
-its range a stage leaves the forward with an exception. Invariant: no operation that runs is passed a stand-in; a
-forward that would do so is refused.
+result from the note, using the tensors that they received and placeholders (stand-ins) for all others. At the first
+layer beyond its range, a stage leaves the forward with an exception.
+
+Invariant: a placeholder is never passed to an operation that runs. A forward that would do so is rejected.
 """
 
 from __future__ import annotations
@@ -53,13 +54,13 @@ class LeaveForward(BaseException):
 
 
 def operation_name(func: Any) -> str:
-    """The name of a torch function, or of the tensor attribute that it reads."""
+    """Return the name of a torch function, or of the tensor attribute that it reads."""
     name: str = getattr(func, "__name__", type(func).__name__)
     return getattr(func.__self__, "__name__", name) if name == "__get__" else name
 
 
 def operands(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[torch.Tensor]:
-    """The tensors whose values an operation reads."""
+    """Return the tensors whose values an operation reads."""
     if name in _METADATA:
         return []
     if name in _LIKE_OTHER:
@@ -73,7 +74,7 @@ def in_autograd_function() -> bool:
 
 
 def version(tensor: torch.Tensor) -> int:
-    """How often the tensor was modified in place."""
+    """Return how often the tensor was modified in place."""
     return 0 if tensor.is_inference() else tensor._version
 
 
@@ -89,30 +90,30 @@ class Recording(TorchFunctionMode):
         self.notes: list[Description] = []
         self.received: Mapping[Key, torch.Tensor] = {}
         self.values: dict[Key, torch.Tensor] = {}
-        """Results of numbered operations whose values this stage has."""
+        """Results of numbered operations whose values are available on this stage."""
         self.count = 0
         """Numbered operations so far."""
         self.in_block = False
         self.keys: dict[int, Key] = {}
         self.objects: dict[Key, torch.Tensor] = {}
-        """What the model's code was handed for each key."""
+        """The tensor that the model's code received for each key."""
         self.rebuilt: set[int] = set()
         self.buffer_names = {id(module._buffers[key]): name for name, (module, key) in parts.buffers.items()}
         self._held = [module._buffers[key] for module, key in parts.buffers.values()]
-        """Keeps tensors alive that are known by their id."""
+        """Keeps tensors alive while their id is used as a key."""
 
     # ---- for subclasses -----------------------------------------------------------------------------
 
     def use(self, tensor: torch.Tensor) -> torch.Tensor:
-        """What an operation that runs here gets in place of `tensor`."""
+        """Return the tensor that an operation on this stage receives in place of `tensor`."""
         raise NotImplementedError
 
     def numbered(self, name: str) -> bool:
-        """A numbered operation is next. Returns whether it needs a note."""
+        """Called before each numbered operation. Returns whether the operation needs a note."""
         raise NotImplementedError
 
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """The model calls a block."""
+        """Handle the model's call of a block."""
         raise NotImplementedError
 
     def unnumbered(self, name: str, call: Callable[[], Any], tensors: list[torch.Tensor]) -> Any:
@@ -120,10 +121,10 @@ class Recording(TorchFunctionMode):
         return call()
 
     def undescribable(self, value: Any, slot: str) -> None:
-        """A numbered operation gave an object that no note can describe."""
+        """Called when a numbered operation returns an object that a note cannot describe."""
 
     def refuse(self, why: str) -> NoReturn:
-        """Raise ConfigError."""
+        """Raise a ConfigError that explains why the model cannot be split."""
         raise ConfigError(f"cannot split {type(self.parts.model).__name__}: {why}")
 
     # ---- interception -------------------------------------------------------------------------------
@@ -162,7 +163,7 @@ class Recording(TorchFunctionMode):
         tensors = operands(name, args, keywords)
         if not any(map(self.is_tracked, tensors)) and not _RANDOM.fullmatch(name):
             result = self.unnumbered(name, lambda: func(*args, **keywords), tensors)
-            # It would have the strides of its argument, which is a stand-in on some stages.
+            # The result would inherit the strides of its argument, which is a placeholder on some stages.
             return result.contiguous() if _LIKE_FIRST.fullmatch(name) and args and self.is_tracked(args[0]) else result
         read = {id(tensor) for tensor in tensors}
 
@@ -173,7 +174,7 @@ class Recording(TorchFunctionMode):
         return self.operation(name, compute, [*args, *keywords.values()])[0]
 
     def is_tracked(self, tensor: torch.Tensor) -> bool:
-        """Whether its value depends on a weight or on random numbers."""
+        """Whether the tensor's value depends on a weight or on random numbers."""
         found = id(tensor)
         return found in self.keys or found in self.buffer_names or isinstance(tensor, nn.Parameter)
 
@@ -202,7 +203,7 @@ class Recording(TorchFunctionMode):
     def operation(
         self, name: str, compute: Callable[[], tuple[Any, Any]], arguments: Sequence[Any], *, always_new: bool = False
     ) -> tuple[Any, effects.Effects]:
-        """The result and the side effects of a numbered operation, computed or rebuilt from its note."""
+        """Return the result and side effects of a numbered operation, either computed or rebuilt from its note."""
         if not self.numbered(name):
             return compute()
         # Writing to a view changes its base too, as in `output[index] += value`.
@@ -221,7 +222,7 @@ class Recording(TorchFunctionMode):
         result, done = compute()
 
         def distinct(tensor: torch.Tensor) -> torch.Tensor:
-            """Whether `.to()` or `.contiguous()` returns its argument depends on the batch. Keys must not."""
+            """Make keys independent of the batch, which decides whether `.to()` or `.contiguous()` copies."""
             modified = versions.get(id(tensor), version(tensor)) != version(tensor)
             return tensor.view_as(tensor) if self.is_tracked(tensor) and (always_new or not modified) else tensor
 
@@ -250,7 +251,7 @@ class Recording(TorchFunctionMode):
         return ["new", key, list(value.shape), dtype, value.requires_grad, value.device.type == self.device.type]
 
     def track(self, key: Key, handed: torch.Tensor, value: torch.Tensor | None) -> None:
-        """The model's code is `handed` this tensor for `key`; `value` is None if this stage does not have it."""
+        """Record that the model's code received `handed` for `key`. `value` is None if this stage lacks the data."""
         self.keys[id(handed)], self.objects[key] = key, handed
         if value is not None:
             self.keys[id(value)], self.values[key] = key, value
@@ -293,6 +294,6 @@ class Recording(TorchFunctionMode):
 
 
 def checkpoint_region() -> object | None:
-    """Identifies the innermost non-reentrant torch.utils.checkpoint call around the caller; None if there is none."""
+    """Identify the innermost non-reentrant torch.utils.checkpoint call around the caller; None if there is none."""
     hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
     return hooks[0] if hooks and getattr(hooks[0], "__qualname__", "").startswith("_checkpoint_hook") else None

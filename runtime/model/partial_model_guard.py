@@ -1,6 +1,6 @@
-"""Keeps a script from saving, copying or calling a model of which this rank has only a part, which would give NaN.
+"""Prevents a script from saving, copying or calling a model of which this rank has only a part, and getting NaNs.
 
-It also records which Trainer has the model, since two cannot hold its parameters at the same time.
+It also records which Trainer owns the model, because two Trainers cannot hold its parameters at the same time.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class ModelGuard:
 
 
 def take_over(model: nn.Module) -> None:
-    """Have the Trainer that has the model, if there is one, finish with it."""
+    """Make the Trainer that currently owns the model, if any, finish its loop and release the model."""
     if (guard := vars(model).get(_ATTRIBUTE)) is not None:
         guard.before_takeover()
         guard.taken_over = True
 
 
 def install_guard(parts: ModelParts, layers: Sequence[nn.Module]) -> ModelGuard:
-    """Guard the model, whose layers these are."""
+    """Install the guard and its hooks on a model that is split into `layers`."""
     remove_hooks(parts)
     in_layers = {id(module) for layer in layers for module in layer.modules()}
     for module in parts.modules.values():
@@ -55,7 +55,7 @@ def install_guard(parts: ModelParts, layers: Sequence[nn.Module]) -> ModelGuard:
 
 
 def remove_hooks(parts: ModelParts) -> None:
-    """The model is complete."""
+    """Remove the guard's hooks, once the model is complete."""
     for module in parts.modules.values():
         for hooks in (module._state_dict_pre_hooks, module._forward_pre_hooks):
             for number in [number for number, hook in hooks.items() if hook in (_before_saving, _before_calling)]:
@@ -63,7 +63,7 @@ def remove_hooks(parts: ModelParts) -> None:
 
 
 def _before_saving(module: nn.Module, prefix: str, keep_vars: bool) -> None:
-    if not keep_vars:  # with it, Holdfast lists the tensors of other ranks' layers
+    if not keep_vars:  # Holdfast itself passes keep_vars to list the tensors of other ranks' layers
         _refuse_absent(module.named_parameters(prefix.removesuffix("."), recurse=False))
 
 

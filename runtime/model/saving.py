@@ -1,4 +1,4 @@
-"""Copies and files of a complete model."""
+"""Copies or saves a complete model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from holdfast.proto.inputs.values import parse_path
 
 
 def copied_state(model: nn.Module) -> dict[str, Any]:
-    """The model's state_dict() on the CPU, in memory that training does not touch. Tied weights stay one tensor."""
+    """Return a CPU copy of the model's state_dict(). Tied weights remain one tensor."""
     copies: dict[tuple[Any, ...], torch.Tensor] = {}
     state = model.state_dict()
     for name, value in state.items():
@@ -30,11 +30,11 @@ def copied_state(model: nn.Module) -> dict[str, Any]:
 
 
 def save_pretrained(model: nn.Module, path: str | os.PathLike[str], options: Mapping[str, Any]) -> None:
-    """Write the model's files beside `path`'s contents and rename them into place. Raises ConfigError."""
+    """Write the model's files to a temporary folder in `path`, then rename them into place. Raises ConfigError."""
     target = parse_path(path, "save_pretrained")
     save = getattr(model, "save_pretrained", None)
     if save is None and options:
-        raise ConfigError(f"{type(model).__name__} has no save_pretrained() that would take {', '.join(options)}")
+        raise ConfigError(f"{type(model).__name__} has no save_pretrained() to accept {', '.join(options)}")
     try:
         target.mkdir(parents=True, exist_ok=True)
         for partial in target.glob(".partial-*"):  # left by a process that was killed while it saved
@@ -50,15 +50,17 @@ def save_pretrained(model: nn.Module, path: str | os.PathLike[str], options: Map
 
 
 def _save_safetensors(model: nn.Module, path: Path) -> None:
-    from safetensors.torch import save_model  # here, because no other path of a rank needs the library
+    from safetensors.torch import save_model  # imported here because a rank needs it nowhere else
 
     if other := [name for name, value in model.state_dict().items() if not isinstance(value, torch.Tensor)]:
-        raise ConfigError(f"safetensors cannot store {other[0]}, which is no tensor: torch.save(trainer.state_dict())")
+        raise ConfigError(
+            f"safetensors cannot store {other[0]}, which is not a tensor: use torch.save(trainer.state_dict(), path)"
+        )
     save_model(model, str(path))
 
 
 def _publish(staging: Path, target: Path) -> None:
-    """Weights first and an index last. Weight files of an earlier save are removed, or a loader might prefer them."""
+    """Rename weights first and JSON files last. Remove older weight files, which a loader might otherwise prefer."""
     files = sorted((one for one in staging.rglob("*") if one.is_file()), key=lambda one: one.suffix == ".json")
     earlier = {*target.glob("model.safetensors*"), *target.glob("model-*-of-*.safetensors")}
     for file in files:

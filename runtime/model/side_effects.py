@@ -57,7 +57,7 @@ def _containers(arguments: Sequence[Any]) -> Iterator[tuple[int, MutableMapping[
 
 
 def read_attributes(parts: ModelParts, attributes: Iterable[tuple[str, str]]) -> dict[tuple[str, str], Any]:
-    """The current values of those of `attributes`, (module path, name), that exist."""
+    """Return the current values of the `attributes`, given as (module path, name), that exist."""
     held = {(path, name): vars(parts.modules[path]) for path, name in attributes}
     return {place: values[place[1]] for place, values in held.items() if place[1] in values}
 

@@ -39,7 +39,7 @@ class Collected:
 
 
 class SplitModel:
-    """The script's model on one rank. Its parameters are stand-ins until host() is called."""
+    """The script's model on one rank. Its parameters are placeholders until host() is called."""
 
     def __init__(self, config: TrainerConfig, device: torch.device, sample: Batch) -> None:
         """Trace the model on `sample`, its first microbatch. Raises ConfigError if it cannot be split."""
@@ -58,12 +58,12 @@ class SplitModel:
         self.set_mode(train=True)
         self.trace = trace = self._traces[True]
         if any(other.calls != trace.calls for other in self._traces.values()):
-            raise ConfigError(f"cannot split {type(model).__name__}: it calls other blocks in evaluation mode")
+            raise ConfigError(f"cannot split {type(model).__name__}: it calls different blocks in evaluation mode")
         self.layers = make_layers(self.parts, self._traces.values())
         self.digest = hashlib.sha256(repr((trace.operations, trace.live)).encode()).hexdigest()[:12]
         """Equal on ranks that split the model in the same way."""
         self.description = _describe(self.parts)
-        """Metadata of the state, by which a checkpoint gives the weights back under the model's own names."""
+        """Metadata that lets a checkpoint be exported under the model's own tensor names."""
         self.guard = install_guard(self.parts, self.layers)
 
     def _trace(self, config: TrainerConfig, sample: Batch, train: bool) -> Trace:
@@ -80,17 +80,17 @@ class SplitModel:
             raise ConfigError(f"{name} or its loss fails on the first microbatch: {one_line(error)}") from error
 
     def set_mode(self, *, train: bool) -> None:
-        """Evaluation mode, or the modes in which the script left the modules."""
+        """Switch to evaluation mode, or back to the modes in which the script left the modules."""
         for module in self._training:
             module.training = train
 
     def check_swap(self) -> None:
-        """Raise ConfigError if blocks cannot run in another order than the model's."""
+        """Raise ConfigError if the blocks cannot run in a different order from the model's."""
         if places := [place for places in self.trace.attributes.values() for place in places]:
-            raise ConfigError(f"swapped stages cannot run blocks that set attributes, as they do {join(*places[0])}")
+            raise ConfigError(f"swapped stages cannot run blocks that set attributes, such as {join(*places[0])}")
 
     def host(self, layers: Collection[int], *, filled: bool) -> None:
-        """Give the parameters of exactly these layers memory; unless `filled`, a restore gives them their values."""
+        """Allocate the parameters of exactly these layers. If `filled` is false, a restore provides their values."""
         names = {name for layer in layers for name, _ in self.layers[layer].named_parameters()}
         self.weights.host(names, filled=filled)
 
@@ -118,7 +118,7 @@ class SplitModel:
 
     @contextmanager
     def completed(self, collected: Collected) -> Iterator[None]:
-        """Inside the `with` statement the model also has the tensors of the other ranks."""
+        """Temporarily install the other ranks' tensors in the model."""
         self._install_buffers(collected)
         with self.weights.completed(collected.tensors):
             yield
@@ -132,7 +132,7 @@ class SplitModel:
             )
 
     def finish(self, collected: Collected) -> None:
-        """Training is over: the model gets the other ranks' tensors for good, and moves to the CPU to have room."""
+        """After training, install the other ranks' tensors permanently, and move a complete model to the CPU."""
         self._install_buffers(collected)
         self.weights.install({name: t for name, t in collected.tensors.items() if name not in self.weights.hosted})
         if not any(map(is_absent, self.parts.parameters.values())):
@@ -158,7 +158,7 @@ def _describe(parts: ModelParts) -> dict[str, Any]:
 
 
 def _config_of(model: nn.Module) -> str:
-    """The config.json of a transformers model, or the adapter_config.json of a PEFT model; empty for any other."""
+    """Return a transformers model's config.json or a PEFT model's adapter_config.json; empty for other models."""
     if adapter := adapter_config_json(model):
         return adapter
     config: Any = vars(model).get("config")
@@ -173,7 +173,7 @@ def _check(model: nn.Module) -> None:
     if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
         raise ConfigError(f"pass the model without {type(model).__name__}: Trainer(replicas=N) replicates it")
     if hasattr(model, "_orig_mod") or model._compiled_call_impl is not None:
-        raise ConfigError("a model that is compiled as a whole cannot be split: compile its blocks, block.compile()")
+        raise ConfigError("a model that is compiled as a whole cannot be split: call block.compile() on each block")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:
             raise ConfigError(f"{path or 'the model'} is a TorchScript module with parameters, which cannot be split")

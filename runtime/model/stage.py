@@ -1,7 +1,7 @@
-"""One stage's part of a forward: checks it against the trace, seeds each layer, and collects what the next stage needs.
+"""Runs one stage's part of a forward: checks it against the trace, seeds each layer, and collects the outputs.
 
-Invariant: the bits do not depend on where the cuts are. Every layer is seeded the same way on every stage, and at the
-start of every layer the live tensors get the memory layout that they would have after crossing to another rank.
+Invariant: results do not depend on where the stage boundaries are. Every layer is seeded the same way on every stage,
+and at the start of every layer the live tensors get the memory layout that they would have after a transfer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class StageSpan:
     first: int
     last: int
     seed: Callable[..., None]
-    """Seeds the generators from a layer's number, and further numbers."""
+    """Seeds the RNG from a layer's index and optional further integers."""
     recompute: bool = False
     """Checkpoint the activations of every block."""
 
@@ -53,7 +53,7 @@ class StageForward(Recording):
         owned: Mapping[int, Mapping[int, nn.Parameter]],
         inputs: Tensors,
     ) -> None:
-        """`owned`: layer -> id of a model's parameter -> the layer's own one. `inputs`: from the previous stage."""
+        """`owned[layer][id(parameter)]` is the layer's copy of a parameter. `inputs` come from the previous stage."""
         super().__init__(parts, trace, device)
         self.span, self.first, self._owned = span, span.first, owned
         self.seconds: dict[int, float] = {}
@@ -81,7 +81,7 @@ class StageForward(Recording):
         return self.span.order[self.layer]
 
     def run(self, forward: Callable[[], Any]) -> tuple[Tensors, Any]:
-        """The tensors for the next stage and None, or, on the last stage, no tensors and what `forward` returns."""
+        """Return (tensors for the next stage, None) or, on the last stage, (no tensors, the result of `forward`)."""
         try:
             with self._restoring():
                 self._enter(0)
@@ -99,7 +99,7 @@ class StageForward(Recording):
 
     @contextmanager
     def _restoring(self) -> Iterator[None]:
-        """Undo what skipped layers store in modules: those may be hosted here too, now or after a repartition."""
+        """Undo what skipped layers store in modules, which this rank may also host, now or after a repartition."""
         modules = [*self.parts.outer] if self.first else []
         held: list[Any] = [kept for module in modules for kept in (vars(module), module._buffers)]
         before = [dict(kept) for kept in held]
@@ -134,7 +134,7 @@ class StageForward(Recording):
         self.seconds[self.unit] = time.perf_counter() - self._began
 
     def _hand_over(self, position: int) -> None:
-        """Keep exactly the tensors that would cross a cut before `position`."""
+        """Retain exactly the tensors that would cross a stage boundary before `position`."""
         live = self.trace.live[position]
         if missing := [key for key in live if key not in self.values]:
             name = self.trace.operations[int(missing[0].partition(":")[0])]
@@ -146,13 +146,13 @@ class StageForward(Recording):
                 self._laid_out[key] = self.values[key].grad_fn
 
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """See Recording."""
+        """Enter the next layer, and run or skip its block."""
         self._expect(f"block {path}")
         self._enter(self.layer + 1)
         unit, own = self.unit, self.trace.calls[self.unit - 1]
         block, seed = self._forwards[own], self.span.seed
-        # The recomputation of a checkpoint that the model puts around a block would not be seeded, so the block gets
-        # a checkpoint of ours, and the model's is left with nothing to recompute.
+        # The model's own activation checkpoint would recompute the block without seeding it. The block therefore gets a
+        # seeded inner checkpoint, which leaves the model's checkpoint nothing to recompute.
         nested = checkpoint_region() is not None
 
         def recomputed(*given: Any, **named: Any) -> Any:
@@ -170,7 +170,7 @@ class StageForward(Recording):
         if self.layer == len(self.trace.calls):
             self._enter(self.layer + 1)
         else:
-            self.span.seed(unit, 1)  # Python's draws after a block must not depend on whether the block ran here
+            self.span.seed(unit, 1)  # random numbers drawn after a block must not depend on whether the block ran here
         return result
 
     # ---- operations ---------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ class StageForward(Recording):
         return result
 
     def numbered(self, name: str) -> bool:
-        """See Recording. No stage skips the last layer, so its operations are free to vary."""
+        """Check an operation against the trace. No stage skips the last layer, so its operations may vary."""
         if self.layer == self.trace.layers - 1:
             return False
         if not name.startswith("block "):
@@ -196,7 +196,7 @@ class StageForward(Recording):
             self.refuse(f"in layer {self.layer} it runs {name}, {instead} for the first microbatch; {_ADVICE}")
 
     def use(self, tensor: torch.Tensor) -> torch.Tensor:
-        """See Recording."""
+        """Return this stage's value of a tracked tensor, or the current layer's copy of a parameter."""
         found: torch.Tensor | None = tensor
         known = self._copies.get(id(tensor), id(tensor))
         if known in self.keys:
@@ -219,7 +219,7 @@ def _seeded(forward: Callable[..., Any], seed: Callable[[], None], *args: Any) -
 
 
 def _recomputation_contexts(modules: Sequence[nn.Module]) -> tuple[Any, Any]:
-    """A recomputation sees the attributes that its forward saw: later microbatches may have set others meanwhile."""
+    """Give a recomputation the module attributes of its original forward, which later microbatches may have changed."""
     seen = [dict(vars(module)) for module in modules]
 
     @contextmanager

@@ -1,10 +1,10 @@
-"""What one traced forward shows about a model: its layers, what crosses each cut, and which layer uses which weight.
+"""The result of tracing a model: its layers, the tensors that cross each boundary, and the weights of each layer.
 
     layer 0        everything before the first call of a block
     layer 1 .. N   one call of a block, and the code up to the next call
     layer N + 1    everything after the last call, with the loss and the metrics
 
-A trace holds no tensor. It follows from the model's code and the first microbatch, so it is equal on all ranks.
+A trace contains no tensors. It depends only on the model's code and the first microbatch, so it is equal on all ranks.
 """
 
 from __future__ import annotations
@@ -71,5 +71,5 @@ class ModelParts:
 
 
 def join(path: str, name: str) -> str:
-    """A dotted name below `path`, which is empty for the root module."""
+    """Return a dotted name below `path`, which is empty for the root module."""
     return f"{path}.{name}" if path else name

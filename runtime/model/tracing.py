@@ -28,7 +28,7 @@ from .traced_layout import Key, ModelParts, Trace
 _WEIGHT: Final = 0.01
 _SEED: Final = 0x7ACE
 _LOOKUP_COST: Final = 0.05
-"""Of an embedding's weight, relative to a matrix of its size: only its gradient's sum and its update take time."""
+"""Cost of an embedding table relative to a matrix of its size: only summing its gradient and updating it take time."""
 
 
 def trace_model(parts: ModelParts, forward: Callable[[], Any], device: torch.device) -> Trace:
@@ -49,7 +49,7 @@ def _saving_nothing() -> saved_tensors_hooks:
 
 @contextmanager
 def _constant_weights(parts: ModelParts, device: torch.device) -> Iterator[None]:
-    """Dense weights, as kernels need them, that all share the memory of the largest one of their type."""
+    """Temporarily use dense constant weights, which all share the memory of the largest one of their dtype."""
     before = [(parameter, parameter.data) for parameter in parts.parameters.values()]
     memory: dict[torch.dtype, torch.Tensor] = {}
     for parameter, data in sorted(before, key=lambda pair: -pair[1].numel()):
@@ -117,7 +117,7 @@ class _InsideBlock(TorchFunctionMode):
 
 
 def _cheaply(func: Any, args: Any, keywords: Any) -> Any:
-    """All rows of a constant weight are equal, so one row of a linear layer gives its whole output."""
+    """Run an operation cheaply: all rows of a constant weight are equal, so a linear layer needs only one row."""
     if func is not nn.functional.linear or keywords or not isinstance(args[1], nn.Parameter) or args[1].dim() != 2:
         return func(*args, **keywords)
     rows: Any = [None if tensor is None else tensor[:1] for tensor in args[1:]]
@@ -140,11 +140,11 @@ class _Tracer(Recording):
         self._used: dict[Key, int] = {}
         self._users: dict[str, set[int]] = defaultdict(set)
         self._problems: list[tuple[int, str]] = []
-        """They matter unless they arise in the last layer."""
+        """(phase, reason) for each obstacle to splitting. Those in the last layer are ignored."""
         self._regions: dict[object, set[str]] = defaultdict(set)
         self._written: set[int] = set()
         self._versions: list[dict[Key, int]] = []
-        """At the start of each phase from 2 on."""
+        """Tensor versions at the start of each phase, beginning with phase 2."""
         self._nodes = [0]
         """Autograd's sequence number at the start of each phase."""
         self._functions: list[tuple[int, int, str]] = []
@@ -158,7 +158,7 @@ class _Tracer(Recording):
         with self.intercepting():
             forward()
         if not self._calls:
-            self.refuse(f"its forward calls none of its blocks ({next(iter(self.parts.blocks))}, ...): see split_at")
+            self.refuse(f"its forward calls none of its blocks ({next(iter(self.parts.blocks))}, ...): check split_at")
         trace = self._trace()
         for why in (why for phase, why in self._problems if phase < self.phase):
             self.refuse(why)
@@ -210,7 +210,7 @@ class _Tracer(Recording):
         return tuple(costs)
 
     def _check_aliases(self, trace: Trace) -> None:
-        """Two views of one tensor become two copies when they cross a cut."""
+        """Reject in-place changes to aliased tensors, because two views become two copies at a stage boundary."""
         for layer in range(1, trace.layers):
             versions = self._versions[2 * layer - 2 if layer < trace.layers - 1 else -1]
             changed = {key for key in trace.live[layer] if version(self.objects[key]) != versions[key]}
@@ -228,7 +228,7 @@ class _Tracer(Recording):
         self._nodes.append(torch._C._autograd._get_sequence_nr())
 
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """See Recording."""
+        """Run a block, and record what it uses and modifies."""
         self._calls.append(path)
         self.layer = len(self._calls)
         self._next_phase()
@@ -258,14 +258,14 @@ class _Tracer(Recording):
         return result
 
     def numbered(self, name: str) -> bool:
-        """See Recording."""
+        """Record a numbered operation."""
         self._operations.append((name, self.phase))
         if (region := checkpoint_region()) is not None:
             self._regions[region].add(name)
         return True
 
     def unnumbered(self, name: str, call: Callable[[], Any], tensors: list[torch.Tensor]) -> Any:
-        """See Recording."""
+        """Run an operation that depends only on the batch, and check that it draws no random numbers."""
         for tensor in tensors:
             self.use(tensor)
         before = rng.states(self.device)
@@ -284,26 +284,26 @@ class _Tracer(Recording):
         return result
 
     def note_writes(self, tensors: list[torch.Tensor], versions: list[int]) -> None:
-        """Remember in-place changes of weights. All weights share memory, so only the size tells which one it was."""
+        """Record in-place changes of weights. All weights share memory here, so only their sizes identify them."""
         for tensor, before in zip(tensors, versions, strict=True):
             if version(tensor) != before and _memory(tensor) in self._weight_memory.values():
                 self._weight_writes.add((self.phase, tensor.numel()))
 
     def track(self, key: Key, handed: torch.Tensor, value: torch.Tensor | None) -> None:
-        """See Recording."""
+        """Track a tensor, and record the phase that produced it."""
         super().track(key, handed, value)
         self._born[key] = self.phase
         if ":written." in key:
             self._written.add(_memory(handed))
 
     def undescribable(self, value: Any, slot: str) -> None:
-        """See Recording."""
+        """Record a result that cannot be sent to another stage."""
         if slot.startswith("result"):
             name, kind = self._operations[-1][0], type(value).__qualname__
             self._problems.append((self.phase, f"{name} returns a {kind}, which cannot be sent to another stage"))
 
     def check_visible(self, tensor: torch.Tensor) -> None:
-        """Even the shape of a tensor that a block left somewhere is unknown on a stage that skips the block."""
+        """Reject a tensor that a block left somewhere untracked: a stage that skips the block lacks even its shape."""
         made = self.hidden.get(tensor, self.phase)
         if made != self.phase and not self.is_tracked(tensor):
             self.refuse(
@@ -312,7 +312,7 @@ class _Tracer(Recording):
             )
 
     def use(self, tensor: torch.Tensor) -> torch.Tensor:
-        """See Recording."""
+        """Record that the current phase uses `tensor`."""
         if (key := self.keys.get(id(tensor))) is not None:
             self._used[key] = self.phase
         elif name := self.parts.parameter_names.get(id(tensor)) or self.buffer_names.get(id(tensor)):

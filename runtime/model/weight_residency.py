@@ -1,9 +1,9 @@
-"""Which of a model's parameters have memory on this rank. All others are stand-ins.
+"""Tracks which of a model's parameters have memory on this rank. All others are placeholders (stand-ins).
 
-A stand-in is one NaN expanded to the parameter's shape. It takes no memory, reports the right dtype and device (unlike
-a meta tensor), and shows at once if it is used by mistake. The values that the script gave are retained until the first
-update, because a repartition before it needs them. Weights that are mapped from a file are only read where they are
-hosted, and weights on the meta device are only initialised there.
+A placeholder is one NaN expanded to the parameter's shape. It takes no memory, reports the right dtype and device
+(unlike a meta tensor), and makes accidental use obvious. The script's initial values are retained until the first
+update, because an earlier repartition needs them. Memory-mapped weights are read, and weights on the meta device are
+initialised, only on the ranks that host them.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from ..device import rng
 from .traced_layout import ModelParts, join
 
 _ABSENT: Final = "_holdfast_absent"
-"""Attribute of a Parameter that is a stand-in, so that the script's next Trainer knows it too."""
+"""Marks a Parameter as a placeholder. It is an attribute so that the script's next Trainer also sees it."""
 _INIT: Final = 0x1417
 
 
 def stand_in(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """A tensor of that shape with one element of memory."""
+    """Return a placeholder tensor that uses one element of memory."""
     value = math.nan if dtype.is_floating_point or dtype.is_complex else 0
     return torch.full((), value, dtype=dtype, device=device).expand(tuple(shape))
 
 
 def is_absent(parameter: nn.Parameter) -> bool:
-    """Whether it is a stand-in."""
+    """Whether the parameter is a placeholder."""
     return _ABSENT in vars(parameter)
 
 
 class Weights:
-    """The parameters of one model on one rank. At first all are stand-ins."""
+    """The parameters of one model on one rank. Initially, all are placeholders."""
 
     def __init__(self, parts: ModelParts, device: torch.device, dtype: torch.dtype | None, seed: int) -> None:
-        """`dtype`: of floating-point parameters; None leaves each as it is. Raises ConfigError."""
+        """`dtype` applies to floating-point parameters; None leaves them unchanged. Raises ConfigError."""
         self._parts, self._device, self._seed = parts, device, seed
         _check(parts.parameters)
         self._meta = {name for name, parameter in parts.parameters.items() if parameter.is_meta}
@@ -58,7 +58,7 @@ class Weights:
         self.filled: set[str] = set()
         """Hosted parameters that were given their initial values."""
         self.agreed: set[str] = set()
-        """Parameters and buffers whose initial values here are known to be the job's (initial.py)."""
+        """Parameters and buffers whose local initial values are known to be the job's (trainer/initial_weights.py)."""
         self._untrained = True
         for parameter in parts.parameters.values():
             kind = dtype if dtype is not None and parameter.is_floating_point() else parameter.dtype
@@ -79,7 +79,7 @@ class Weights:
         return torch.empty_strided(like.shape, self._strides[name], dtype=like.dtype, device=self._device)
 
     def host(self, names: Collection[str], *, filled: bool) -> None:
-        """Give exactly these parameters memory. Unless `filled`, their values are left to a restore."""
+        """Allocate exactly these parameters. If `filled` is false, a restore provides their values."""
         parameters = self._parts.parameters
         for name in self.hosted - {*names}:
             if self._untrained and name in self.filled:
@@ -91,14 +91,14 @@ class Weights:
         self.hosted, self.filled = {*names}, self.filled & {*names}
         if not filled:
             return
-        # Always a copy: a kernel may round differently for a tensor that is not aligned, as one in a file is not.
+        # Always copy: a tensor mapped from a file may be unaligned, which can change a kernel's rounding.
         for name in (self.hosted - self.filled) & self._initial.keys():
             parameters[name].data.copy_(self._initial.pop(name))
             self.filled.add(name)
         self._initialise((self.hosted - self.filled) & self._meta)
 
     def initial(self, name: str) -> torch.Tensor | None:
-        """This rank's initial value of a parameter, in the dtype of training; None if it has none."""
+        """Return this rank's initial value of a parameter in the training dtype, or None if it has none."""
         parameter = self._parts.parameters[name]
         if name in self.filled:
             return parameter.data
@@ -110,18 +110,18 @@ class Weights:
         return self.filled | self._initial.keys()
 
     def restored(self, step: int) -> None:
-        """The hosted parameters are about to get the job's values after `step`."""
+        """Record that the hosted parameters are about to be restored to their values after `step`."""
         self.filled, self.agreed = {*self.hosted}, self.agreed | self.hosted
         if step:
             self.release()
 
     def release(self) -> None:
-        """Training has left the initial state: free the initial values of other ranks' parameters."""
+        """Free the initial values of other ranks' parameters, which are not needed after the first update."""
         self._initial, self._untrained = {}, False
 
     @contextmanager
     def completed(self, tensors: Mapping[str, torch.Tensor]) -> Iterator[None]:
-        """Inside the `with` statement the stand-ins named in `tensors` have those values."""
+        """Temporarily replace the placeholders named in `tensors` with those values."""
         absent = [name for name in tensors if name in self._parts.parameters and name not in self.hosted]
         try:
             self.install({name: tensors[name] for name in absent})
@@ -131,7 +131,7 @@ class Weights:
                 self._remove(self._parts.parameters[name], tensors[name].dtype)
 
     def install(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Make these tensors the values of the parameters of their names."""
+        """Use these tensors as the data of the parameters with the same names."""
         for name in tensors.keys() & self._parts.parameters.keys():
             self._parts.parameters[name].data = tensors[name]
             vars(self._parts.parameters[name]).pop(_ABSENT, None)
@@ -139,7 +139,7 @@ class Weights:
     # ---- models on the meta device ------------------------------------------------------------------
 
     def _place_buffers(self, module: nn.Module) -> None:
-        """Every rank has all buffers: operations that depend only on the batch read them on every stage."""
+        """Put a module's buffers on the device. Every rank needs all of them for operations that run everywhere."""
         meta = [key for key, buffer in module._buffers.items() if buffer is not None and buffer.is_meta]
         for key, buffer in module._buffers.items():
             if buffer is not None:
@@ -155,7 +155,7 @@ class Weights:
                 _check_initialised(join(path, key), buffer, untouched=untouched)
 
     def _initialise(self, names: set[str]) -> None:
-        """Each block is initialised as a whole and under its own seed, so the values do not depend on the layout."""
+        """Initialise each block completely and with its own seed, so that the values do not depend on the layout."""
         parts = self._parts
         owners = [module for module in parts.outer if module._parameters]
         for label, modules in {"": owners, **parts.inner}.items():
@@ -172,7 +172,7 @@ class Weights:
         return next((path for path in self._parts.blocks if name.startswith(f"{path}.")), "")
 
     def _run_initialisers(self, modules: Sequence[nn.Module], label: str) -> dict[str, torch.Tensor]:
-        """New values for the parameters of these modules, children first. The model's parameters do not change."""
+        """Return new values for these modules' parameters, initialising children first. The model is unchanged."""
         parts = self._parts
         before = {parts.parameter_names[id(p)]: p.data for module in modules for p in module.parameters(recurse=False)}
         for name in before:
@@ -191,7 +191,7 @@ class Weights:
 
 
 def _initialisers(parts: ModelParts, module: nn.Module) -> Iterable[Callable[[], object]]:
-    """`reset_parameters()`, as FSDP calls it, and then the `_init_weights` of the nearest transformers model."""
+    """Yield `reset_parameters()`, as in FSDP, and then `_init_weights` of the nearest transformers model."""
     if callable(reset := getattr(module, "reset_parameters", None)):
         yield reset
     path = parts.paths[id(module)].split(".")
@@ -203,7 +203,7 @@ def _initialisers(parts: ModelParts, module: nn.Module) -> Iterable[Callable[[],
 
 
 def _check_initialised(name: str, tensor: torch.Tensor, *, untouched: bool = False) -> None:
-    """Floating-point tensors start as NaN; for others the caller has to know."""
+    """Reject an uninitialised tensor. Floating-point tensors start as NaN; for others, pass `untouched`."""
     if untouched or bool(tensor.isnan().any().cpu()):
         raise ConfigError(
             f"{name} is on the meta device, and no reset_parameters() or _init_weights() gives it a value: add one to "
@@ -215,7 +215,7 @@ def _check(parameters: Mapping[str, nn.Parameter]) -> None:
     first: dict[tuple[torch.device, int], str] = {}
     for name, parameter in parameters.items():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise ConfigError(f"{name} is a lazy parameter: give its module its sizes")
+            raise ConfigError(f"{name} is a lazy parameter: specify the sizes of its module")
         if type(parameter.data) is not torch.Tensor or type(parameter) is not nn.Parameter:
             raise ConfigError(
                 f"{name} is a {type(parameter).__name__}, and Trainer trains plain Parameters: pass the model without "

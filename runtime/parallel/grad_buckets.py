@@ -1,9 +1,9 @@
-"""Flat buffers in which the gradients of a few parameters are summed over microbatches, in the order of dyadic.py.
+"""Flat buffers that sum the gradients of a few parameters over microbatches, in the order of tree_sum.py.
 
     a buffer    | weight | bias | ... |     one node of the tree; every parameter starts at a multiple of 64 bytes
 
-Buffers are kept from step to step, so a step allocates nothing. A rank with n leaves needs about log2(n) of them. A
-gradient that does not exist is stored as -0.0, which changes no bit of any sum, and flags record which ones exist.
+Buffers are reused across steps, so later steps allocate nothing. A rank with n leaves needs about log2(n) buffers. A
+missing gradient is stored as -0.0, which changes no bit of any sum, and flags record which gradients exist.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .tree_sum import Node, parent, sibling
 
 Values = list[torch.Tensor | None]
 _ALIGN_BYTES: Final = 64
-"""As in memory that torch allocates: norms and updates may round differently at another alignment."""
+"""The alignment of torch's own allocations. Norms and updates may round differently at another alignment."""
 
 
 @dataclass(slots=True)
@@ -30,12 +30,12 @@ class Buffer:
     """One partial sum."""
 
     flat: torch.Tensor
-    """Real numbers, also for complex parameters."""
+    """Has a real dtype, even for complex parameters."""
     views: list[torch.Tensor]
-    """For each parameter its part of `flat`, with the strides that autograd gives its gradient."""
+    """Each parameter's view of `flat`, with the strides that autograd gives its gradient."""
     present: list[bool]
     references: int = 0
-    """To its memory, when nothing but this object refers to it."""
+    """The storage's reference count when only this object uses it."""
 
     def store(self, gradients: Values) -> None:
         """Overwrite the sum."""
@@ -61,7 +61,7 @@ class Buffer:
         return self
 
     def include(self, present: Sequence[bool]) -> None:
-        """These gradients are part of the sum now."""
+        """Mark the gradients flagged in `present` as included in the sum."""
         self.present = [one or other for one, other in zip(self.present, present, strict=True)]
 
     def _matched(self, gradients: Values) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
@@ -86,7 +86,7 @@ class Bucket:
             self.offsets.append(self.offsets[-1] + -(-parameter.numel() // grain) * grain)
 
     def add(self, leaf: int, gradients: Values, *, completes: bool = True) -> None:
-        """Add one microbatch to a leaf of the tree. `completes`: it is the last microbatch of that leaf."""
+        """Add one microbatch to a leaf of the tree. `completes` marks the last microbatch of that leaf."""
         node = (0, leaf)
         if (buffer := self._open.pop(leaf, None)) is not None:
             buffer.add(gradients)
@@ -105,13 +105,13 @@ class Bucket:
         self.nodes[node] = buffer
 
     def clear(self) -> None:
-        """Begin a new sum in the same memory, except where a gradient is still in use: an optimizer may keep one."""
+        """Start a new sum. Buffers are reused unless still referenced, since an optimizer may retain a gradient."""
         used = [*self._open.values(), *self.nodes.values()]
         self._free += [buffer for buffer in used if _references(buffer.flat) <= buffer.references]
         self._open, self.nodes = {}, {}
 
     def release(self) -> None:
-        """Begin a new sum, and never touch the present memory again."""
+        """Start a new sum without reusing any buffer."""
         self._free, self._open, self.nodes = [], {}, {}
 
     def _allocate(self) -> Buffer:
@@ -125,7 +125,7 @@ class Bucket:
 
 
 def allocate(elements: int, like: torch.Tensor) -> torch.Tensor:
-    """Memory with the dtype and device of `like`. On the CPU it is in huge pages, which are much cheaper to touch."""
+    """Allocate with the dtype and device of `like`. CPU memory uses huge pages, which speed up the first access."""
     memory = like.new_empty(elements)
     if memory.device.type == "cpu":
         enlarge(bytes_of(memory).data)
@@ -133,13 +133,13 @@ def allocate(elements: int, like: torch.Tensor) -> torch.Tensor:
 
 
 def _references(tensor: torch.Tensor) -> int:
-    """Tensors that share its memory."""
+    """Return the reference count of the tensor's storage."""
     count: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
     return count
 
 
 def _gradient_strides(parameter: torch.Tensor) -> tuple[int, ...]:
-    """The parameter's own if it has no gaps or overlaps, else row-major."""
+    """Return the parameter's strides if it has no gaps or overlaps, otherwise row-major strides."""
     order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
     if parameter.permute(order).is_contiguous():
         return parameter.stride()
@@ -147,5 +147,5 @@ def _gradient_strides(parameter: torch.Tensor) -> tuple[int, ...]:
 
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:
-    """A complex addition multiplies by alpha = 1 + 0j, which can change the sign of a zero."""
+    """View a complex tensor as real. Complex addition multiplies by alpha = 1 + 0j, which can flip a zero's sign."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

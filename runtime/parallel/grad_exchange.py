@@ -1,14 +1,14 @@
-"""Sums the gradients of one bucket over the replicas that hold it, in the order of the tree and in the bucket's memory.
+"""All-reduces one bucket in place over the replicas that hold it (its `holders`), in the order of tree_sum.py.
 
-    holder 0   a a a a      each holder sends every other one the elements that this one adds up, and adds its own
-    holder 1   b b b b  ──▶ share in the tree's order, here with two holders each:    a+b a+b . .    . . a+b a+b
-                        ──▶ then all send each other their finished shares:           a+b a+b a+b a+b
+    holder 0   a a a a      reduce-scatter: each holder receives its share from all
+    holder 1   b b b b  ──▶ others, and sums it in tree order:                     a+b a+b . .    . . a+b a+b
+                        ──▶ all-gather of the finished shares:                     a+b a+b a+b a+b
 
-A rank sends less than twice its gradients however many replicas there are, as around a ring, but in two hops. A holder
-whose microbatches are not one complete node of the tree sends each of its nodes. A small bucket is sent complete to all
-holders, in one hop. Nothing is added in rank order, so the result depends neither on the number of replicas nor on
-which microbatches each had. With ZeRO-1 a rank needs only its own share of a large parameter, so the second hop is
-left out for it.
+As in a ring all-reduce, a rank sends less than twice the size of its gradients for any number of replicas, but in only
+two hops. A holder whose microbatches do not form one complete tree node sends each of its nodes. A small bucket is sent
+in full to all holders, in one hop. Nothing is added in rank order, so the result depends neither on the number of
+replicas nor on their microbatches. With ZeRO-1, a rank needs only its own shard of a large parameter, which therefore
+skips the second hop.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .tree_sum import Node, tree_total
 from .zero1_ranges import GRAIN, Range
 
 ONE_HOP_BYTES = 1 << 18
-"""Up to so many bytes a rank sends a bucket to all others, which each add up everything: a second hop costs more."""
+"""If a rank would send at most this many bytes, every holder sums the entire bucket: a second hop would cost more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Holders:
 
     ranks: tuple[int, ...]
     nodes: tuple[tuple[Node, ...], ...]
-    """For each of them, the nodes of the tree that it has after its last backward."""
+    """For each rank, the tree nodes that it has after its last backward pass."""
     leaves: int
 
 
@@ -42,7 +42,7 @@ class _Segment:
     """A part of a bucket's flat buffer."""
 
     shares: tuple[Range, ...]
-    """What each holder adds up."""
+    """The range that each holder sums."""
     gathered: bool
 
 
@@ -50,7 +50,7 @@ class Exchange:
     """One rank's part in the reduction of one bucket."""
 
     def __init__(self, bucket: Bucket, holders: Holders, rank: int, apart: Sequence[Sequence[Range]] = ()) -> None:
-        """`apart`: for each of the bucket's last parameters, the only elements that each holder needs (ZeRO-1)."""
+        """`apart` lists, for each of the bucket's last parameters, the ZeRO-1 shard that each holder needs."""
         self._holders = holders
         self._me, count = holders.ranks.index(rank), len(holders.ranks)
         first_apart = len(bucket.parameters) - len(apart)
@@ -109,7 +109,7 @@ class Exchange:
 
 
 def _add_into(left: list[torch.Tensor], right: list[torch.Tensor], target: list[torch.Tensor]) -> list[torch.Tensor]:
-    """left + right in place, in `target` if that is one of the two: addition commutes to the bit."""
+    """Add in place, into `target` if it is one of the operands. Floating-point addition is exactly commutative."""
     into, other = (right, left) if right is target else (left, right)
     torch._foreach_add_(into, other)
     return into

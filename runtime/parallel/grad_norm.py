@@ -1,10 +1,10 @@
-"""Norms of gradients that come out the same, to the bit, whoever has which part of them.
+"""Gradient norms whose bits do not depend on how the gradients are sharded over ranks.
 
-    gradient  |------|------|------|--|      blocks of cut.grain_of(elements); a small parameter is one block
-                 norm of each block, squared as float64 ──▶ added without an error: SUMS floats hold the sum
+    gradient  |------|------|------|--|      blocks of grain_of(elements); a small parameter is one block
+                 norm of each block, squared as float64 ──▶ summed without rounding, into SUMS floats
 
-With ZeRO-1 a rank has only its own parts of large gradients, and these consist of whole blocks. The barrier adds all
-that it is told in one exactly rounded sum (barrier.py), so how blocks were dealt to ranks does not show.
+With ZeRO-1, a rank has only its own shards of large gradients, and each shard consists of complete blocks.
+step_barrier.py adds all contributions and rounds once, so the assignment of blocks to ranks does not affect the result.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ import torch
 from .zero1_ranges import BLOCKED, grain_of
 
 SUMS: Final = 3
-"""159 bits: enough for squares of float32 norms that are 2^50 apart."""
+"""Three floats hold 159 bits, which is enough for the squares of float32 norms that differ by a factor of 2^50."""
 
 
 def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[float, ...]]:
-    """The squared norm of each gradient, or part of one that is cut between blocks, as SUMS floats to be added.
+    """Return the squared norm of each gradient or block-aligned shard, as SUMS floats whose sum is the value.
 
-    With each goes the number of elements of its whole parameter.
+    Each tensor is paired with the number of elements in its complete parameter.
     """
     blocks: list[torch.Tensor] = []
     counts = []
@@ -41,7 +41,7 @@ def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[f
 
 
 def take_turns(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:
-    """For each (ranks that have a gradient, its elements), the one of them that measures it: an even share each."""
+    """For each (ranks that have a gradient, its size), choose the rank that computes its norm, balancing the work."""
     seen: Counter[tuple[tuple[int, ...], int]] = Counter()
     found = []
     for ranks, elements in parameters:
@@ -51,13 +51,13 @@ def take_turns(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:
 
 
 def _block_norms(flat: torch.Tensor, grain: int) -> list[torch.Tensor]:
-    whole = flat.numel() // grain * grain
-    found = [torch.linalg.vector_norm(flat[:whole].view(-1, grain), dim=1)] if whole else []
-    return [*found, torch.linalg.vector_norm(flat[whole:]).view(1)] if whole < flat.numel() else found
+    end = flat.numel() // grain * grain
+    found = [torch.linalg.vector_norm(flat[:end].view(-1, grain), dim=1)] if end else []
+    return [*found, torch.linalg.vector_norm(flat[end:]).view(1)] if end < flat.numel() else found
 
 
 def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
-    """SUMS floats with the same sum: the rounded one, then what rounding left out."""
+    """Return SUMS floats with the same sum as `values`: the rounded sum, followed by the rounding errors."""
     left = list(values)
     if not all(map(math.isfinite, left)):
         return math.inf, *(0.0 for _ in range(SUMS - 1))

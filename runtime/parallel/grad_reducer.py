@@ -1,10 +1,10 @@
-"""Sums a rank's gradients over microbatches and replicas while the backward is still running.
+"""Sums a rank's gradients over microbatches and replicas while the backward pass is still running.
 
-    backward ── a bucket's gradients are complete ──▶ added to its buffers (buckets.py), and freed
-             ── that was its last microbatch here ──▶ a thread reduces it over the replicas (exchange.py)
+When a bucket's gradients are ready, they are added to its buffers (grad_buckets.py) and freed. After the bucket's last
+microbatch on this rank, a thread reduces it over the replicas (grad_exchange.py).
 
 All ranks derive the buckets from the plan and reduce them in one order, last layer first, so they cannot deadlock.
-Invariant: after a failure no memory of the broken step is used again, since a late message may still be written to it.
+Invariant: memory of a failed step is never reused, because a late message may still be written to it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ BUCKET_BYTES = 8 << 20
 """A bucket is closed when it has this size. Its gradients are then still in the CPU's cache when they are added."""
 Parameters = Mapping[int, Sequence[nn.Parameter]]
 Slot = tuple[int, int]
-"""A parameter: its layer, and its place among the layer's trained parameters."""
+"""Identifies a parameter by its layer and its index among that layer's trainable parameters."""
 
 
 @dataclass(slots=True)
@@ -61,7 +61,7 @@ _Ready = SimpleQueue[tuple[int, Mapping[Node, Buffer]] | None]
 
 
 class GradientReducer:
-    """The gradient sums of one rank under one plan. Main thread only; autograd's hooks and one thread are inside."""
+    """The gradient sums of one rank under one plan. Call it from the main thread; it manages its hooks and thread."""
 
     def __init__(
         self,
@@ -76,10 +76,10 @@ class GradientReducer:
         """Plan the buckets. Their memory is allocated in the first step.
 
         Args:
-            parameters: The trained parameters of each layer that this rank works on.
-            exact: False makes all microbatches of a rank one leaf, so that the bits depend on the layout.
-            accumulate: So many consecutive microbatches form one leaf.
-            apart: By layer, places of parameters of which each replica needs only its ZeRO-1 part.
+            parameters: The trainable parameters of each layer that this rank computes.
+            exact: False makes all microbatches of a rank one leaf, so that rounding depends on the layout.
+            accumulate: Number of consecutive microbatches that form one leaf.
+            apart: By layer, the indices of parameters for which each replica needs only its ZeRO-1 shard.
         """
         self._sizes = {unit: len(parameters[unit]) for unit in plan.worked(rank)}
         self._entries: list[_Entry] = []
@@ -100,7 +100,7 @@ class GradientReducer:
         self._reducing: Future[dict[int, Buffer]] | None = None
 
     def begin(self, transport: ShareTransport) -> None:
-        """A step begins. The gradients of the previous step are overwritten from now on."""
+        """Start a step. This invalidates the gradients of the previous step."""
         self._transport, self._ready, self._reducing = transport, SimpleQueue(), None
         for entry in self._entries:
             entry.bucket.clear()
@@ -112,7 +112,7 @@ class GradientReducer:
 
     @contextmanager
     def collecting(self, microbatch: int, units: Collection[int]) -> Iterator[None]:
-        """Around the backward of these layers for one microbatch: takes the gradients from their parameters."""
+        """Wrap one microbatch's backward pass through these layers, and collect their parameters' gradients."""
         entries = [entry for entry in self._entries if entry.slots[0][0] in units]
         seen: list[list[int]] = [[] for _ in entries]
         taken: set[int] = set()
@@ -162,7 +162,7 @@ class GradientReducer:
     def _reduce(
         self, transport: ShareTransport, ready: _Ready, scratch: dict[torch.dtype, torch.Tensor]
     ) -> dict[int, Buffer]:
-        """Uses nothing that a later step uses too: after a failure it may still be running when that step begins."""
+        """Reduce the buckets in order. It shares no state with later steps, which it may overlap after a failure."""
         complete: dict[int, Mapping[Node, Buffer]] = {}
         totals: dict[int, Buffer] = {}
         for entry in self._shared:
@@ -197,7 +197,7 @@ class GradientReducer:
         return totals
 
     def abort(self) -> None:
-        """The step failed, or was the last one: free the buckets."""
+        """Free the buckets after a failed step or the last step."""
         self._ready.put(None)
         self._scratch, self._reducing = {}, None
         for entry in self._entries:
@@ -205,7 +205,7 @@ class GradientReducer:
 
 
 def _together(plan: Plan, rank: int) -> list[list[int]]:
-    """This rank's layers, last first, in runs that every microbatch visits in one hop."""
+    """Group this rank's layers, last first, into runs that every microbatch visits in one hop."""
     hops = [{unit: at for at, hop in enumerate(path.hops) for unit in hop.units} for path in dict.fromkeys(plan.paths)]
     runs = groupby(reversed(range(plan.units)), key=lambda unit: [hop_of[unit] for hop_of in hops])
     worked = set(plan.worked(rank))
@@ -224,7 +224,7 @@ def _holders(plan: Plan, rank: int, unit: int, *, exact: bool, accumulate: int) 
 
 
 def _buckets(parameters: Parameters, units: Sequence[int]) -> list[list[Slot]]:
-    """Parameters of one dtype, in the order in which a backward usually reaches them."""
+    """Group the parameters into buckets of one dtype, in the order in which a backward pass usually reaches them."""
     closed: list[list[Slot]] = []
     filling: dict[torch.dtype, list[Slot]] = {}
     nbytes: Counter[torch.dtype] = Counter()
@@ -241,7 +241,7 @@ def _buckets(parameters: Parameters, units: Sequence[int]) -> list[list[Slot]]:
 def _parts(
     parameters: Parameters, units: Sequence[int], holders: int, apart: Mapping[int, Collection[int]]
 ) -> dict[Slot, tuple[Range, ...]]:
-    """Each holder's part of the parameters in `apart`, as zero.py cuts them."""
+    """Return each holder's shard of the parameters in `apart`, matching zero1.py."""
     found: dict[Slot, tuple[Range, ...]] = {}
     for unit in (unit for unit in units if apart.get(unit)):
         places = [place for place, parameter in enumerate(parameters[unit]) if parameter.is_contiguous()]

@@ -19,7 +19,7 @@ Totals = dict[str, tuple[float, float]]
 
 
 def totals_of(metrics: Any) -> Totals:
-    """What `Trainer(metrics=...)` returned for one microbatch. Raises ConfigError."""
+    """Validate and convert the result of `Trainer(metrics=...)` for one microbatch. Raises ConfigError."""
     advice = "metrics must return a dictionary of name -> scalar or (sum, count)"
     if not isinstance(metrics, Mapping):
         raise ConfigError(f"{advice}, got a {type(metrics).__qualname__}")
@@ -34,7 +34,7 @@ def totals_of(metrics: Any) -> Totals:
 
 
 def gather_metrics(group: Group, microbatches: Mapping[int, Totals]) -> dict[str, float]:
-    """Sum over sums / sum over counts of each metric, on every rank. Collective. Raises Fenced or PeerLost."""
+    """Return each metric's total sum divided by its total count. Collective. Raises Fenced or PeerLost."""
     own = {
         name: [exact(totals[name][part] for totals in microbatches.values() if name in totals) for part in (0, 1)]
         for name in sorted({name for totals in microbatches.values() for name in totals})

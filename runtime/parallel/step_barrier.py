@@ -1,12 +1,12 @@
-"""What the step's barrier tells: a few numbers from each rank, added up on the way, with the same bits in any order.
+"""The values that the barrier of each step all-reduces, with a result that does not depend on the order of addition.
 
-    Brought: | what the ranks hold | rate | data | losses | counts | tokens | squared norm |      PARTS floats a sum
+    Brought: | snapshots held | learning rate | data checksums | losses | counts | tokens | squared norm |
 
-    of each rank ──▶ one + another, in whatever order ranks are asked ──▶ Gathered: loss, norm, rate of the step
+    each rank's Brought ──▶ added pairwise in any order ──▶ Gathered: the step's loss, norm and learning rate
 
-A sum is kept without an error, as floats that do not overlap, and rounded once, at the end. So it does not depend on
-who has what, and the message does not grow with the ranks, the microbatches or the parameters. Invariant: same state,
-same answer, on every rank and in every layout.
+Each sum is represented without error as PARTS non-overlapping floats, and is rounded once at the end. It therefore does
+not depend on which rank computed what, and the message does not grow with the number of ranks, microbatches or
+parameters. Invariant: the same state gives the same result on every rank and in every layout.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from holdfast.proto.recovery.durability import Holdings, common, newest_common
 from ..data.source import readers
 
 PARTS: Final = 13
-"""Of a sum: 689 bits, enough for any squares of float32 numbers."""
-_NOBODY: Final = float(1 << 31)
+"""Floats per sum. They hold 689 bits, which is enough for any squares of float32 numbers."""
+_NO_RANK: Final = float(1 << 31)
 _HASHED: Final = (1 << 52) - 1
 
 
 def exact(values: Iterable[float]) -> tuple[float, ...]:
-    """PARTS floats with the same sum: the rounded one, then what rounding left out."""
+    """Return PARTS floats with the same sum as `values`: the rounded sum, followed by the rounding errors."""
     left = list(values)
     if not all(map(math.isfinite, left)):
         return sum(left), *(0.0 for _ in range(PARTS - 1))
@@ -44,19 +44,20 @@ def exact(values: Iterable[float]) -> tuple[float, ...]:
 
 @dataclass(frozen=True, slots=True)
 class DataRead:
-    """What tells whether ranks that read the same microbatch have read the same data."""
+    """Additive checksums that show whether ranks that read the same microbatch received the same data."""
 
     balance: int = 0
-    """Of each microbatch: what its first rank has read, less what each later reader has. 0 if that is the same."""
+    """Sum over microbatches of the first reader's checksum minus each later reader's. It is 0 if they agree."""
     whole: int = 0
-    """Of each microbatch what its first rank has read: tells the step's data."""
+    """Sum over microbatches of the first reader's checksum. It identifies the step's data."""
     least: tuple[float, float] = (math.inf, math.inf)
     most: tuple[float, float] = (-math.inf, -math.inf)
-    """Of those who read microbatch 0, and of those who read all."""
+    """`least` and `most` bound two checksums over the ranks that have them: of microbatch 0, and of all microbatches.
+    """
 
     @staticmethod
     def of(digests: Mapping[int, int], plan: Plan, rank: int, *, every_hop: bool = False) -> DataRead:
-        """What this rank has read; `every_hop`: see data.readers()."""
+        """Summarise this rank's checksums, which are keyed by microbatch. For `every_hop`, see readers()."""
         balance = whole = 0
         for microbatch, read in digests.items():
             (first, *later), mixed = readers(plan.paths[microbatch], every_hop=every_hop), _mixed(microbatch, read)
@@ -77,36 +78,36 @@ class DataRead:
 
     @property
     def same(self) -> bool:
-        """Whether all have read the same."""
+        """Whether all ranks read the same data."""
         return self.balance == 0 and all(least >= most for least, most in zip(self.least, self.most, strict=True))
 
 
 def _mixed(microbatch: int, read: int) -> int:
-    """So that two that were exchanged do not add up to the same."""
+    """Mix a checksum with its microbatch's number, so that exchanging two microbatches changes the sum."""
     return read * (0x9E3779B97F4A7C15 * (2 * microbatch + 1)) ^ read >> 26
 
 
 @dataclass(frozen=True, slots=True)
 class Brought:
-    """What one rank brings to the barrier, or several together."""
+    """The contribution of one rank to the barrier, or the sum of several contributions."""
 
     held: tuple[Holdings, ...]
-    """Of one rank, or two that stand for all of several (durability.common)."""
+    """The snapshots of one rank, or two entries that summarise several ranks (durability.common)."""
     rank: int
-    """The first of them."""
+    """The lowest contributing rank."""
     rate: float = math.nan
-    """Learning rate of the first that trains something, ..."""
-    trains: float = _NOBODY
-    """... and which that is."""
+    """The learning rate on rank `trains`."""
+    trains: float = _NO_RANK
+    """The lowest contributing rank that has trainable parameters."""
     data: DataRead = DataRead()
     losses: tuple[float, ...] = exact(())
     counts: tuple[float, ...] = exact(())
     tokens: tuple[float, ...] = exact(())
     squares: tuple[float, ...] = exact(())
-    """Of the norm."""
+    """The squared gradient norm."""
 
     def __add__(self, other: Brought) -> Brought:
-        """Of both. Whoever adds them in whatever order gets the same."""
+        """Combine two contributions. The operation is exactly associative and commutative."""
         first, second = (self, other) if self.rank < other.rank else (other, self)
         trains = min(self, other, key=lambda one: one.trains)
         return Brought(
@@ -122,7 +123,7 @@ class Brought:
         )
 
     def vector(self) -> torch.Tensor:
-        """As it is sent."""
+        """Encode the contribution for sending."""
         data, held = self.data, common(self.held)
         head = [
             *held[0],
@@ -139,7 +140,7 @@ class Brought:
 
     @staticmethod
     def of(vector: torch.Tensor) -> Brought:
-        """What was sent."""
+        """Decode the output of vector()."""
         values = vector.tolist()
         width = len(Holdings._fields)
         held = tuple(Holdings(*map(int, values[i : i + width])) for i in (0, width))
@@ -150,39 +151,39 @@ class Brought:
 
 
 def entered(ledger: int, data: int) -> int:
-    """The ledger with one more step: it tells the data of all steps so far, each once and in their order."""
+    """Add one step's data checksum to `ledger`, the order-dependent running hash of all data so far."""
     return (_mixed(1, ledger) + data) & _HASHED
 
 
 def add(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
-    """What two have sent, as one."""
+    """Add two encoded contributions."""
     return (Brought.of(one) + Brought.of(other)).vector()
 
 
 @dataclass(frozen=True, slots=True)
 class Gathered:
-    """What the barrier told, equal in every layout."""
+    """The result of the barrier, which is the same in every layout."""
 
     loss: float
     count: float
     tokens: int
     norm: float
     lr: float
-    """Of the first rank that trains something."""
+    """The learning rate on the lowest rank that has trainable parameters."""
     holdings: tuple[Holdings, ...]
-    """They stand for those of every rank."""
+    """A summary of the snapshots of all ranks."""
     data: int = 0
-    """Tells what all ranks together have read."""
+    """Checksum of the step's data over all ranks."""
     metrics: dict[str, float] = field(default_factory=dict)
 
     @property
     def sealed(self) -> int:
-        """Newest step that every rank holds whole; NO_STEP for none."""
+        """The latest step of which every rank has a complete snapshot, or NO_STEP."""
         return newest_common([rank[:2] for rank in self.holdings])
 
     @staticmethod
     def of(all_ranks: Brought) -> Gathered:
-        """What they brought."""
+        """Compute the result from the sum of all ranks' contributions."""
         count, square = all_ranks.counts[0], all_ranks.squares[0]
         return Gathered(
             all_ranks.losses[0] / count if count else math.nan,
@@ -196,15 +197,15 @@ class Gathered:
 
 
 def mean(totals: Sequence[float], counts: Sequence[float]) -> float:
-    """Sum over sum; nan if nothing counts."""
+    """Return the sum of `totals` divided by the sum of `counts`, or NaN if the latter is 0."""
     count = math.fsum(counts)
     return math.fsum(totals) / count if count else math.nan
 
 
 def check_data(step: int, rows: Mapping[int, torch.Tensor]) -> None:
-    """Raise ConfigError if ranks that read the same microbatch have not read the same data.
+    """Raise ConfigError if ranks that read the same microbatch received different data.
 
-    `rows`: of each rank, a digest of each microbatch; nan of those that it has not read.
+    `rows` has each rank's checksum of each microbatch, with NaN for microbatches that the rank did not read.
     """
     digests = torch.stack(list(rows.values()))
     first = _merged(list(digests))
@@ -216,13 +217,13 @@ def check_data(step: int, rows: Mapping[int, torch.Tensor]) -> None:
     rank = ranks[int(wrong[:, microbatch].nonzero()[0])]
     other = ranks[int((digests[:, microbatch] == first[microbatch]).nonzero()[0])]
     raise ConfigError(
-        f"step {step}: ranks {other} and {rank} have read different data for microbatch {microbatch}. All ranks must "
-        "be given the same data: no part for each rank, nothing drawn from a generator that each rank seeds otherwise"
+        f"step {step}: ranks {other} and {rank} have read different data for microbatch {microbatch}. Pass the same "
+        "data on every rank: do not shard it by rank or draw it from a generator with a rank-dependent seed"
     )
 
 
 def merge(rows: Sequence[torch.Tensor]) -> list[float]:
-    """Each position's value from the rank that knows it (the others hold nan)."""
+    """Return each position's value from the first row that does not have NaN there."""
     values: list[float] = _merged(rows).tolist()
     return values
 

@@ -1,13 +1,13 @@
-"""Sums over the microbatch index by a binary tree: the same bits in every layout.
+"""Sums over microbatches in a fixed binary tree, so that the result is bit-identical in every layout.
 
     level 2            (2,0)                 node (l, i) covers microbatches [i*2^l, (i+1)*2^l)
     level 1      (1,0)       (1,1)           and is node (l-1, 2i) + node (l-1, 2i+1)
-    level 0    0     1     2     3           a node without a right half is its left half
+    level 0    0     1     2     3           a node without a right child equals its left child
 
-Floating-point addition commutes but does not associate, so a sum is fixed by its tree, not by the order in
-which microbatches finish nor by who computed which. Any rank that holds some microbatches keeps only the
-largest complete nodes over them (at most 2 log2 M), and nodes of several ranks merge to the same root.
-Measured: DP 1/2/4, PP 1-4, uneven and swapped layouts all bit-identical (reference: ADR 0002).
+Floating-point addition is commutative but not associative, so the tree alone determines a sum, regardless of when and
+where each microbatch finishes. A rank stores only the largest complete nodes over its microbatches (at most 2 log2 M
+for M microbatches), and the nodes of several ranks merge to the same root. Results were measured to be bit-identical
+for 1, 2 and 4 replicas, 1 to 4 stages, and uneven and swapped layouts (docs/adr/0002-dyadic-sums.md).
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ T = TypeVar("T")
 
 
 def parent(node: Node) -> Node:
-    """The node that `node` is half of."""
+    """Return the parent of `node`."""
     return node[0] + 1, node[1] >> 1
 
 
 def sibling(node: Node) -> Node:
-    """The other half of `node`'s parent."""
+    """Return the other child of `node`'s parent."""
     return node[0], node[1] ^ 1
 
 
 def maximal_nodes(microbatches: Iterable[int]) -> tuple[Node, ...]:
-    """Largest complete nodes that cover exactly `microbatches`, in order of what they cover."""
+    """Return the largest complete nodes that cover exactly `microbatches`, from left to right."""
     nodes: set[Node] = set()
     for microbatch in microbatches:
         node = (0, microbatch)
@@ -50,7 +50,7 @@ def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T],
 
 
 def _node(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T], level: int, index: int) -> T:
-    """Not a closure: one that calls itself is a reference cycle, which would keep the gradients alive."""
+    """Compute one node. This is not a closure: a recursive closure is a cycle that would keep the gradients alive."""
     if (level, index) in nodes:
         return nodes[(level, index)]
     if level == 0:

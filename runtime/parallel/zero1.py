@@ -1,19 +1,17 @@
-"""ZeRO-1: of what several ranks hold, each keeps the optimizer's state of a part, updates that, and gets the rest.
+"""ZeRO-1: each replica of a layer stores optimizer state for one shard, updates that shard and receives the others.
 
-    parameter   |■■■■■■■■■■■■|□□□□□□□□□□□□|      ■ an nn.Parameter over this rank's part of the same memory:
-    gradient    |■■■■■■■■■■■■|            |        what the optimizer is given instead, once the user's function made it
+    parameter   |■■■■■■■■■■■■|□□□□□□□□□□□□|      ■ an nn.Parameter that views this rank's shard, and replaces the
+    gradient    |■■■■■■■■■■■■|            |        complete parameter in the optimizer that the user's function built
     exp_avg ... |■■■■■■■■■■■■|
-                      └── optimizer.step() ──▶ gather(): own parts to all other holders, theirs into their places
+                      └── optimizer.step() ──▶ gather(): all-gather the updated shards
 
-The user's function sees whole parameters, so groups made by shape, name or identity are what they are without ZeRO-1;
-then parts stand in for them. Weights stay whole: layers compute as ever. Of the summed gradients a rank gets its parts
-(pipeline/exchange.py), and small ones whole. A parameter that does not lie in row-major order is not cut: every holder
-updates it, as without ZeRO-1.
+The user's function sees complete parameters, so groups chosen by shape, name or identity are the same as without
+ZeRO-1. Weights remain complete, so layers compute as usual. A rank receives only its shards of large gradients, and all
+of each small gradient (grad_exchange.py). A non-contiguous parameter is not sharded: every replica updates it.
+zero1_ranges.py chooses the shard boundaries. Invariants:
 
-Not here: where the cuts are (cut.py), what a failure does (engine.py). Invariants:
-
-* an optimizer is taken only if it was seen to give the same bits on parts as on the whole (prove.py);
-* between optimizer.step() and the end of gather() the weights are of two steps: nobody may call them a state.
+- An optimizer is accepted only if a trial gave identical bits on shards and on complete tensors (zero1_check.py).
+- From optimizer.step() until gather() returns, the weights mix two steps and must not be used as a valid state.
 """
 
 from __future__ import annotations
@@ -37,18 +35,18 @@ Key = tuple[int, str]
 
 @dataclass(frozen=True, slots=True)
 class _Unit:
-    """A unit's weights as their holders update them, each part as its bytes, where they lie."""
+    """A layer's sharded weights, as byte views of the parameters' own memory."""
 
     unit: int
     me: int
     holders: tuple[int, ...]
     parts: tuple[tuple[torch.Tensor, ...], ...]
-    """By holder."""
+    """Indexed by holder, then by parameter."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Swap:
-    """One unit's messages under way."""
+    """One layer's transfers in progress."""
 
     works: tuple[Any, ...]
     outgoing: torch.Tensor
@@ -56,14 +54,14 @@ class _Swap:
 
 
 class Shards:
-    """This rank's parts of what it holds with others."""
+    """This rank's shards of the parameters that it shares with other replicas."""
 
     def __init__(self, rank: int, parameters: Mapping[Key, nn.Parameter], cuts: Mapping[Key, _Cut]) -> None:
         self._own = {key: cut.ranges[cut.holders.index(rank)] for key, cut in cuts.items()}
         self._elements = {key: parameters[key].numel() for key in cuts}
         self._by_name = {f"{unit}.{name}": own for (unit, name), own in self._own.items()}
         self.apart: frozenset[Key] = frozenset()
-        """Large parameters of whose gradients only the own part comes, in a vector of its own."""
+        """Large parameters for which this rank receives only its own shard of the gradient, as a flat tensor."""
         self._elementwise: frozenset[str] = frozenset()
         self._units: list[_Unit] = []
         for unit in sorted({unit for unit, _ in cuts}):
@@ -78,10 +76,10 @@ class Shards:
     def take_over(
         self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], *, proven: bool
     ) -> dict[Key, nn.Parameter]:
-        """Let parts stand in for the parameters of an optimizer that has not stepped; what it updates from now on.
+        """Replace the parameters of an unused optimizer by their shards. Returns the tensors that it now updates.
 
-        `proven`: the process before this one has tried it. Raises ConfigError for an optimizer that would then compute
-        other numbers.
+        `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
+        would change its results.
         """
         self._elementwise = prove(optimizer, again=proven)
         trained = {key: self._part_of(key, parameter) for key, parameter in parameters.items()}
@@ -96,27 +94,28 @@ class Shards:
         return nn.Parameter(parameter.detach().view(-1)[start:stop])
 
     def take_parts(self, keys: Iterable[Key]) -> None:
-        """Whole gradients of these parameters are needed by nobody. Small ones come whole for all that: their norms are
-        of whole parameters, those of large ones of blocks (norm.py)."""
+        """Mark parameters whose complete gradients are not needed.
+
+        Small parameters are ignored, because their norms are computed over the complete tensor (grad_norm.py).
+        """
         self.apart = frozenset(key for key in keys if key in self._own and self._elements[key] >= BLOCKED)
 
     def part(self, key: Key, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        """This rank's part of a gradient."""
+        """Return this rank's shard of a gradient."""
         if gradient is None or key not in self._own or key in self.apart:
             return gradient
         start, stop = self._own[key]
         return gradient.reshape(-1)[start:stop]
 
     def region(self, name: str, state: str) -> Range | None:
-        """The elements of an optimizer's state of parameter `name` that are kept here; None: all of them."""
+        """Return this rank's element range of one optimizer state of parameter `name`; None if it is not sharded."""
         return self._by_name.get(name) if state in self._elementwise else None
 
     def gather(self, group: Group, between: Callable[[], None] = lambda: None) -> None:
-        """Give all holders the parts that were updated here, take theirs. Raises Fenced or PeerLost: the weights are
-        then of two steps.
+        """All-gather the updated shards. After Fenced or PeerLost, the weights are a mix of two steps.
 
-        All messages of a unit are posted before any is waited for, in the order of units: no deadlock. One unit's are
-        under way while another's are put in place. `between`: called after each unit.
+        Layers are exchanged in order, and all messages of a layer are posted before any is awaited, so this cannot
+        deadlock. One layer's transfer overlaps the copying of the previous one. `between` is called between layers.
         """
         under_way: tuple[_Unit, _Swap] | None = None
         for unit in self._units:
@@ -136,7 +135,7 @@ class _Cut:
 
 
 def make_shards(plan: Plan, rank: int, parameters: Mapping[Key, nn.Parameter]) -> Shards | None:
-    """The parts of `rank`; None if it shares nothing that is trained with anybody. Shadows keep all of their units."""
+    """Return the shards of `rank`, or None if it has no replicated trainable parameters. Shadows are not sharded."""
     cuts: dict[Key, _Cut] = {}
     for unit in plan.worked(rank):
         holders = plan.workers(unit)

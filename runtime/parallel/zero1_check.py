@@ -1,13 +1,13 @@
-"""Whether an optimizer treats every element alone, found by trying: a whole example, and the same example in parts.
+"""Tests whether an optimizer updates each element independently, by running it on complete and on sharded tensors.
 
-    example   ── optimizer over it ──────────────────────▶ weights, state ─┐
-              ── one optimizer per holder over its part ─▶ weights, state ─┴─ the same bits? ▶ which states are cut
+    example   ── one optimizer over the complete tensors ─▶ weights, state ─┐
+              ── one optimizer per shard ─────────────────▶ weights, state ─┴─ identical? ▶ names of sharded states
 
-LAMB, Adafactor and Muon look at whole tensors, others at all of them together; and instructions for the elements that
-are left over at the end of a tensor may round otherwise (cut.py). None of that can be read off a class, so it is
-tried, with the optimizer's own settings, on this machine and with its threads. An example is small, odd in size, and
-large enough that torch splits it over threads. Not a proof for what an optimizer does only after many steps.
-Invariant: no random numbers of the process are drawn.
+LAMB, Adafactor and Muon use statistics of entire tensors, and other optimizers use all tensors together. The
+instructions for the last few elements of a tensor may also round differently (zero1_ranges.py). An optimizer's class
+reveals none of this, so the trial uses its actual settings, on this machine and with its thread count. The example is
+small and has odd sizes, but is large enough for torch to use several threads. The trial cannot detect behaviour that
+starts only after many steps. Invariant: it does not advance the process's RNG state.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from .zero1_ranges import Range, cut_unit
 Shapes = tuple[tuple[int, ...], ...]
 
 SHAPES: Final[Shapes] = ((257, 301), (19, 29), (5,))
-"""Large enough for threads; cut at odd multiples of the grain; and one that leaves most holders without an element."""
+"""One shape large enough for threads, one split at odd multiples of GRAIN, and one that leaves most shards empty."""
 HOLDERS: Final = 3
 STEPS: Final = 8
-"""One element in a few hundred differs in a step where instructions round otherwise; there are 77,000."""
+"""Where rounding differs, it affects one element in a few hundred per step, and the example has 77,000 elements."""
 SHAPES_AGAIN: Final[Shapes] = SHAPES[1:]
 STEPS_AGAIN: Final = 2
-"""For a replacement: the process before it has seen the rest, and a recovery is not to wait for it."""
-_DIFFERS: Final = "gives other numbers on a part of a parameter than on the whole"
+"""A shorter trial for a replacement process: its predecessor ran the full trial, which would delay the recovery."""
+_DIFFERS: Final = "gives different results on a shard than on the complete parameter"
 
 
 def prove(optimizer: torch.optim.Optimizer, *, again: bool = False) -> frozenset[str]:
-    """Names of the states that have an element for each of the parameter's. Raises ConfigError with one line.
+    """Run the trial, and return the names of the elementwise optimizer states. Raises ConfigError if it fails.
 
-    `again`: it was seen before, on this machine; only the names are asked for.
+    `again` means that the optimizer has already passed on this machine, so a short trial to find the names is enough.
     """
     found: frozenset[str] = frozenset()
     for group in optimizer.param_groups:
@@ -49,7 +49,7 @@ def prove(optimizer: torch.optim.Optimizer, *, again: bool = False) -> frozenset
             try:
                 found |= _prove(optimizer, group, *kind, again=again)
             except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
-                what = f"cannot be tried on parts of parameters: {' '.join(str(error).split())}"
+                what = f"cannot be tested on parameter shards: {' '.join(str(error).split())}"
                 raise ConfigError(_line(optimizer, what)) from error
     return found
 
@@ -59,9 +59,9 @@ def stand_in(
     parts: Mapping[int, tuple[nn.Parameter, Range]],
     elementwise: frozenset[str] | None = None,
 ) -> None:
-    """Replace parameters, given by id, by their parts, in the groups and in the state that there is already.
+    """Replace parameters, which `parts` identifies by id, with their shards in the groups and in any existing state.
 
-    `elementwise`: states that are cut; None: those that have the parameter's shape.
+    `elementwise` names the states to shard. By default, these are the states that have the parameter's shape.
     """
     for group in optimizer.param_groups:
         group["params"] = [parts[id(p)][0] if id(p) in parts else p for p in group["params"]]
@@ -108,7 +108,7 @@ def _prove(
 
 
 def _scale(group: Mapping[str, Any], number: int) -> float:
-    """Of a step's gradients. Other roundings are seen best where an update weighs as much as what it is added to."""
+    """Return a step's gradient scale. Rounding differences show best when an update is as large as the weight."""
     rate = abs(float(group.get("initial_lr", group.get("lr", 1.0))))
     return 1.0 if number % 2 else min(1.0 / max(rate, 1e-4), 1e4) * (0.03 if number % 4 else 1.0)
 
@@ -131,7 +131,7 @@ def _compare(
         kept = whole[0].state.get(parameter, {})
         of_parts = [made.state.get(own[index], {}) for made, own in holders]
         if any(part.keys() != kept.keys() for part in of_parts):
-            raise ConfigError(_line(optimizer, "keeps another state of a part of a parameter than of the whole"))
+            raise ConfigError(_line(optimizer, "has different state keys for a shard and a complete parameter"))
         for name, value in kept.items():
             parts = [part[name] for part in of_parts]
             if torch.is_tensor(value) and value.shape == parameter.shape:
@@ -150,7 +150,7 @@ def _compare(
 
 
 def _equal(whole: torch.Tensor, parts: Sequence[torch.Tensor]) -> bool:
-    """Whether the parts, one after the other, are the whole, to the bit."""
+    """Whether the concatenated `parts` are bit-identical to `whole`."""
     return _same(whole.reshape(-1), torch.cat([part.reshape(-1) for part in parts]))
 
 
@@ -164,17 +164,17 @@ def _same(one: Any, other: Any) -> bool:
 def _like(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameters: list[nn.Parameter]
 ) -> torch.optim.Optimizer:
-    """A fresh optimizer of the same kind with the settings of `group`."""
+    """Create a new optimizer of the same class, with the settings of `group`."""
     kind: Any = type(optimizer)
     settings = {key: copy.deepcopy(value) for key, value in group.items() if key not in ("params", "param_names")}
     if "initial_lr" in settings:
-        settings["lr"] = settings["initial_lr"]  # a scheduler may begin at 0, where nothing could be seen
+        settings["lr"] = settings["initial_lr"]  # a schedule may start at 0, which would hide any difference
     taken = inspect.signature(kind).parameters
     try:
         made: torch.optim.Optimizer = kind(parameters, **{k: v for k, v in settings.items() if k in taken})
-        made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # a mode, say
+        made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
     except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError):
-        # Its constructor wants what no group tells; what it was given otherwise is among its attributes.
+        # The constructor needs arguments that are not in the group, so copy the original's attributes instead.
         made = object.__new__(kind)
         made.__dict__.update(
             {k: v for k, v in optimizer.__dict__.items() if k not in ("step", "state", "param_groups")}
@@ -187,6 +187,6 @@ def _like(
 def _line(optimizer: torch.optim.Optimizer, what: str) -> str:
     kind = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
     return (
-        f"ZeRO-1 updates parameters in parts, but {kind} (torch with {torch.get_num_threads()} threads) {what}: "
-        "choose an optimizer that treats each element alone, or leave out zero=1 (--zero 1)"
+        f"ZeRO-1 shards parameters, but {kind} (torch with {torch.get_num_threads()} threads) {what}: "
+        "choose an optimizer that updates each element independently, or remove zero=1 (--zero 1)"
     )

@@ -1,19 +1,19 @@
-"""Which holder of a layer updates which part of each of its parameters (ZeRO-1). Pure.
+"""Chooses the ZeRO-1 shard of each parameter for each replica (`holder`) of a layer. No I/O and no tensors.
 
-    unit 3, held by ranks 1 and 5        attn.weight   |■■■■■■■■■■■|□□□□□□□□□□□|     ■ rank 1   □ rank 5
+    layer 3, on ranks 1 and 5            attn.weight   |■■■■■■■■■■■|□□□□□□□□□□□|     ■ rank 1   □ rank 5
                                          norm.weight   |■■■■■■|
                                          mlp.weight    |■■■■■■■■■|□□□□□□□□□□□□□|
 
-Each parameter of each layer is cut, and not the sum of a stage: a layer that moves takes its own parts along, in many
-small transfers between many pairs. What remains of uneven cuts goes to the holder that has least so far. Holds no
-tensor. Invariants:
+Each parameter is sharded separately, instead of one flat vector per stage. A migrating layer therefore takes its own
+shards along, in many small transfers between many pairs of ranks. The remainder of an uneven split goes to the holders
+with the fewest elements so far. Invariants:
 
-* the parts of a parameter are ascending by holder, disjoint, and cover it; a part may be empty;
-* a cut lies at a multiple of GRAIN elements: vector units treat what is left over at an end with other instructions,
-  and a fused multiply-add there gives other bits than a multiplication and an addition (measured, docs/adr/0008);
-* a cut of a large parameter lies between two chunks of a checkpoint: a chunk is read whole, to be verified, and would
-  be read by both;
-* same arguments, same answer on every rank.
+- A parameter's shards are disjoint, cover it, and are in holder order. A shard may be empty.
+- A boundary is a multiple of GRAIN elements. Vectorised kernels process a tensor's tail with different instructions,
+  and a fused multiply-add rounds differently from a multiplication and an addition (measured in docs/adr/0008).
+- In a large parameter, a boundary is also a checkpoint chunk boundary. Verification reads entire chunks, so two holders
+  would otherwise both read the same chunk.
+- The same arguments give the same result on every rank.
 """
 
 from __future__ import annotations
@@ -26,22 +26,21 @@ from holdfast.ckpt.universal.chunks import chunk_bytes_for
 Range = tuple[int, int]
 
 GRAIN: Final = 64
-"""Elements: two vectors of the widest units (AVX-512) in the narrowest type that is trained (16 bits)."""
+"""In elements: two of the widest vectors (AVX-512) of the narrowest trainable type (16 bits)."""
 _ITEM_BYTES: Final = 4
 BLOCKED: Final = 16 * 4096
-"""Elements from which on cuts lie between chunks; smaller parameters have too few chunks to be cut evenly there."""
+"""Parameters with at least this many elements are split at chunk boundaries. Smaller ones have too few chunks."""
 
 
 def grain_of(elements: int) -> int:
-    """Cuts of a parameter of so many elements lie at multiples of this."""
+    """Return the granularity of shard boundaries for a parameter of this size."""
     return chunk_bytes_for(elements * _ITEM_BYTES) // _ITEM_BYTES if elements >= BLOCKED else GRAIN
 
 
 def cut_unit(sizes: Sequence[int], holders: int, first: int = 0) -> tuple[tuple[Range, ...], ...]:
-    """For each parameter of a unit, given by its elements, the part of each holder.
+    """Return each holder's element range of each parameter of a layer, given the parameters' sizes.
 
-    `first`: the holder to begin with where all have the same; another one for each unit, so that the small parameters
-    of all layers do not come to lie on one.
+    `first` is the holder that wins ties. Vary it by layer, so that the small parameters do not all land on one holder.
     """
     loads = [0] * holders
     order = [(first + index) % holders for index in range(holders)]

@@ -1,1 +1,1 @@
-"""The pipeline engine: planner (pure), executor, dyadic gradient sum."""
+"""Pipeline parallelism of the Trainer: schedules, their execution, swapped stages and tied gradients."""

@@ -1,10 +1,11 @@
-"""Runs one rank's action list of a step: forward, backward, and the transfers between them.
+"""Runs one rank's actions in a step: forward passes, backward passes and the transfers between ranks.
 
     for each action:  post the next receive ▸ wait for this one ▸ compute ▸ send
 
-All state of a step is local to `run`: on any error (a fence above all) it is dropped, and nothing has to be
-cleared. The gradients of each microbatch go to a GradientReducer, unscaled. The order of the actions is decided in
-schedule.py.
+All state of a step is local to `run`, so an error (usually the end of a generation) discards it without any cleanup.
+Each microbatch's gradients go to a GradientReducer, unscaled. schedule.py decides the order of the actions.
+
+A `unit` is a layer, and a `hop` is a run of consecutive layers that a microbatch visits on one rank.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from .schedule import Action, RankSchedule
 LossFn = Callable[[Any, Any], Any]
 
 LOSS = -1
-"""Stands among the proven units for the loss function."""
+"""Represents the loss function in the set of layers that have run successfully (`proven`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Numerics:
-    """Options that decide bits."""
+    """Options that affect numerical results."""
 
     seed: int
     autocast: torch.dtype | None = None
@@ -55,7 +56,7 @@ class Numerics:
 
 @dataclass(slots=True)
 class Outcome:
-    """What a step left on this rank: by microbatch the loss as (value, count), the targets, and the metrics."""
+    """This rank's results of a step, by microbatch: the loss as (value, count), the number of targets, and metrics."""
 
     losses: dict[int, tuple[torch.Tensor, float]] = field(default_factory=dict)
     tokens: dict[int, int] = field(default_factory=dict)
@@ -64,7 +65,7 @@ class Outcome:
 
 @dataclass(slots=True)
 class Held:
-    """One microbatch between its forward and its backward at one hop."""
+    """The tensors of one microbatch at one hop, retained from its forward pass until its backward pass."""
 
     inputs: Tensors
     outputs: Tensors
@@ -72,7 +73,14 @@ class Held:
 
 
 class Executor:
-    """One rank's share of every step of one generation."""
+    """Executes one rank's part of each step.
+
+    Args:
+        proven: Layers whose forward pass has succeeded in this process. An error in any other layer is reported as a
+            configuration error.
+        resting: Submodules that stay in evaluation mode.
+        model: The split model that runs the layers and the loss, if `modules` are its layers.
+    """
 
     def __init__(
         self,
@@ -91,11 +99,6 @@ class Executor:
         metrics: LossFn | None = None,
         model: SplitModel | None = None,
     ) -> None:
-        """`proven`: units whose forward has succeeded in this process; errors of others are the user's setup.
-
-        `resting`: parts of the modules that stay in evaluation mode. `model`: runs the layers and the loss, if the
-        modules are its layers.
-        """
         self._plan = plan
         self._schedule = schedule
         self._rank = rank
@@ -112,14 +115,14 @@ class Executor:
         here = [hop for path in plan.paths for hop in path.hops if hop.rank == rank]
         self._visits = Counter(unit for hop in here for unit in hop.units)
         self.seconds: dict[int, float] = {}
-        """Unit -> least time that forward and backward of one microbatch have taken; of a GPU nothing is known."""
+        """Layer -> shortest time so far for one microbatch's forward and backward passes. Not measured on a GPU."""
         self.latest: dict[int, float] = {}
-        """The same of the last step alone."""
+        """Layer -> the same time in the latest step."""
         self._wire: Wire | None = None
 
     @property
     def busy_s(self) -> float:
-        """Seconds that the last step spent in units."""
+        """Seconds that the latest step spent computing layers."""
         return sum(seconds * self._visits[unit] for unit, seconds in self.latest.items())
 
     def attach(self, group: Group) -> None:
@@ -135,9 +138,9 @@ class Executor:
         loss_scale: float = 1.0,
         first: int | None = None,
     ) -> Outcome:
-        """Run this rank's actions. Without a `reducer`: forward only, in evaluation mode, of the `first` microbatches.
+        """Run this rank's actions. Without a `reducer`, only evaluate the `first` microbatches, in evaluation mode.
 
-        Raises Fenced, PeerLost, ConfigError, or what a user's layer raised.
+        Raises Fenced, PeerLost, ConfigError, or any exception from the user's layers.
         """
         run, train = _Run(self, step, source, reducer, loss_scale, first), reducer is not None
         self._set_mode(train)
@@ -187,7 +190,7 @@ class _Run:
         self.returned: dict[tuple[int, int], Gradients] = {}
         self.outcome = Outcome()
         self.forwards: dict[int, float] = {}
-        """Seconds of each unit in this step."""
+        """Layer -> seconds spent in its forward passes in this step."""
         self.backwards: dict[int, float] = {}
 
     def all(self) -> Outcome:
@@ -216,7 +219,7 @@ class _Run:
     # ---- transfers ----------------------------------------------------------------------------------
 
     def post(self, action: Action) -> None:
-        """Post the receive that `action` needs, if it needs one and can be told how large it is."""
+        """Post the receive that `action` needs, if there is one and its size is already known."""
         if action in self.receives or action in self.arriving:
             return
         hops = self.x._plan.paths[action.microbatch].hops
@@ -234,7 +237,7 @@ class _Run:
         self.receives[action] = self.wire.receive_backward(like, src, self.step, action.microbatch, action.hop + 1)
 
     def settle(self, index: int) -> None:
-        """Wait for the send of an earlier action and let its tensors go."""
+        """Wait for the send of an earlier action, and release its tensors."""
         pending = self.sends.pop(index, None)
         if pending is not None:
             self.x._lease.renew(Phase.WAITING)
@@ -264,14 +267,14 @@ class _Run:
                 self.sends[index] = self.wire.send_forward(outputs, dst, self.step, microbatch, action.hop)
 
     def inputs(self, action: Action) -> Tensors:
-        """Inputs of a hop: the dataset's, or the previous hop's outputs as fresh leaves."""
+        """Return the inputs of a hop: the dataset's, or the previous hop's outputs as new autograd leaves."""
         hops = self.x._plan.paths[action.microbatch].hops
         if action.hop == 0 and self.x._model is not None:
             return ()  # every stage of a model reads the batch itself
         if action.hop == 0:
-            self.x._lease.renew(Phase.USER)  # the dataset's code, with its own lease
+            self.x._lease.renew(Phase.USER)  # the dataset is user code, which has its own timeout
             batch = self.source.microbatch(self.step, action.microbatch)[0]
-            # A copy: a layer may begin in place, and the batch is read again when the step is done again.
+            # Copy the batch: a layer may modify its input in place, and a repeated step reuses the batch.
             return tuple(t.to(self.x._device, copy=True) for t in _tensors(batch, "the dataset"))
         previous = hops[action.hop - 1].rank
         if previous == self.x._rank:
@@ -285,14 +288,14 @@ class _Run:
         )
 
     def layers_forward(self, action: Action, tensors: Tensors) -> tuple[Tensors, torch.Tensor | None]:
-        """The outputs of a hop of a list of layers, and the loss if it is the last hop."""
+        """Run a hop of a list of layers. Returns its outputs, and the loss if it is the last hop."""
         hops = self.x._plan.paths[action.microbatch].hops
         for unit in hops[action.hop].units:
             tensors = tuple(map(handed_on, self.unit_forward(unit, tensors, action.microbatch)))
         return tensors, self.loss(tensors, action.microbatch) if action.hop == len(hops) - 1 else None
 
     def model_forward(self, action: Action, inputs: Tensors) -> tuple[Tensors, torch.Tensor | None]:
-        """The same for a split model."""
+        """Like layers_forward(), for a split model."""
         x, microbatch = self.x, action.microbatch
         assert x._model is not None
         hops = x._plan.paths[microbatch].hops
@@ -306,14 +309,14 @@ class _Run:
         return outputs, None if scored is None else self.record(microbatch, scored.loss, scored.target, scored.metrics)
 
     def batch(self, microbatch: int) -> tuple[Any, Any]:
-        """Read a microbatch in the middle of a forward: the dataset is the user's code, with its own lease."""
+        """Read a microbatch during a forward pass. The dataset is user code, which has its own timeout."""
         self.x._lease.renew(Phase.USER)
         batch = self.source.microbatch(self.step, microbatch)
         self.x._lease.renew(Phase.FORWARD if self.train else Phase.VALIDATE)
         return batch
 
     def unit_forward(self, unit: int, inputs: Tensors, microbatch: int) -> Tensors:
-        """Run one unit under its own random numbers."""
+        """Run one layer, with the RNG seeded for this step, microbatch and layer."""
         x = self.x
         module, before, began = x._modules[unit], _origins(inputs), time.perf_counter()
 
@@ -331,20 +334,20 @@ class _Run:
                 error.add_note(f"in layer {unit} ({type(module).__name__}), step {self.step}, microbatch {microbatch}")
                 raise
             shapes = _shapes(inputs)
-            origin = f"what layer {unit - 1} gives" if unit else "the dataset's input"
+            origin = f"the output of layer {unit - 1}" if unit else "the dataset's input"
             raise ConfigError(
-                f"layer {unit} ({type(module).__name__}) does not take {origin} ({shapes}): {_one_line(error)}"
+                f"layer {unit} ({type(module).__name__}) failed on {origin} ({shapes}): {_one_line(error)}"
             ) from None
         layer = f"layer {unit} ({type(module).__name__})"
         tensors = _tensors(outputs, layer)
         if unit not in x._proven and self.train and before == _origins(inputs):
-            _refuse_strangers(layer, tensors, before, module.parameters())
+            _check_registered(layer, tensors, before, module.parameters())
         x._proven.add(unit)
         self.forwards[unit] = self.forwards.get(unit, 0.0) + time.perf_counter() - began
         return tensors
 
     def loss(self, outputs: Tensors, microbatch: int) -> torch.Tensor:
-        """The user's loss of a microbatch; remembers (sum, count) and returns what to differentiate."""
+        """Compute and record the user's loss for a microbatch. Returns the tensor to differentiate."""
         assert self.x._loss is not None
         targets = self.batch(microbatch)[1]
         targets = targets.to(self.x._device, copy=True) if isinstance(targets, torch.Tensor) else targets
@@ -356,23 +359,23 @@ class _Run:
                 raise
             shapes = _shapes(outputs)
             raise ConfigError(
-                f"the loss does not take what the last layer gives ({shapes}): {_one_line(error)}"
+                f"the loss failed on the output of the last layer ({shapes}): {_one_line(error)}"
             ) from None
         with torch.no_grad():
             metrics = self.x._metrics(output, targets) if self.x._metrics is not None else None
         value = self.record(microbatch, result, targets, metrics)
         if LOSS not in self.x._proven and self.train and before == _origins(outputs):
-            _refuse_strangers("the loss", (value,), before, ())
+            _check_registered("the loss", (value,), before, ())
         self.x._proven.add(LOSS)
         return value
 
     def record(self, microbatch: int, result: Any, targets: Any, metrics: Any) -> torch.Tensor:
-        """Check and remember what the loss and the metrics gave; returns what to differentiate."""
+        """Validate and record the results of the loss and the metrics. Returns the tensor to differentiate."""
         value, count = result if isinstance(result, tuple) else (result, 1.0)
         if not isinstance(value, torch.Tensor) or value.numel() != 1:
             raise ConfigError("the loss must return a scalar tensor, or (sum, count); see Trainer's docstring")
         if self.train and not value.requires_grad and count:
-            raise ConfigError("the loss does not depend on any parameter that is trained: is it detached?")
+            raise ConfigError("the loss does not depend on any trainable parameter: check that it is not detached")
         if self.x._metrics is not None:
             self.outcome.metrics[microbatch] = totals_of(metrics)
         self.outcome.losses[microbatch] = (value.detach(), float(count))
@@ -398,7 +401,7 @@ class _Run:
                 tracked = [t for t in held.outputs if t.requires_grad]
                 used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
                 torch.autograd.backward([t for t, _ in used], [g for _, g in used])
-            elif held.loss.requires_grad:  # a loss may return a constant for a microbatch in which nothing counts
+            elif held.loss.requires_grad:  # a loss may return a constant for a microbatch whose count is 0
                 held.loss.backward(torch.full_like(held.loss, self.loss_scale) if self.loss_scale != 1.0 else None)
         self.divide(time.perf_counter() - began, hops[action.hop].units)
         if action.hop > 0:
@@ -411,14 +414,14 @@ class _Run:
                 self.sends[index] = self.wire.send_backward(outgoing, inputs, dst, self.step, microbatch, action.hop)
 
     def divide(self, seconds: float, units: Sequence[int]) -> None:
-        """Count a backward's time for its units, as their forwards took it."""
-        whole = sum(self.forwards[unit] for unit in units) or 1.0
+        """Attribute a backward pass's time to its layers, in proportion to their forward times."""
+        total = sum(self.forwards[unit] for unit in units) or 1.0
         for unit in units:
-            self.backwards[unit] = self.backwards.get(unit, 0.0) + seconds * self.forwards[unit] / whole
+            self.backwards[unit] = self.backwards.get(unit, 0.0) + seconds * self.forwards[unit] / total
 
 
 class _Crossed(torch.autograd.Function):
-    """The same tensor, but no leaf: a layer may then begin with an operation in place, as behind any other layer."""
+    """An identity whose result is not a leaf, so that a stage's first layer may modify its input in place."""
 
     @staticmethod
     def forward(ctx: Any, tensor: torch.Tensor) -> torch.Tensor:
@@ -439,13 +442,16 @@ def _seed(device: torch.device, *parts: int) -> None:
 
 
 def _origins(tensors: Tensors) -> list[Any]:
-    """The last node of each tensor's graph. An operation in place puts another there."""
+    """Return each tensor's last autograd node. An in-place operation replaces that node."""
     return [tensor.grad_fn for tensor in tensors]
 
 
-def _refuse_strangers(what: str, outputs: Tensors, before: Iterable[Any], known: Iterable[nn.Parameter]) -> None:
-    """Raise ConfigError if something was computed with a parameter that is not the layer's own, and so would not be
-    trained, or only where its owner is on the same rank. `before`: where the graph of the inputs begins."""
+def _check_registered(what: str, outputs: Tensors, before: Iterable[Any], known: Iterable[nn.Parameter]) -> None:
+    """Raise ConfigError if `outputs` depend on a parameter that is not among the layer's `known` parameters.
+
+    Such a parameter would not be trained, or only in layouts that put its owner on the same rank. `before` contains the
+    autograd nodes of the inputs, where the search stops.
+    """
     seen, own = set(before), {id(parameter) for parameter in known}
     waiting = [tensor.grad_fn for tensor in outputs]
     while waiting:
@@ -456,8 +462,8 @@ def _refuse_strangers(what: str, outputs: Tensors, before: Iterable[Any], known:
         leaf = getattr(node, "variable", None)
         if isinstance(leaf, nn.Parameter) and id(leaf) not in own:
             raise ConfigError(
-                f"{what} uses a parameter of shape {list(leaf.shape)} that is not registered in it: make it, or the "
-                "module that has it, an attribute of the layer; a weight that several layers have is trained as one"
+                f"{what} uses a parameter of shape {list(leaf.shape)} that is not registered in it: make the parameter "
+                "or its module an attribute of the layer; a weight that several layers share is trained as one"
             )
         waiting += [earlier for earlier, _ in node.next_functions]
 
@@ -467,11 +473,11 @@ def _tensors(value: Any, origin: str) -> Tensors:
         return (value,)
     if isinstance(value, (tuple, list)) and value and all(isinstance(t, torch.Tensor) for t in value):
         return tuple(value)
-    raise ConfigError(f"layers exchange a tensor or a tuple of tensors, got {_described(value)} from {origin}")
+    raise ConfigError(f"layers must exchange a tensor or a tuple of tensors, got {_described(value)} from {origin}")
 
 
 def _described(value: Any) -> str:
-    """What keeps a value from being tensors: of a sequence, the first item that is none."""
+    """Describe why a value is not a tensor or a sequence of tensors, naming the first offending item."""
     if not isinstance(value, (tuple, list)):
         return "None" if value is None else f"{type(value).__module__}.{type(value).__qualname__}"
     for index, item in enumerate(value):

@@ -1,30 +1,31 @@
-"""The schedule: in which order every rank runs its forwards and backwards. Pure.
+"""Pipeline schedules: the order in which each rank runs its forward and backward passes. No I/O.
 
-    rank 0  F0 F1 F2 F3 B0 F4 B1 F5 B2 B3 B4 B5      4 stages, 6 microbatches, "1f1b": as many forwards as
-    rank 1     F0 F1 F2 B0 F3 B1 F4 B2 F5 B3 ..      stages follow, then one forward, one backward in turn,
-    rank 2        F0 F1 B0 F2 B1 F3 B2 F4 B3 ..      then the backwards that are left
+    rank 0  F0 F1 F2 F3 B0 F4 B1 F5 B2 B3 B4 B5      "1f1b" with 4 stages and 6 microbatches: one warm-up forward
+    rank 1     F0 F1 F2 B0 F3 B1 F4 B2 F5 B3 ..      per later stage, then alternating forwards and backwards,
+    rank 2        F0 F1 B0 F2 B1 F3 B2 F4 B3 ..      then the remaining backwards
     rank 3           F0 B0 F1 B1 F2 B2 F3 B3 ..
 
-    plan ──▶ order of each rank (classical or greedy) ──▶ replayed on a clock of ticks ──▶ makespan, reap
+    plan ──▶ order for each rank ──▶ simulation in integer ticks ──▶ makespan, and when to wait for sends (`reap`)
 
-Ranks that share microbatches, directly or through others, are ordered together; replicas by themselves:
+Ranks that share microbatches, directly or indirectly, are scheduled together. Independent replicas are scheduled
+separately. The algorithm depends on the paths:
 
-* "1f1b", all microbatches meet the same ranks in the same rounds: the classical order, interleaved (as in
-  Megatron) when there are several rounds;
-* "1f1b", two orders of the same ranks in turn (swapped): woven (weave.py), if that is about as short as one order;
-* "1f1b", any other paths (rerouted, ragged): event-driven list scheduling, nearest to the loss first, then in
-  turn (the oldest first, or all ways through the ranks abreast), under a limit of forwards in flight at each rank;
-* "gpipe": the same without limits, and no backward at a rank before its last forward. Backwards run in
-  ascending, not in reverse order of microbatches: neighbours meet early in the gradient tree.
+- "1f1b" where all microbatches visit the same ranks in the same rounds: classical 1F1B, interleaved as in Megatron if
+  there are several rounds.
+- "1f1b" where microbatches alternate between two orders of the same ranks: swapped_schedule.py, provided that its
+  result is about as short as the schedule of a single order.
+- "1f1b" with any other paths (rerouted or uneven): greedy list scheduling with a limit on each rank's forwards in
+  flight. Actions nearest to the loss go first. Ties go to the oldest microbatch, or rotate evenly over the routes.
+- "gpipe": the same greedy algorithm without limits, and with no backward on a rank before its last forward. Backwards
+  run in ascending microbatch order, not in reverse, so that siblings in the gradient tree are merged early.
 
-It runs nothing, moves nothing and measures nothing. Invariants (tests/support/schedules.py proves them of one):
+Invariants, which tests/support/schedules.py checks for a given schedule:
 
-* all lists agree with one common order of all actions, so blocking receives cannot deadlock;
-* messages from one rank to another are consumed in the order in which they are sent, for every plan: a
-  transport that ignores tags, as NCCL does, needs that;
-* a send in reap[i] is consumed, in that common order, before action i starts: waiting for it there cannot
-  deadlock either;
-* a limit in flight is exceeded only where keeping it would block; peak_in_flight is what really happens.
+- All per-rank lists are consistent with one global order of actions, so blocking receives cannot deadlock.
+- For every plan, messages from one rank to another are consumed in the order in which they are sent. A transport
+  without tags, such as NCCL, requires this.
+- In the global order, a send in reap[i] is consumed before action i starts, so waiting for it there cannot deadlock.
+- An in-flight limit is exceeded only where respecting it would deadlock. peak_in_flight is the actual maximum.
 """
 
 from __future__ import annotations
@@ -44,16 +45,16 @@ from holdfast.proto.planner import to_ticks
 from .swapped_schedule import TURN, Stop, weave
 
 EXTRA_IN_FLIGHT = (0, 1, 2, 3, 4)
-"""What the greedy planner tries on top of a rank's depth: more activations in memory for less waiting."""
+"""In-flight allowances that the greedy planner tries beyond a rank's depth: more memory for less idle time."""
 WORTH_MEMORY = 1.03
-"""It takes the least memory within 3 % of the fastest: the last microbatches in flight buy little."""
+"""The planner picks the schedule with the least memory within 3% of the fastest, since further memory gains little."""
 WOVEN_MAX = 1.1
-"""A woven order that is longer than this times a chain's 1F1B is left to the greedy planner."""
+"""The greedy planner is used if a swapped schedule is longer than this multiple of plain 1F1B."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One forward ("F") or backward ("B") of a microbatch at the hop of this index in its path."""
+    """One forward ("F") or backward ("B") pass of a microbatch. `hop` is an index into the microbatch's path."""
 
     kind: Literal["F", "B"]
     microbatch: int
@@ -65,17 +66,17 @@ class Action:
 
 @dataclass(frozen=True, slots=True)
 class RankSchedule:
-    """What one rank does. Before actions[i] it may wait for the sends of actions[j], j in reap[i]."""
+    """One rank's actions. Before actions[i], the rank may wait for the sends of actions[j] for each j in reap[i]."""
 
     actions: tuple[Action, ...]
     reap: tuple[tuple[int, ...], ...]
     peak_in_flight: int
-    """Most (microbatch, hop) pairs that had their forward but not their backward, at any time."""
+    """The largest number of (microbatch, hop) pairs whose forward has run and whose backward has not."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """One list a rank. makespan is in the unit of the costs; communication takes no time in it."""
+    """The schedules of all ranks. `makespan` is in the unit of the costs, and assumes free communication."""
 
     ranks: tuple[RankSchedule, ...]
     makespan: float
@@ -89,10 +90,11 @@ def make_schedule(
     unit_costs: Sequence[float] | None = None,
     in_flight: Mapping[int, int] | None = None,
 ) -> Schedule:
-    """Order all actions of a step. A hop costs its kind's cost, times the sum of its units' costs if given.
+    """Order all actions of a step.
 
-    in_flight limits the forwards in flight of the ranks that it names; they and those they work with are
-    then ordered by the greedy planner. Compare peak_in_flight: a limit that would block is exceeded.
+    A hop costs `forward_cost` or `backward_cost`, multiplied by the sum of its layers' `unit_costs` if those are
+    passed. `in_flight` limits the forwards in flight by rank. Limited ranks, and the ranks that share microbatches with
+    them, use the greedy planner. A limit that would deadlock is exceeded, so check peak_in_flight.
     """
     work = _Work.of(plan, forward_cost, backward_cost, unit_costs)
     limits = dict(in_flight or {})
@@ -110,7 +112,7 @@ def make_schedule(
             orders.update(_classical(work, *rounds, microbatches))
         else:
             woven = None if ranks & limits.keys() else _woven(work, len(ranks), microbatches)
-            orders.update(woven or _thrifty(work, microbatches, limits))
+            orders.update(woven or _least_memory(work, microbatches, limits))
     starts, ends = _replay(work, orders)
     ranks_done = tuple(_rank_schedule(work, orders[rank], starts, ends) for rank in range(plan.world_size))
     return Schedule(ranks_done, max(ends.values(), default=0) * work.tick)
@@ -118,23 +120,26 @@ def make_schedule(
 
 @dataclass(frozen=True, slots=True)
 class _Work:
-    """All (microbatch, hop) of a plan, numbered in that order: action 2x is the forward of the x-th, 2x + 1
-    its backward. Integers, since the greedy planner touches each some ten times."""
+    """A plan's visits, that is, its (microbatch, hop) pairs, numbered in that order.
+
+    Action 2x is the forward of visit x, and action 2x + 1 is its backward. Actions are plain integers because the
+    greedy planner handles each one about ten times.
+    """
 
     first: tuple[int, ...]
-    """Number of a microbatch's hop 0; one more entry at the end."""
+    """The number of each microbatch's first visit, followed by the total number of visits."""
     rank: tuple[int, ...]
     microbatch: tuple[int, ...]
     hop: tuple[int, ...]
     left: tuple[int, ...]
-    """Hops that follow."""
+    """For each visit, the number of later hops in its path."""
     ticks: tuple[int, ...]
-    """Duration by action. Never 0, so that time orders cause and effect strictly."""
+    """Duration of each action. It is never 0, so an action always starts strictly after its dependencies start."""
     tick: float
 
     @staticmethod
     def of(plan: Plan, forward: float, backward: float, units: Sequence[float] | None) -> _Work:
-        """Number the visits, turn costs into ticks."""
+        """Number the visits, and convert costs to ticks."""
         if units is not None and len(units) != plan.units:
             raise ConfigError(f"{len(units)} unit costs for {plan.units} units: one each is needed")
         visits = [(m, h, hop) for m, path in enumerate(plan.paths) for h, hop in enumerate(path.hops)]
@@ -153,7 +158,7 @@ class _Work:
         )
 
     def before(self, action: int) -> int | None:
-        """The action whose result this one needs; for a backward, beside its own forward."""
+        """Return the action whose result this one needs. A backward also implicitly needs its own forward."""
         visit, backward = divmod(action, 2)
         if backward:
             return action + 2 if self.left[visit] else action - 1
@@ -167,7 +172,7 @@ class _Work:
         return action + 2 if self.left[visit] else action + 1
 
     def queue(self, action: int) -> int:
-        """Where an action waits at its rank: the sender of what it needs, or -1: input, -2, -3: itself."""
+        """Return an action's queue on its rank: the sending rank, -1 for dataset input, or -2 or -3 if it is local."""
         before, rank = self.before(action), self.rank[action >> 1]
         if before is None:
             return -1
@@ -175,13 +180,13 @@ class _Work:
         return sender if sender != rank else -2 - (action & 1)
 
     def public(self, action: int) -> Action:
-        """As the outside sees it."""
+        """Convert an action's number to an Action."""
         visit, backward = divmod(action, 2)
         return Action("B" if backward else "F", self.microbatch[visit], self.hop[visit])
 
 
 def _islands(plan: Plan) -> list[tuple[set[int], list[int]]]:
-    """The least sets of ranks that share no microbatch, with their microbatches in ascending order."""
+    """Return the smallest groups of ranks that share no microbatch with each other, with their sorted microbatches."""
     islands: list[tuple[set[int], list[int]]] = []
     for path, group in groupby(range(plan.microbatches), key=lambda m: plan.paths[m]):
         ranks, microbatches = {hop.rank for hop in path.hops}, list(group)
@@ -194,12 +199,12 @@ def _islands(plan: Plan) -> list[tuple[set[int], list[int]]]:
 
 
 def _runs(path: Path) -> list[tuple[int, int]]:
-    """(rank, hops) of a path, neighbouring hops on one rank taken together."""
+    """Return a path as (rank, number of hops) pairs, merging consecutive hops on the same rank."""
     return [(rank, len(list(hops))) for rank, hops in groupby(path.hops, key=lambda hop: hop.rank)]
 
 
 def _rounds(plan: Plan, microbatches: Sequence[int]) -> tuple[list[tuple[int, int]], int] | None:
-    """(runs, stages) if all these microbatches meet the same distinct ranks, in one or more full rounds."""
+    """Return (runs, stages) if these microbatches all visit the same distinct ranks in one or more full rounds."""
     ways = {tuple(_runs(path)) for path in {plan.paths[m] for m in microbatches}}
     runs = list(ways.pop())
     stages = len({rank for rank, _ in runs})
@@ -210,11 +215,11 @@ def _rounds(plan: Plan, microbatches: Sequence[int]) -> tuple[list[tuple[int, in
 def _classical(
     work: _Work, runs: Sequence[tuple[int, int]], stages: int, microbatches: Sequence[int]
 ) -> dict[int, list[int]]:
-    """1F1B: warm up, alternate, drain; several rounds are run by groups of as many microbatches as stages.
+    """Classical 1F1B: warm up, alternate, drain. With several rounds, microbatches run in groups of `stages`.
 
-    A last group that is not full is planned with phantoms, which are then struck from the lists. What is
-    left of an order without deadlock has none, and what is left of equal orders is equal: Megatron's order
-    for such a group, without them, can deadlock.
+    An incomplete last group is padded with dummy microbatches, which are then removed from the lists. Removing actions
+    cannot introduce a deadlock or reorder messages. Without the padding, Megatron's order for such a group can
+    deadlock.
     """
     rounds = len(runs) // stages
     slots = [*microbatches, *[None] * (-len(microbatches) % stages)]
@@ -244,12 +249,12 @@ def _classical(
 
 
 def _woven(work: _Work, ranks: int, microbatches: Sequence[int]) -> dict[int, list[int]] | None:
-    """The woven order, if these paths have one that is worth it."""
+    """Return the schedule for swapped stages, or None if it does not apply to these paths or is too long."""
     spans = {m: range(work.first[m], work.first[m + 1]) for m in microbatches}
     forwards = sorted(work.ticks[2 * visit] for visits in spans.values() for visit in visits)
     if not forwards:
         return None
-    # Half of the usual: a stage of fewer layers is none that fits anywhere.
+    # The threshold is half the median, so that a stage that merely has fewer layers is not treated as free.
     brief = forwards[len(forwards) // 2] / 2
     chains = {m: tuple(Stop(work.rank[v], work.ticks[2 * v] < brief) for v in visits) for m, visits in spans.items()}
     woven = weave(chains)
@@ -261,10 +266,10 @@ def _woven(work: _Work, ranks: int, microbatches: Sequence[int]) -> dict[int, li
     }
 
 
-def _abreast(work: _Work, microbatches: Sequence[int]) -> list[int]:
-    """Microbatches in an order in which all ways through the ranks get on alike.
+def _rotate_routes(work: _Work, microbatches: Sequence[int]) -> list[int]:
+    """Order the microbatches so that all routes through the ranks progress at the same rate.
 
-    In ascending order a rank that feeds two others lets the second wait until the first has had its whole share.
+    In ascending order, a rank that feeds two others would leave the second idle until the first had all its work.
     """
     ways: dict[tuple[int, ...], list[int]] = defaultdict(list)
     for microbatch in microbatches:
@@ -274,10 +279,11 @@ def _abreast(work: _Work, microbatches: Sequence[int]) -> list[int]:
 
 
 def _depths(work: _Work, microbatches: Sequence[int]) -> dict[int, int]:
-    """How many forwards each rank has in flight, if nothing is to wait.
+    """Return the number of forwards that each rank needs in flight to avoid idle time.
 
-    One for each hop up to the loss, as in 1F1B: that many start before the first one is back. More at a rank that
-    is done with its own part several times before that: one of few layers that feeds several of many.
+    As in 1F1B, this is one for each hop up to the loss, because that many start before the first one returns. A rank
+    that can finish its own part several times in that period needs more, such as a small stage that feeds several large
+    ones.
     """
     visits = [visit for m in microbatches for visit in range(work.first[m], work.first[m + 1])]
     loads, counts = defaultdict[int, int](int), defaultdict[int, int](int)
@@ -292,10 +298,10 @@ def _depths(work: _Work, microbatches: Sequence[int]) -> dict[int, int]:
     return depths
 
 
-def _thrifty(work: _Work, microbatches: Sequence[int], limits: dict[int, int]) -> dict[int, list[int]]:
-    """The greedy order with the least memory among those that are about the fastest."""
+def _least_memory(work: _Work, microbatches: Sequence[int], limits: dict[int, int]) -> dict[int, list[int]]:
+    """Return the greedy order that uses the least memory among those that are close to the fastest."""
     depths = _depths(work, microbatches)
-    turns = dict.fromkeys((tuple(microbatches), tuple(_abreast(work, microbatches))))
+    turns = dict.fromkeys((tuple(microbatches), tuple(_rotate_routes(work, microbatches))))
     tried = [
         _Greedy(work, depths, turn, {r: d + extra for r, d in depths.items()} | limits).run()
         for extra in (EXTRA_IN_FLIGHT if depths.keys() - limits.keys() else (0,))
@@ -306,20 +312,18 @@ def _thrifty(work: _Work, microbatches: Sequence[int], limits: dict[int, int]) -
 
 
 class _Greedy:
-    """List scheduling of one island: a rank that is free takes the best action at the head of its queues.
+    """List scheduling of one group of ranks: an idle rank starts the best action at the head of one of its queues.
 
-    Every action waits in the queue of the rank that sends what it needs, and only heads may start: so the
-    order of receiving is that of sending. The head of a queue has all it needs, and only a limit can hold
-    it back; if limits hold everything back, the forward nearest to its loss starts regardless. So the
-    simulation always ends, and the order in which it completes actions is the proof that its lists do not
-    deadlock.
+    A rank has one queue per sender, and only the head of a queue may start, so messages are received in the order in
+    which they were sent. The head of a queue has all its inputs, so only an in-flight limit can block it. If limits
+    block every action, the forward nearest to its loss starts anyway. The simulation therefore always terminates, and
+    its order of completion proves that the lists cannot deadlock.
     """
 
     def __init__(
         self, work: _Work, ranks: Iterable[int], microbatches: Sequence[int], limits: Mapping[int, int] | None
     ) -> None:
-        """Microbatches take turns in the order given. limits None is gpipe: no limit, and backwards wait for all
-        forwards of their rank."""
+        """`microbatches` is in priority order. `limits=None` selects GPipe: each rank runs all its forwards first."""
         self._work = work
         self._limits = limits
         self._orders: dict[int, list[int]] = {rank: [] for rank in sorted(ranks)}
@@ -337,7 +341,7 @@ class _Greedy:
                 self._enqueue(2 * visits[0])
 
     def run(self) -> tuple[int, dict[int, list[int]]]:
-        """Simulate; the time of the end and the order of each rank."""
+        """Run the simulation. Returns the finish time and each rank's order."""
         now, changed = 0, set(self._orders)
         while True:
             for rank in sorted(changed - self._busy):
@@ -349,9 +353,9 @@ class _Greedy:
                 changed |= self._finish(heapq.heappop(self._running)[1])
 
     def _best(self, ranks: Iterable[int], *, limited: bool) -> int | None:
-        """Of the heads of these ranks' queues that may start: nearest to the loss, then whose turn it is.
+        """Choose among the queue heads that may start: the one nearest to the loss, then by microbatch priority.
 
-        Nearest first, backwards and forwards alike: what is near the loss has the longest way back to go.
+        This applies to forwards and backwards alike, because work near the loss has the longest backward path ahead.
         """
         work, best = self._work, None
         for rank in ranks:
@@ -381,7 +385,7 @@ class _Greedy:
         return True
 
     def _finish(self, action: int) -> set[int]:
-        """Free the rank, hand on its result; the ranks that may have something to start now."""
+        """Free the action's rank and queue its successor. Returns the ranks that may now be able to start something."""
         rank, after = self._work.rank[action >> 1], self._work.after(action)
         self._busy.remove(rank)
         if after is None:
@@ -394,7 +398,7 @@ class _Greedy:
 
 
 def _replay(work: _Work, orders: Mapping[int, Sequence[int]]) -> tuple[dict[int, int], dict[int, int]]:
-    """(starts, ends) in ticks when every list runs as soon as it can: the common order of all actions."""
+    """Return each action's start and end tick if it runs as early as possible. This defines the global order."""
     starts: dict[int, int] = {}
     ends: dict[int, int] = {}
     done = dict.fromkeys(orders, 0)
@@ -420,7 +424,7 @@ def _replay(work: _Work, orders: Mapping[int, Sequence[int]]) -> tuple[dict[int,
 def _rank_schedule(
     work: _Work, order: Sequence[int], starts: Mapping[int, int], ends: Mapping[int, int]
 ) -> RankSchedule:
-    """The list of one rank, with what it may reap when and its peak in flight."""
+    """Build one rank's schedule, including when it may wait for each send and its peak number of forwards in flight."""
     sent: list[tuple[int, int]] = []
     reap: list[tuple[int, ...]] = []
     for index, action in enumerate(order):

@@ -1,11 +1,11 @@
-"""Shadows get what their unit's worker has: gradients each step, weights once at the start.
+"""Keeps shadow layers in sync. A shadow is a copy of a layer that computes nothing but applies the same updates.
 
-    worker of E   g g g, buffers  ──▶ shadow of E      one gradient of |E| a step, after all sums and ties; both then
-    worker of H   g g             ──▶ shadow of H      apply the same update to the same bits
+A rank that computes the layer (a worker) sends its weights to the shadow once at the start. In every step it sends the
+buffers and the final gradients, after all reductions and tied-weight sums.
 
-The i-th shadow of a unit is served by its i-th worker: in a grid of replicas each by its own. Tensors are received as
-they are, one message each, and not in one flat vector: an update must not depend on where a gradient lies in memory.
-All are posted before any is waited for. Invariant: afterwards everything handed on has the same bits on both ranks.
+The i-th shadow of a layer is served by its i-th worker, so each replica serves its own shadows. Each tensor is a
+separate message instead of a slice of a flat vector, because an update must not depend on a gradient's memory
+alignment. All transfers are posted before any is awaited. Invariant: afterwards, both ranks have identical bits.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Gradients = dict[tuple[int, str], torch.Tensor | None]
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """`source` works on `unit`, `target` shadows it."""
+    """A transfer of layer `unit` from the rank that computes it (`source`) to a rank with a copy (`target`)."""
 
     unit: int
     source: int
@@ -36,7 +36,7 @@ class Link:
 
 
 def plan_links(plan: Plan) -> tuple[Link, ...]:
-    """Who serves whom, in an order that is the same on all ranks."""
+    """Pair each shadow with its source, in the same order on all ranks."""
     served: dict[int, int] = {}
     links = []
     for shadow in sorted(plan.shadows):
@@ -47,24 +47,24 @@ def plan_links(plan: Plan) -> tuple[Link, ...]:
 
 
 class Shadows:
-    """What a rank hands to shadows of its units, and gets for those that it shadows."""
+    """One rank's transfers to the shadows of its layers, and from the sources of its own shadows."""
 
     def __init__(self, plan: Plan, rank: int, state: ModelState) -> None:
         self._links = plan_links(plan)
         self._state = state
         self.units = {link.unit for link in self._links if rank in (link.source, link.target)}
-        """Those that this rank hands on, or gets."""
+        """The layers that this rank sends or receives."""
 
     def start(self, group: Group) -> None:
-        """Weights and buffers, before the first step: layers given as modules may differ between processes."""
+        """Synchronise weights and buffers before the first step: the script's modules may differ between processes."""
         kept = {unit: list(self._state.modules[unit].parameters()) for unit in self.units}
         self._hand_tensors(group, {unit: [*kept[unit], *self._state.buffers(unit)] for unit in self.units})
 
     def hand_on(self, group: Group, gradients: Gradients) -> None:
-        """Final gradients, and buffers as the step's forwards left them. `gradients` is updated.
+        """Transfer the final gradients and the current buffers. Received gradients are stored in `gradients`.
 
-        A gradient that does not exist crosses as zeros under a flag that says so: what crosses is known beforehand.
-        Raises Fenced or PeerLost.
+        A missing gradient is sent as zeros with a flag, so that message sizes are known in advance. Raises Fenced or
+        PeerLost.
         """
         if not self.units:
             return
@@ -91,7 +91,10 @@ class Shadows:
 def cross(
     group: Group, links: Sequence[Link], tensors: Mapping[int, Sequence[torch.Tensor]]
 ) -> dict[int, list[torch.Tensor]]:
-    """Send what we work on, receive what we shadow, into fresh memory: of a broken group nothing may arrive later."""
+    """Send this rank's side of each link, and return the received tensors by layer.
+
+    Tensors are received into new memory, because a late message of a failed generation may still be written to it.
+    """
     works: list[Work] = []
     held: list[torch.Tensor] = []
     received: dict[int, list[torch.Tensor]] = {}

@@ -1,16 +1,17 @@
-"""The plan of CheckFree+: every other microbatch visits the first two stages, and the last two, in reverse. Pure.
+"""The CheckFree+ plan: every second microbatch visits the first two and the last two stages in reverse. No I/O.
 
-    even microbatches   E S1 ▸ S2 ▸ S3 ▸ ... ▸ S(s-1) ▸ Ss H       E, H: the units before and after the blocks; they
-    odd microbatches    E ▸ S2 ▸ S1 ▸ S3 ▸ ... ▸ Ss ▸ S(s-1) ▸ H   stay at the first and the last rank
-    shadows             E at the rank of S2, H at that of S(s-1)
+    even microbatches   E S1 ▸ S2 ▸ S3 ▸ ... ▸ S(s-1) ▸ Ss H       E, H: the layers before and after the blocks,
+    odd microbatches    E ▸ S2 ▸ S1 ▸ S3 ▸ ... ▸ Ss ▸ S(s-1) ▸ H   which stay on the first and the last rank
+    shadows             E on the rank of S2, H on the rank of S(s-1)
 
-S2 so learns what S1 does, and S(s-1) what Ss does: a lost end of the pipeline is replaced by a copy of its partner.
-Odd numbers and not the second half of a step: woven, the two orders cost less than one switch between them would
-(weave.py). What is at the edges nobody else learns, so their partners keep them as shadows. Validation has no use
-for any of this: it runs a chain. Not here: recovery, and what the order costs in convergence. Invariants:
+S2 thus learns the role of S1, and S(s-1) that of Ss, so a lost end stage can be replaced by a copy of its partner. No
+other stage learns the roles of E and H, so the partners hold shadow copies of them. Alternating the two orders
+(swapped_schedule.py) takes less time than switching once in the middle of a step. Validation runs a plain chain.
 
-* units are hosted as in the chain of the same split; only the order of visits and the shadows differ;
-* every replica swaps by the microbatch's number in the step: which ones are swapped is the same in every layout.
+Invariants:
+
+- Layers are on the same ranks as in a chain with the same split. Only the visiting order and the shadows differ.
+- Swapping depends on a microbatch's number in the step, so the same microbatches are swapped in every layout.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def swapped_plan(
     split: Sequence[int] | None = None,
     shadows: bool = False,
 ) -> Plan:
-    """The swapped plan on `replicas` pipelines. Blocks are dealt evenly unless `split` gives each stage's units."""
+    """Return the swapped plan for `replicas` pipelines. Blocks are spread evenly unless `split` is passed."""
     _check(stages, blocks, microbatches // max(replicas, 1))
     begin, end = blocks[0], blocks[-1] + 1
     split = swap_split(units, blocks, stages, split)
@@ -60,7 +61,7 @@ def swapped_plan(
 
 
 def alone(plan: Plan) -> Plan:
-    """The same microbatches in the same orders on one rank: what `plan` must compute, bit for bit."""
+    """Return a single-rank plan with the same layer order for each microbatch. It is the bit-exact reference."""
     paths = {
         path: Path((Hop(0, tuple(unit for hop in path.hops for unit in hop.units)),))
         for path in dict.fromkeys(plan.paths)
@@ -69,13 +70,13 @@ def alone(plan: Plan) -> Plan:
 
 
 def swap_costs(units: int, blocks: Sequence[int]) -> tuple[float, ...]:
-    """What units cost as far as is known before they run: edges next to nothing, so that they fit anywhere."""
+    """Estimate layer costs in advance: 1 for a block, and 0 for other layers so that they fit anywhere."""
     alike = set(blocks)
     return tuple(1.0 if unit in alike else 0.0 for unit in range(units))
 
 
 def swap_split(units: int, blocks: Sequence[int], stages: int, split: Sequence[int] | None = None) -> tuple[int, ...]:
-    """Units of each stage, unless given: blocks evenly, and the edges with the first and the last."""
+    """Return the layers per stage: `split`, or else equal shares of the blocks, with the other layers at the ends."""
     if split is not None:
         return tuple(split)
     begin, end = blocks[0], blocks[-1] + 1
@@ -88,18 +89,18 @@ def swap_split(units: int, blocks: Sequence[int], stages: int, split: Sequence[i
 
 def _check(stages: int, blocks: Sequence[int], each: int) -> None:
     if stages < STAGES_MIN:
-        raise ConfigError(f"swapped stages: {STAGES_MIN} stages are needed, so that both ends have two, not {stages}")
+        raise ConfigError(f"swapped stages: {STAGES_MIN} stages are needed (two at each end), got {stages}")
     if len(blocks) < stages:
         raise ConfigError(
-            f"swapped stages: {stages} stages need as many layers in a row with the same names, shapes and types of "
-            f"tensors, the model has {len(blocks)}"
+            f"swapped stages: {stages} stages need at least as many consecutive layers with identical tensor names, "
+            f"shapes and dtypes, but the model has {len(blocks)}"
         )
     if each < 2:
-        raise ConfigError("swapped stages: every replica needs 2 microbatches a step, one for each order")
+        raise ConfigError("swapped stages: every replica needs 2 microbatches per step, one for each order")
 
 
 def _swapped(path: Path, begin: int, end: int) -> Path:
-    """The other order of a chain whose blocks are units begin..end-1."""
+    """Return the swapped version of a chain whose blocks are layers begin..end-1."""
     first, second, *inner, before, last = path.hops
     hops = (
         Hop(first.rank, tuple(unit for unit in first.units if unit < begin)),

@@ -1,23 +1,25 @@
-"""Two orders of the same ranks, woven into one schedule that is about as short as one order's. Pure.
+"""Interleaves two routes through the same ranks into a schedule that is about as short as plain 1F1B. No I/O.
 
-    way a  0 1 2 3   microbatches 0 2 4 ..     rank 0  Fa Fb Bb··· Ba···       one turn of two microbatches, over
-    way b  1 0 3 2   microbatches 1 3 5 ..     rank 1  Fb Fa Ba··· Bb···       and over: no rank ever waits
-                                               rank 2  Ba··· Fa Fb Bb···
-                                               rank 3  Bb··· Fb Fa Ba···
+    route a  0 1 2 3   microbatches 0 2 4 ..     rank 0  Fa Fb Bb··· Ba···       this cycle of two microbatches
+    route b  1 0 3 2   microbatches 1 3 5 ..     rank 1  Fb Fa Ba··· Bb···       repeats, and no rank is idle
+                                                 rank 2  Ba··· Fa Fb Bb···
+                                                 rank 3  Bb··· Fb Fa Ba···
 
-List scheduling decides one action at a time and leaves holes where the ways meet in opposite directions (measured: a
-third of a step). Here whole microbatches are placed, on a grid on which a forward takes 1 and a backward 2, as in
-1F1B: each gets the earliest start at which all its actions find their places free, one after the other without a
-pause. Where the ways part or join, a microbatch may wait one turn of 3, as else two that are one apart at one end
-would collide at the other. Hops much shorter than the rest are `brief`: they take no time here, and may hold up only
-their own microbatch; an input's one goes first and an input's gradient last, since neither can be late.
+List scheduling places one action at a time, and leaves gaps where the routes cross in opposite directions (measured at
+a third of a step). This module places entire microbatches on a time grid where a forward takes 1 and a backward 2. Each
+microbatch gets the earliest start at which all of its actions can run back to back. Where the routes split or merge (a
+`joint`), a microbatch may pause for one cycle of 3; otherwise two microbatches that are one slot apart at one end would
+collide at the other.
 
-Only orders come out of it: on real costs they run as soon as they can. Measured against a chain's 1F1B of the same
-microbatches, in turn a b a b: 0.95 to 1.05 for 4 to 12 stages, with up to two more in flight. Not here: what the
-order takes on real costs, and what to do if it is long (schedule.py). Invariants:
+Hops much shorter than the others are `brief`. They take no time on the grid and may delay only their own microbatch. A
+brief first hop runs its forward early and its backward late, because no other action constrains them.
 
-* the lists are parts of one order of all actions in which each follows what it needs: they cannot deadlock;
-* messages from one rank to another are received in the order in which they are sent, or there is no result.
+The result is only an order; at run time, each action starts as soon as it can. For 4 to 12 stages, the measured length
+is 0.95 to 1.05 times that of plain 1F1B, with up to two more microbatches in flight. schedule.py falls back to its
+greedy planner if the result is too long. Invariants:
+
+- The lists are consistent with one global order that respects all dependencies, so they cannot deadlock.
+- Messages from one rank to another are received in the order in which they are sent; otherwise no result is returned.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ from itertools import pairwise, product
 FORWARD, BACKWARD = 1, 2
 TURN = FORWARD + BACKWARD
 JOINTS_MAX = 2
-"""Places where ways may part or join: each doubles what is tried twice over."""
+"""Maximum number of points where the routes split or merge. Each one quadruples the search."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """One hop of a microbatch: where, and whether it takes next to no time."""
+    """One hop of a microbatch: its rank, and whether its duration is negligible."""
 
     rank: int
     brief: bool = False
@@ -43,19 +45,19 @@ class Stop:
 
 Chain = tuple[Stop, ...]
 Placed = tuple[int, bool, int, bool, int]
-"""Start, long, microbatch, backward, and position among those of one microbatch that are brief: their order."""
+"""An action's sort key: start, whether it takes time, microbatch, backward, and position within the microbatch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Woven:
-    """Lists of (microbatch, hop, backward) by rank, and the length on the grid."""
+    """Each rank's list of (microbatch, hop, backward), and the schedule's length on the grid."""
 
     orders: Mapping[int, Sequence[tuple[int, int, bool]]]
     length: int
 
 
 def weave(chains: Mapping[int, Chain]) -> Woven | None:
-    """The order of these microbatches, placed ascending; None unless they visit the same ranks in two orders."""
+    """Schedule these microbatches in ascending order. Returns None unless they visit the same ranks in two orders."""
     joints = _joints(list(dict.fromkeys(chains.values())))
     if joints is None:
         return None
@@ -71,7 +73,7 @@ def weave(chains: Mapping[int, Chain]) -> Woven | None:
         since[chain] = start
         for at, rank, takes, hop, backward in plan:
             full[rank].update(range(start + at, start + at + takes))
-            # Nothing is before an input and nothing after its gradient: a whole step's slack, where it costs nothing.
+            # Nothing precedes the first forward or follows the last backward, so this slack is free.
             early = 0 if takes or hop else (1 if backward else -1)
             key = (start + at + early, takes > 0, microbatch, backward, -hop if backward else hop)
             placed[rank].append((key, (microbatch, hop, backward)))
@@ -81,7 +83,7 @@ def weave(chains: Mapping[int, Chain]) -> Woven | None:
 
 
 def _joints(ways: Sequence[Chain]) -> list[int] | None:
-    """Where two ways part or join, as indices among their long hops; None if they are no two orders of the same."""
+    """Return where two routes split or merge, as indices among their non-brief hops; None for unsupported routes."""
     if len(ways) != 2:
         return None
     first, second = ([stop.rank for stop in way if not stop.brief] for way in ways)
@@ -93,11 +95,11 @@ def _joints(ways: Sequence[Chain]) -> list[int] | None:
 
 
 Step = tuple[int, int, int, int, bool]
-"""Start after the microbatch's, rank, length, hop, backward."""
+"""An action: start relative to its microbatch's start, rank, duration, hop, backward."""
 
 
 def _steps(chain: Chain, joints: Sequence[int], waits: Sequence[int]) -> list[Step]:
-    """A microbatch's actions; waits[2i] is at the i-th joint on the way to the loss, waits[2i + 1] on the way back."""
+    """Lay out a microbatch's actions. It pauses at joint i for waits[2i] forwards, and for waits[2i + 1] backwards."""
     ahead = {joint: waits[2 * i] for i, joint in enumerate(joints)}
     back = {joint: waits[2 * i + 1] for i, joint in enumerate(joints)}
     steps: list[Step] = []
@@ -118,7 +120,7 @@ def _steps(chain: Chain, joints: Sequence[int], waits: Sequence[int]) -> list[St
 
 
 def _start(steps: Sequence[Step], full: Mapping[int, set[int]], since: int) -> int:
-    """The earliest start, from `since` on, at which all steps find their places free."""
+    """Return the earliest start, not before `since`, at which the time slots of all actions are free."""
     needed = [(at + i, full[rank]) for at, rank, takes, _, _ in steps for i in range(takes)]
     start = since
     while any(start + at in taken for at, taken in needed):
@@ -127,7 +129,7 @@ def _start(steps: Sequence[Step], full: Mapping[int, set[int]], since: int) -> i
 
 
 def _in_order(chains: Mapping[int, Chain], orders: Mapping[int, Sequence[tuple[int, int, bool]]]) -> bool:
-    """Whether every rank takes what another sends it in the order of sending."""
+    """Whether every rank consumes each other rank's messages in the order in which they are sent."""
     place = {action: index for order in orders.values() for index, action in enumerate(order)}
     taken: dict[tuple[int, int], list[int]] = defaultdict(list)
     for rank, order in orders.items():
@@ -139,7 +141,7 @@ def _in_order(chains: Mapping[int, Chain], orders: Mapping[int, Sequence[tuple[i
 def _received(
     chains: Mapping[int, Chain], rank: int, order: Sequence[tuple[int, int, bool]]
 ) -> Iterator[tuple[int, tuple[int, int, bool]]]:
-    """(receiver, action that needs it) of everything that `rank` sends, in the order of sending."""
+    """Yield (receiver, consuming action) for each message that `rank` sends, in sending order."""
     for microbatch, hop, backward in order:
         chain, then = chains[microbatch], hop - 1 if backward else hop + 1
         if 0 <= then < len(chain) and chain[then].rank != rank:

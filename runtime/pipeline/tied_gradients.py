@@ -1,11 +1,11 @@
-"""Gives every place of a tied parameter the sum of all places' gradients.
+"""Sums the gradients of a tied parameter over its occurrences (`places`), and returns the sum to all of them.
 
-    places     (0, "w")        (3, "w")       gradients are added from the last place to the first, as in a backward,
-    a step        g0  ◀───────   g3           so the bits do not depend on which ranks the places are on
-                  Σ   ───────▶   Σ            the sum goes back to all
+    places     (0, "w")        (3, "w")       gradients are added from the last place to the first, as in a backward
+    a step        g0  ◀───────   g3           pass, so the bits do not depend on which ranks the places are on
+                  Σ   ───────▶   Σ            the sum is then sent back to every place
 
-Parameters that are in the same layers travel together. All ranks do the same exchanges in the same order, and each
-waits only for earlier ones, so they cannot deadlock. A gradient that does not exist is sent as zeros with a flag.
+Parameters that occur in the same layers are sent together. All ranks perform the exchanges in the same order and wait
+only for earlier ones, so they cannot deadlock. A missing gradient is sent as zeros with a flag.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Values = Sequence[torch.Tensor | None]
 
 @dataclass(frozen=True, slots=True)
 class _Receive:
-    """Gradients on their way here."""
+    """Posted receives for gradients."""
 
     works: list[Work]
     flags: torch.Tensor
@@ -40,25 +40,25 @@ class _Receive:
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """Tied parameters that are in the same layers."""
+    """Tied parameters that occur in the same layers."""
 
     keys: list[list[Key]]
     holders: list[tuple[int, ...]]
-    """Both by place."""
+    """`keys` and `holders` are both indexed by place."""
     like: list[nn.Parameter]
     from_below: dict[int, _Receive]
-    """By place: the sum of the later places, if another rank has it."""
+    """Place -> the receive for the sum of all later places, if another rank computes that sum."""
 
 
 class TiedGradients:
-    """Of one rank in one generation, because a message of a broken step may still be written to its memory."""
+    """One rank's sums. Create one per generation: a late message of a failed step may still overwrite its buffers."""
 
     def __init__(self) -> None:
         self._routes: list[_Route] = []
         self._scratch: dict[Key, torch.Tensor] = {}
 
     def begin(self, group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, nn.Parameter]) -> None:
-        """A step begins. Later stages finish first, so their gradients are received during this rank's backward."""
+        """Post a step's receives. Later stages finish first, so their gradients arrive during this rank's backward."""
         together: dict[tuple[int, ...], list[Tie]] = {}
         for tie in ties:
             together.setdefault(tuple(unit for unit, _ in tie.places), []).append(tie)
@@ -113,7 +113,7 @@ class TiedGradients:
         coming: _Receive | None,
         tag: int,
     ) -> Values:
-        """Send `values` to the ranks whose source this one is. Returns what is `coming`, or else `values`."""
+        """Send `values` to the ranks that this rank serves. Returns what `coming` receives, or else `values`."""
         group, works = self._group, coming.works if coming is not None else []
         if clients := [target for target, source in sources.items() if source == group.rank]:
             flags = torch.tensor([value is not None for value in values], dtype=torch.uint8)
@@ -137,12 +137,12 @@ def _like(parameter: torch.Tensor) -> torch.Tensor:
 
 
 def _add(above: torch.Tensor | None, below: torch.Tensor | None) -> torch.Tensor | None:
-    """The sum, in the memory of `above` if that exists."""
+    """Add two optional gradients, in place in `above` if it exists."""
     return below if above is None else above if below is None else above.add_(below)
 
 
 def _kept(own: torch.Tensor | None, total: torch.Tensor | None) -> torch.Tensor | None:
-    """The total in memory that only this place has: each place's gradient is scaled in place."""
+    """Return the total in memory private to this place, because each place's gradient is later scaled in place."""
     if total is None or total is own:
         return total
     return total.clone() if own is None else own.copy_(total)

@@ -1,13 +1,10 @@
-"""Trainer: the entry point. A training loop that survives the death of any rank, bit for bit.
+"""The public `Trainer` API: a training loop that survives the failure of any rank with bit-identical results.
 
-    trainer = Trainer(model=model, optimizer=lambda p: AdamW(p), data=dataset, microbatch_size=4, microbatches=8)
-    for step in trainer.steps(until=1000):
-        result = step.run()
+A surviving rank stays inside `step.run()` while a failed rank is replaced. The replacement runs the script from the top
+and joins at the step from which the job resumes.
 
-A survivor stays inside `run()` while a rank is replaced; a replacement starts the script from the top and
-joins at the step that the job resumes from. When the loop over its steps has ended the script may train again, with
-another Trainer: a replacement then gets the last state of those before, and the result of their last step. Not here:
-steps and generations (worker.py).
+After one loop has ended, a script may train again with another Trainer. A replacement then receives the final state and
+the last result of each earlier Trainer. worker.py implements steps and recovery.
 """
 
 from __future__ import annotations
@@ -40,110 +37,176 @@ from .worker import Worker
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """What one committed step gave; the same on every rank but for `seconds`."""
+    """The result of one committed step. All fields except `seconds` and `recovered` are equal on every rank."""
 
     step: int
+    """The step's number. The first step is 1."""
     loss: float
-    """Mean over the global batch, in microbatch order; nan if nothing counts."""
+    """Mean loss over the global batch; NaN if the total count is 0 (for example, if all targets are padding)."""
     validation_loss: float | None
-    """Mean over the validation microbatches, when one was due at this step."""
+    """Mean loss over the validation microbatches, or None if no validation was due at this step."""
     tokens: int
-    """Elements of all targets."""
+    """Number of elements in all targets of the global batch."""
     seconds: float
-    """Wall time of `run()`, recoveries included."""
+    """Wall time of `run()` on this rank, including recoveries."""
     grad_norm: float
+    """Global L2 norm of the gradients, before clipping."""
     lr: float
-    """Of the optimizer's first group on the first rank that trains something."""
+    """Learning rate of the first parameter group on the lowest rank that has trainable parameters."""
     skipped: bool
-    """The update was left out: a gradient was not finite (skip_nonfinite or loss_scale), or nothing counted."""
+    """Whether the update was skipped, because the total count was 0 or because a gradient was not finite (with
+    `skip_nonfinite` or `loss_scale`)."""
     recovered: tuple[str, ...]
-    """One line per recovery that this rank survived during the call."""
+    """One line of text for each recovery that this rank survived during the call."""
     snapshot_step: int
-    """Newest step whose state every rank had wholly in its snapshot manager; -1 for none."""
+    """Latest step of which every rank had a complete snapshot, or -1 if there is none."""
     ledger: int = 0
-    """Tells the data of all steps so far, each once and in their order: two runs in which it is equal have trained on
-    the same samples. The event record has that of the last step."""
+    """Running hash of all batches consumed so far, in order. Two runs with equal values trained on the same samples.
+    The event log records the value of the last step."""
     metrics: dict[str, float] = field(default_factory=dict, hash=False)
-    """What `Trainer(metrics=...)` returned, averaged over the global batch like the loss."""
+    """The values returned by `Trainer(metrics=...)`, averaged over the global batch like the loss."""
     validation_metrics: dict[str, float] = field(default_factory=dict, hash=False)
-    """The same of the validation, when one was due at this step."""
+    """The same metrics on the validation data; empty if no validation was due at this step."""
 
 
 class Step:
-    """One step to be run, exactly once."""
+    """One training step, as yielded by `Trainer.steps()`. Call `run()` on it exactly once.
+
+    Attributes:
+        number: The step's number. The first step is 1.
+    """
 
     def __init__(self, trainer: Trainer, number: int) -> None:
         self._trainer = trainer
         self.number = number
 
     def run(self) -> StepResult:
-        """Train until this step is committed everywhere, through any failure; returns its result."""
+        """Run the forward pass, the backward pass and the optimizer update of this step, on all ranks.
+
+        If another rank fails, the call waits for the recovery and repeats whatever work was lost.
+
+        Returns:
+            The result of the committed step.
+
+        Raises:
+            ConfigError: The step has already been run, a later Trainer has started, `requires_grad` was changed after
+                the Trainer was created, or the model, loss or data is invalid.
+        """
         return self._trainer._run(self.number)
 
     def every(self, n: int) -> bool:
-        """Whether this step's number is a multiple of n."""
+        """Test whether something periodic, such as logging, is due at this step.
+
+        Args:
+            n: The period in steps.
+
+        Returns:
+            Whether this step's number is a multiple of `n`.
+        """
         return self.number % n == 0
 
 
 class Trainer:
-    """Pipeline- and data-parallel training of a model, or of an ordered list of layers. See docs/guides/trainer.md.
+    """Fault-tolerant pipeline-parallel and data-parallel training of a model or of an ordered list of layers.
 
-    Arguments (keyword only):
-      model: an nn.Module with a list of blocks, such as a transformers or PEFT model. It is split into layers: what
-        precedes the first block, each block, and what follows the last. Each rank keeps only its own weights, and the
-        job starts from those of rank 0. split_at: paths or classes of the blocks, if they are not the members of the
-        outermost ModuleLists. dtype: each rank converts its own weights to this type.
-      layers: instead of a model, an ordered list of nn.Modules, or functions that return one. A function is called only
-        on ranks that host the layer, with generators seeded by (seed, index): the same in every layout. It may be
-        called several times in a process, and must give the same layer each time. Of modules the job takes the weights
-        that rank 0 made, however the others were seeded.
-        A layer takes and returns a tensor, or a tuple of tensors, of any shape in each microbatch.
-        A Parameter or a module may be in any number of layers, and a module be listed again: it stays one weight,
-        wherever the layers are. Buffers (a batch norm's averages) are each place's own.
-      loss: function of (last layer's output, target) -> scalar mean over the microbatch, or (sum, count) when
-        counts differ between microbatches; the step's loss is then sum over sums / sum over counts. A step in which
-        nothing counts is left out (`skipped`), with nan for its loss. Optional for a model that returns its own loss.
-      metrics: function of (output, target) -> dictionary of name -> scalar or (sum, count); see StepResult.metrics.
-      optimizer: function of a list of parameters -> torch optimizer. It is called on each rank that trains something,
-        with what that rank trains: groups and rates may differ between layers, and the list's named_parameters()
-        gives the names. A loop may set a group's lr by hand,
-        before step.run(), from the step's number. Bits are the same in every layout only if the update of one
-        parameter does not depend on the others: use clip_norm, not an optimizer's own clipping (LAMB's max_grad_norm).
-      scheduler: function of an optimizer -> LR scheduler, stepped after each committed step.
-      data: map-style dataset of (input, target), shuffled by seed; a DataLoader over one, whose sampler, collate_fn
-        and workers are used (microbatch_size counts, not its batch_size; pin_memory has no effect); or an iterable of
-        collated (inputs, targets) microbatches with state_dict/load_state_dict. Every rank is given the same data; the
-        Trainer divides it. Random numbers drawn in any of these are the job's, whatever the script seeded. A
-        dictionary is a batch if "labels" (label, targets, target) is in it; the rest goes to the first layer, by the
-        names of its forward's parameters. A model is called with the whole dictionary.
-      microbatch_size, and microbatches per step over all replicas (or batch_size = their product).
-      accumulate: sum each group of so many consecutive microbatches in place. Without it a rank holds about
-        log2(its microbatches) copies of its gradients. The bits depend on this number, but still not on the layout.
-      validation, validate_every, validation_microbatches: evaluated inside run() every so many steps.
-      stages, replicas: the grid; rank = replica * stages + stage. Default: one pipeline over all ranks.
-      split: layers per stage; interleave: chunks per rank; schedule: "1f1b" or "gpipe".
-      swap: every other microbatch visits the first two and the last two of at least 4 stages in reverse, as `holdfast
-        run --recovery neighbours+` asks for. Each function is then called once more on every rank, for its shapes,
-        unless `blocks` tells the first and the last layer of those that are of one kind. shadows: what is before and
-        after these is kept by a second stage too. On one rank `swap` with `stages` gives the order of so many stages.
-      snapshot_every: keep the state of every so many steps in memory (1); a failure redoes what is since.
-      clip_norm: global gradient norm; autocast: torch.bfloat16 or torch.float16; loss_scale: number or "dynamic";
-      skip_nonfinite: leave out updates with infinite or NaN gradients; checkpoint_activations: recompute.
-      neighbours: NeighbourOptions(exponent, clip, lr_factor, lr_decay_steps), the numbers of `holdfast run --recovery
-        neighbours` (docs/design/recovery-modes.md).
-      seed; shuffle; exact: False trades the gradient tree for a plain running sum; state: name -> object with
-        state_dict/load_state_dict, captured at each commit and restored with everything else (change them inside
-        layers, loss or data, not between steps; in a DataLoader's workers they are copies); device: "cpu" or "cuda".
-      zero: 1 shards the optimizer's state over the replicas of each layer (ZeRO-1), with the same bits; for
-        optimizers that treat each element alone, which is tried at the start (default: --zero, else 0).
+    When a rank fails, only that rank is replaced, and training continues with bit-identical results. See
+    docs/guides/trainer.md.
 
-    Raises ConfigError for what cannot be done (under `holdfast run`: one line, exit code 2).
+    Example:
+        ```python
+        trainer = Trainer(model=model, optimizer=lambda p: AdamW(p), data=dataset, microbatch_size=4, microbatches=8)
+        for step in trainer.steps(until=1000):
+            result = step.run()
+        ```
+
+    All arguments are keyword-only. `optimizer`, `data` and `microbatch_size` are required, as is exactly one of `model`
+    and `layers`, and exactly one of `microbatches` and `batch_size`.
+
+    Args:
+        model: A module that contains a list of blocks, such as a transformers or PEFT model. It is split into layers:
+            everything before the first block, each block, and everything after the last block. Each rank stores only
+            the weights of its own layers. The job starts from the weights of rank 0.
+        layers: An ordered list of modules, or of functions that return a module, to use instead of `model`. A layer
+            takes and returns a tensor or a tuple of tensors, whose shapes may differ between microbatches. For modules,
+            the job starts from the weights of rank 0, however the other ranks were seeded. A function is called on the
+            ranks that host the layer, with the RNG seeded from `seed` and the layer's index, so the weights are the
+            same in every layout. It may be called several times in a process and must build the same layer each time. A
+            parameter or module may appear in any number of layers and is trained as one tied weight; each occurrence
+            has its own buffers, such as batch-norm statistics.
+        optimizer: A function that takes a list of parameters and returns a torch optimizer. Each rank that has
+            trainable parameters calls it with those parameters, and the list's `named_parameters()` method returns
+            their names. Groups and learning rates may differ between layers. The loop may set a group's `lr` before
+            `step.run()`, as a function of the step's number. Results are identical in every layout only if the update
+            of one parameter does not depend on the others, so use `clip_norm` instead of an optimizer's own clipping
+            (such as LAMB's `max_grad_norm`).
+        data: A map-style dataset of `(input, target)` samples; a DataLoader over one; or an iterable of collated
+            `(inputs, targets)` microbatches that has `state_dict()` and `load_state_dict()`. A DataLoader's sampler,
+            `collate_fn` and workers are used, and its `batch_size` and `pin_memory` are ignored. Pass the same data on
+            every rank: the Trainer partitions it, and seeds the random numbers drawn while loading it, regardless of
+            how the script was seeded. A batch may also be a dictionary. A `model` is called with all of its entries.
+            With `layers`, the target is the entry "labels", "label", "targets" or "target", and the other entries are
+            passed to the first layer by the names of its `forward` parameters.
+        microbatch_size: Samples per microbatch.
+        microbatches: Microbatches per step, over all replicas.
+        batch_size: Samples per step, over all replicas. It must be a multiple of `microbatch_size`.
+        loss: A function of the last layer's output and the target. It returns the mean over the microbatch as a scalar,
+            or `(sum, count)` if counts differ between microbatches; the step's loss is then the total sum divided by
+            the total count. A step whose total count is 0 is skipped, and its loss is NaN. Optional if `model` returns
+            its own loss.
+        metrics: A function of the output and the target that returns a dictionary of scalars or `(sum, count)` pairs.
+            See `StepResult.metrics`.
+        scheduler: A function that takes the optimizer and returns a learning-rate scheduler, which is stepped after
+            each optimizer update.
+        split_at: Paths or classes of the blocks of `model`. By default, the blocks are the members of its outermost
+            ModuleLists or Sequentials.
+        dtype: Floating-point type to which each rank converts its own weights of `model`.
+        validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
+        validate_every: Steps between validations; 0 disables validation.
+        validation_microbatches: Microbatches per validation. Defaults to the number in a training step.
+        stages: Number of pipeline stages. By default, all ranks form one pipeline.
+        replicas: Number of data-parallel replicas. Ranks are numbered `replica * stages + stage`.
+        split: Number of layers in each stage. By default, the stages are balanced automatically.
+        interleave: Number of pipeline chunks (virtual stages) per rank.
+        schedule: The pipeline schedule.
+        swap: Send every second microbatch through the first two and the last two stages in reverse order, as `holdfast
+            run --recovery neighbours+` does. Requires at least 4 stages. On a single rank, `swap` with `stages`
+            reproduces the layer order of that many stages.
+        shadows: With `swap`, maintain a second copy of the layers before and after the blocks on the adjacent stage.
+        blocks: With swapped stages, the indices of the first and the last of the identically shaped layers. Without it,
+            every rank calls each function in `layers` once more to find its shapes.
+        clip_norm: Clip the global gradient norm to this value.
+        autocast: Run the forward pass under autocast with `torch.bfloat16` or `torch.float16`.
+        loss_scale: A fixed loss scale, or "dynamic".
+        skip_nonfinite: Skip updates whose gradients contain infinities or NaNs.
+        checkpoint_activations: Recompute each layer's activations in the backward pass.
+        accumulate: Sum the gradients of each group of this many consecutive microbatches in place. With 1, a rank that
+            runs n microbatches holds about log2(n) copies of its gradients. Rounding depends on this number, but not on
+            the layout.
+        exact: Sum gradients in a fixed tree order. False uses a plain running sum, whose rounding depends on the
+            layout.
+        zero: 1 shards the optimizer state over the replicas of each layer (ZeRO-1), with identical results. The
+            optimizer must update each element independently, which is tested at startup. Defaults to the value of
+            `holdfast run --zero`, or 0.
+        snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot.
+        seed: Seed for the data order, for layer initialisation and for random numbers drawn during training.
+        shuffle: Whether to shuffle a map-style dataset.
+        state: Further objects to snapshot and restore, by name. Each needs `state_dict()` and `load_state_dict()`.
+            Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
+            copies of them.
+        device: "cpu" or "cuda". Defaults to a GPU if the host has one.
+        neighbours: Parameters of `holdfast run --recovery neighbours`. Defaults to `NeighbourOptions()`. See
+            docs/design/recovery-modes.md.
+        **unknown: Always an error. It is accepted only to report a misspelt argument as a ConfigError.
+
+    Raises:
+        ConfigError: An argument is missing, unknown or invalid, or the model cannot be trained in this layout. Under
+            `holdfast run`, every ConfigError of this class is printed as one line and the job exits with code 2.
     """
 
     def __init__(self, **arguments: Any) -> None:
         self._session = Session.from_environment()
         self._over = NO_STEP
-        """A step that was over when this process came, and that its loop is given all the same."""
+        """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         try:
             try:
@@ -159,41 +222,52 @@ class Trainer:
 
     @property
     def rank(self) -> int:
-        """This process' rank."""
+        """This process's rank."""
         return self._session.identity.rank
 
     @property
     def world_size(self) -> int:
-        """Number of ranks that the job started with. Ranks by which an elastic job grows are numbered from here on."""
+        """Number of ranks at the start of the job. An elastic job numbers additional ranks from this value."""
         return self._session.identity.world_size
 
     @property
     def step(self) -> int:
-        """Steps committed so far."""
+        """Number of steps committed so far."""
         return self._worker.step
 
     @property
     def memory(self) -> dict[str, Any]:
-        """What this rank's loop remembers from step to step: numbers, text, tensors, lists and dictionaries of them.
+        """A dictionary for this rank's loop variables, which is included in every snapshot and checkpoint.
 
-        Give it its entries before the loop. It is part of every snapshot and checkpoint. A process that resumes from
-        step n is given step n once more, so that the loop's body can update the memory from that step's result; its
-        run() trains nothing.
+        It may contain numbers, strings, tensors, and lists and dictionaries of these. Create its entries before the
+        loop. In a process that resumes from step n, `steps()` yields step n again, so that the loop body can update the
+        dictionary from that step's result. That step's `run()` does not train.
+
+        Raises:
+            ConfigError: The first access is inside the loop.
         """
         return self._session.guarded(self._worker.engine.loop.values)
 
     def steps(self, until: int) -> Iterator[Step]:
-        """Every step that is still to be run, up to `until`, wherever the job is.
+        """Iterate over the remaining steps of the job. A Trainer supports one such loop.
 
-        A replacement process gets only those after the resume point. After the last step all ranks wait until
-        its state is kept everywhere, so that none can lose what another already reported. A process that comes when
-        all steps are done gets the last one once more: its run() trains nothing, and returns what it returned then.
+        A replacement process receives only the steps after the resume point. After the last step, all ranks wait until
+        every rank has snapshotted it, so that a reported result cannot be lost. A process that starts after all steps
+        are done receives the last step again; its `run()` returns the recorded result without training.
+
+        Args:
+            until: Number of the last step, inclusive. The first step is 1.
+
+        Yields:
+            Each step in order. Call its `run()` before requesting the next one.
+
+        Raises:
+            ConfigError: `steps()` has already been called, the loop body did not call `step.run()`, or it changed an
+                optimizer setting after `step.run()`.
         """
         if self._worker.until:
             self._session.refuse(
-                ConfigError(
-                    "trainer.steps() was called before; a trainer has one loop over its steps: make another one"
-                )
+                ConfigError("trainer.steps() can be called only once: create another Trainer for another loop")
             )
         self._session.guarded(self._check_model)
         tracer, wanted = self._worker.tracer, until
@@ -206,7 +280,7 @@ class Trainer:
         if self._worker.gatherer is not None:
             atexit.register(_linger, weakref.ref(self._worker.gatherer), os.getpid())
         if (self._session.solo or self.step == until) and engine.report is not None:
-            self._worker.until = until = self._over = self.step  # wherever the others ended
+            self._worker.until = until = self._over = self.step  # the step at which the other ranks finished
             yield Step(self, until)
         elif engine.loop.has(self.step):
             self._over = self.step
@@ -228,44 +302,47 @@ class Trainer:
         self._session.lease.renew(Phase.USER)
 
     def state_dict(self) -> dict[str, Any]:
-        """A copy of the whole model's `state_dict()` on the CPU, after the current step.
+        """Return a CPU copy of the complete model's `state_dict()` after the current step.
 
-        Call it inside or after the loop, on every rank or on rank 0 only.
+        Call it inside or after the loop, either on every rank or on rank 0 only.
 
         Returns:
-            The state on rank 0 (on the lowest rank, if an elastic job has lost rank 0), and an empty dictionary on
-            the other ranks.
+            The state on rank 0 (on the lowest rank, if an elastic job has lost rank 0), and an empty dictionary on the
+            other ranks.
 
         Raises:
-            ConfigError: The Trainer was given `layers`, or its loop has not begun.
+            ConfigError: The Trainer was created with `layers`, its loop has not started, or a later Trainer has taken
+                over the model.
         """
-        with self._whole_model("state_dict") as model:
+        with self._complete_model("state_dict") as model:
             return {} if model is None else copied_state(model)
 
     def save_pretrained(self, path: str | os.PathLike[str], **options: Any) -> None:
-        """Save the whole model after the current step, on the rank that state_dict() gives it to.
+        """Save the complete model after the current step. Only rank 0 (or the lowest remaining rank) writes files.
+
+        Call it inside or after the loop, either on every rank or on rank 0 only.
 
         Args:
-            path: Folder for the files. Each file appears complete or not at all; other files in it are kept.
-            options: Passed to the model's own `save_pretrained`, which transformers and PEFT models have. Of any other
-                model the `state_dict()` is written to `model.safetensors`.
+            path: Output folder. Each file is written atomically, and other files in the folder are left in place.
+            **options: Passed to the model's own `save_pretrained()`, which transformers and PEFT models have. For any
+                other model, the `state_dict()` is written to `model.safetensors`.
 
         Raises:
-            ConfigError: As state_dict(), or the files cannot be written.
+            ConfigError: The files cannot be written, or for the same reasons as in `state_dict()`.
         """
-        with self._whole_model("save_pretrained") as model:
+        with self._complete_model("save_pretrained") as model:
             if model is not None:
                 save_pretrained(model, path, options)
 
     @contextmanager
-    def _whole_model(self, caller: str) -> Iterator[torch.nn.Module | None]:
+    def _complete_model(self, caller: str) -> Iterator[torch.nn.Module | None]:
         worker, model = self._worker, self._worker.engine.model
         try:
             if model is None or worker.gatherer is None:
                 raise ConfigError(f"{caller}() needs Trainer(model=...); with layers use final_state() or a checkpoint")
             self._check_model()
             if not worker.engine.begun:
-                raise ConfigError(f"{caller}() is called before trainer.steps(), where a replacement has no state yet")
+                raise ConfigError(f"{caller}() was called before trainer.steps(): call it inside or after the loop")
             collected = Collected() if self._finished else worker.collect()
             if collected is None or not worker.gatherer.asks:
                 yield None
@@ -277,27 +354,30 @@ class Trainer:
             self._session.refuse(error)
 
     def final_state(self) -> dict[str, torch.Tensor]:
-        """This rank's weights, buffers and optimizer state: "unit.name" and "unit.name@state" -> copy.
+        """Return a copy of this rank's weights, buffers and optimizer state.
 
-        With ZeRO-1 "unit.name@state[start:stop]": the elements that this rank keeps, in row-major order.
+        Returns:
+            Tensors by name: "LAYER.NAME" for weights and buffers, and "LAYER.NAME@STATE" for optimizer state, where
+            LAYER is the layer's index. With ZeRO-1, "LAYER.NAME@STATE[START:STOP]" contains this rank's elements in
+            row-major order.
         """
         worker, step = self._worker, self.step
 
-        def whole() -> None:  # between two steps moments may be on their way here
+        def settle() -> None:  # after a repartition, optimizer state may still be in transit
             worker.advance(step)
             worker.settle()
 
         if worker.is_moving:
-            self._session.guarded(lambda: worker.survive(whole))
+            self._session.guarded(lambda: worker.survive(settle))
             self._session.lease.renew(Phase.USER)
         return {_label(entry): entry.tensor.clone() for entry in worker.engine.entries()}
 
-    # ---- inside -------------------------------------------------------------------------------------
+    # ---- internals ----------------------------------------------------------------------------------
 
     def _check_model(self) -> None:
         if (model := self._worker.engine.model) is not None and model.guard.taken_over:
             raise ConfigError(
-                "a later Trainer has taken over this Trainer's model: make each Trainer when the one before it is done"
+                "a later Trainer has taken over this Trainer's model: finish each Trainer before creating the next"
             )
 
     def _join(self) -> None:
@@ -305,7 +385,7 @@ class Trainer:
         self._worker.survive(lambda: self._worker.advance(0))
 
     def _break_off(self) -> None:
-        """The script left the loop before its end, and trains with another trainer now."""
+        """Finish a loop that the script left early in order to start another Trainer."""
         self._worker.until = self.step
         self._finish()
 
@@ -320,12 +400,12 @@ class Trainer:
             self._worker.engine.loop.restore(number)
             return self._result(number, time.monotonic(), [])
         if number != self.step + 1:
-            self._session.refuse(ConfigError(f"step {number} was run already; each step is run once"))
+            self._session.refuse(ConfigError(f"step {number} was run already: call step.run() once per step"))
         if number > self._worker.until:
             self._session.refuse(
                 ConfigError(
-                    f"step {number} of trainer {self._session.trainer}: a later trainer of the script has begun. They "
-                    "train one after the other, not in turns"
+                    f"cannot run step {number} of trainer {self._session.trainer}: a later Trainer has started; use "
+                    "Trainers one after the other, not in turns"
                 )
             )
         self._session.stopping.border()
@@ -339,7 +419,7 @@ class Trainer:
         report = self._worker.engine.report
         assert report is not None and report.step == number
         self._session.lease.renew(Phase.USER)
-        self._session.stopping.border()  # what is not told need not be kept
+        self._session.stopping.border()  # a step that is never reported does not need a snapshot
         validation_loss, validation_metrics = self._worker.engine.validated(number)
         return StepResult(
             step=number,
@@ -359,13 +439,13 @@ class Trainer:
 
 
 def _end_loop(session: Callable[[], Session | None]) -> None:
-    """Finish a loop that the script broke out of. A weak reference, because the model may outlive its Trainer."""
+    """Finish a loop that the script broke out of. `session` is a weak reference: a model may outlive its Trainer."""
     if (alive := session()) is not None:
         alive.leave()
 
 
 def _linger(gatherer: Callable[[], WeightGatherer | None], process: int) -> None:
-    """At exit, but not after an uncaught exception, nor in a child that the script forked."""
+    """Exit handler for WeightGatherer.linger(). It does nothing after an uncaught exception or in a forked child."""
     if (alive := gatherer()) is not None and os.getpid() == process and not hasattr(sys, "last_value"):
         alive.linger()
 

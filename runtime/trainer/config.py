@@ -1,4 +1,4 @@
-"""What a user asks of a Trainer, checked before anything is built."""
+"""The arguments of a Trainer, validated before anything is built."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainerConfig:
-    """Arguments of Trainer, one field each; Trainer's docstring explains them."""
+    """One field for each argument of Trainer, which documents them."""
 
     layers: Sequence[Any] | None = None
     model: nn.Module | None = None
@@ -63,7 +63,7 @@ class TrainerConfig:
             if getattr(self, name) is not None:
                 _positive(name, getattr(self, name))
         if (self.microbatches is None) == (self.batch_size is None):
-            raise ConfigError("give either microbatches (per step) or batch_size (samples per step)")
+            raise ConfigError("pass either microbatches (per step) or batch_size (samples per step)")
         if self.batch_size is not None and self.batch_size % self.microbatch_size:
             raise ConfigError(
                 f"batch_size {self.batch_size} is not divisible by microbatch_size {self.microbatch_size}"
@@ -73,76 +73,76 @@ class TrainerConfig:
                 f"{self.step_microbatches} microbatches do not divide into groups of accumulate={self.accumulate}"
             )
         if self.zero not in (None, 0, 1) or isinstance(self.zero, bool):
-            raise ConfigError(f"zero is 0 or 1 (optimizer state sharded over replicas), got {self.zero!r}")
+            raise ConfigError(f"zero must be 0 or 1 (optimizer state sharded over replicas), got {self.zero!r}")
         if self.schedule not in ("1f1b", "gpipe"):
-            raise ConfigError(f"schedule is '1f1b' or 'gpipe', got {self.schedule!r}")
+            raise ConfigError(f"schedule must be '1f1b' or 'gpipe', got {self.schedule!r}")
         if self.shadows and not self.swap:
-            raise ConfigError("shadows keep the layers at the ends of swapped stages: use swap=True with them")
+            raise ConfigError("shadows=True applies only to swapped stages: also pass swap=True")
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise ConfigError(f"clip_norm must be above 0, got {self.clip_norm}")
         if self.validate_every and self.validation is None:
             raise ConfigError("validate_every is set but no validation data is given")
         if self.autocast not in (None, torch.bfloat16, torch.float16):
-            raise ConfigError(f"autocast is torch.bfloat16 or torch.float16, got {self.autocast!r}")
+            raise ConfigError(f"autocast must be torch.bfloat16 or torch.float16, got {self.autocast!r}")
         scale = self.loss_scale
         if scale not in (None, "dynamic") and (not isinstance(scale, (int, float)) or not scale > 0):
-            raise ConfigError(f"loss_scale is a number above 0 or 'dynamic', got {scale!r}")
+            raise ConfigError(f"loss_scale must be a number above 0 or 'dynamic', got {scale!r}")
         if not isinstance(self.state, Mapping):
-            raise ConfigError(f"state is a dict of name -> object, got a {type(self.state).__qualname__}")
+            raise ConfigError(f"state must be a dict of name -> object, got a {type(self.state).__qualname__}")
         if not isinstance(self.neighbours, NeighbourOptions):
-            raise ConfigError(f"neighbours is a NeighbourOptions(...), got a {type(self.neighbours).__qualname__}")
+            raise ConfigError(f"neighbours must be a NeighbourOptions, got a {type(self.neighbours).__qualname__}")
         if not callable(self.optimizer):
-            raise ConfigError("optimizer is a function of a list of parameters, such as lambda p: AdamW(p, lr=3e-4)")
-        if _remembers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
+            raise ConfigError(
+                "optimizer must be a function of a list of parameters, such as lambda p: AdamW(p, lr=3e-4)"
+            )
+        if _has_own_buffers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
             name = "loss" if "loss" not in self.state else "loss function"
             object.__setattr__(self, "state", {**self.state, name: self.loss})
 
     def _check_model(self) -> None:
         if (self.layers is None) == (self.model is None):
-            raise ConfigError("give either model (an nn.Module) or layers (an ordered list of modules)")
+            raise ConfigError("pass either model (an nn.Module) or layers (an ordered list of modules)")
         if self.model is not None and not isinstance(self.model, nn.Module):
-            raise ConfigError(f"model is an nn.Module, got a {type(self.model).__qualname__}")
+            raise ConfigError(f"model must be an nn.Module, got a {type(self.model).__qualname__}")
         for name in ("split_at", "dtype"):
             if self.model is None and getattr(self, name) is not None:
                 raise ConfigError(f"{name} has an effect only with model=, not with layers=")
         if isinstance(self.split_at, (str, type)):
             object.__setattr__(self, "split_at", [self.split_at])
         if self.dtype is not None and not (isinstance(self.dtype, torch.dtype) and self.dtype.is_floating_point):
-            raise ConfigError(f"dtype is a floating-point type such as torch.float32, got {self.dtype!r}")
+            raise ConfigError(f"dtype must be a floating-point type such as torch.float32, got {self.dtype!r}")
         if self.model is None and self.loss is None:
             raise ConfigError("Trainer: missing 1 required keyword-only argument: 'loss'")
         if self.loss is not None and not callable(self.loss):
-            raise ConfigError("loss is a function of (output of the last layer, target)")
+            raise ConfigError("loss must be a function of (output of the last layer, target)")
         if self.metrics is not None and not callable(self.metrics):
-            raise ConfigError("metrics is a function of (output, target) that returns a dictionary of numbers")
+            raise ConfigError("metrics must be a function of (output, target) that returns a dictionary of numbers")
 
     def with_zero(self, option: str, recovery: str) -> TrainerConfig:
-        """With `--zero` of the command, which the environment told (empty: not given). Raises ConfigError.
+        """Return this configuration merged with the `--zero` option (empty if it was not passed). Raises ConfigError.
 
-        `recovery`: the mode; moments that only a lost rank had are in no other's memory, so all but exact are refused.
+        ZeRO-1 requires the "exact" `recovery` mode, because no other rank's memory has a lost rank's optimizer state.
         """
         if option not in ("", "0", "1"):
-            raise ConfigError(f"--zero is 0 or 1, got {option!r}")
+            raise ConfigError(f"--zero must be 0 or 1, got {option!r}")
         if option and self.zero not in (None, int(option)):
-            raise ConfigError(
-                f"the script says zero={self.zero} and the command --zero {option}: leave out one of them"
-            )
+            raise ConfigError(f"zero={self.zero} in the script conflicts with --zero {option}: remove one of them")
         zero = int(option) if option else self.zero or 0
         if zero and recovery != "exact":
-            raise ConfigError(f"--recovery {recovery} does not go with ZeRO-1: leave out one of them")
+            raise ConfigError(f"--recovery {recovery} is incompatible with ZeRO-1: remove one of them")
         return replace(self, zero=zero)
 
     @property
     def step_microbatches(self) -> int:
-        """M: microbatches per optimizer step, over all replicas."""
+        """Microbatches per optimizer step, over all replicas."""
         if self.microbatches is not None:
             return self.microbatches
         assert self.batch_size is not None
         return self.batch_size // self.microbatch_size
 
 
-def _remembers(loss: object) -> bool:
-    """Whether a loss has buffers that it may change. torch's own have only what they were given."""
+def _has_own_buffers(loss: object) -> bool:
+    """Whether a loss module has buffers that it may modify. The buffers of torch's own losses are constant."""
     if not isinstance(loss, nn.Module) or type(loss).__module__.startswith("torch."):
         return False
     return next(loss.buffers(), None) is not None
@@ -150,4 +150,4 @@ def _remembers(loss: object) -> bool:
 
 def _positive(name: str, value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ConfigError(f"{name} must be a whole number of at least 1, got {value!r}")
+        raise ConfigError(f"{name} must be an integer of at least 1, got {value!r}")

@@ -1,9 +1,11 @@
 """Collects a model's weights on the lowest rank, for `trainer.state_dict()` and `trainer.save_pretrained()`.
 
-This is not a collective. The lowest rank asks, and a thread on the first replica of each stage answers. So a script
-may call it on every rank or on rank 0 only, and a replacement that never reaches the call cannot make others wait.
-Invariant: weights do not change while they are sent, since the next update needs the asking rank at its barrier.
-Buffers do change in the next forward, so they are copied at each commit.
+This is not a collective. The lowest rank sends a request, and a thread on the first replica of each stage responds. A
+script may therefore call it on every rank or on rank 0 only, and a replacement that never reaches the call cannot block
+the other ranks.
+
+Invariant: weights do not change while they are sent, because the next update needs the requesting rank at its barrier.
+Buffers do change in the next forward pass, so they are copied at each commit.
 """
 
 from __future__ import annotations
@@ -31,11 +33,11 @@ from .engine import Engine
 from .weight_sync import tensors_of
 
 LINGER_S: Final = 60.0
-"""How long a rank whose script broke out of the loop waits at exit for the lowest rank to ask for its weights."""
+"""How long a rank whose script broke out of the loop waits at exit for the lowest rank to request its weights."""
 
 
 class WeightGatherer:
-    """One rank's part. Main thread only; the answering thread is inside."""
+    """One rank's side of the collection. Call it from the main thread only; it manages the responding thread."""
 
     def __init__(self, engine: Engine, model: SplitModel) -> None:
         self._engine, self._model = engine, model
@@ -47,10 +49,10 @@ class WeightGatherer:
         self.asks = engine.rank == 0
         """Whether this rank is the one that collects."""
         self._names: dict[int, list[str]] = {}
-        """Rank -> the tensors that come from it."""
+        """Rank -> names of the tensors that it provides."""
 
     def attach(self, group: Group) -> None:
-        """A generation begins, and this rank has its state."""
+        """Start serving a new generation. Call it after this rank's state is restored."""
         plan, source = self._engine.plan, dict[str, int]()
         for unit, layer in enumerate(self._model.layers):
             for name in layer.state_dict(keep_vars=True):
@@ -63,7 +65,7 @@ class WeightGatherer:
             self._serving = in_background(partial(self._serve, group), "holdfast-weights")
 
     def publish(self) -> None:
-        """The engine has the state after another step."""
+        """Make the state after the engine's current step available to requests."""
         state, names = self._engine.state, {*self._names.get(self._engine.rank, ())}
         found = Collected(extra={name.partition(".")[2]: copy.deepcopy(one) for name, one in state.extra().items()})
         for entry in state.entries() if names and not self.asks else ():
@@ -89,7 +91,7 @@ class WeightGatherer:
                     send_parcel(group, asker, found.extra, [(name, "weight", t) for name, t in found.tensors.items()])
 
     def collect(self) -> Collected:
-        """What the other ranks have after the current step. Lowest rank only. Raises Fenced or PeerLost."""
+        """Fetch the other ranks' tensors after the current step. Lowest rank only. Raises Fenced or PeerLost."""
         group, found = self._group, Collected()
         assert group is not None
         own = self._published[1].extra
@@ -105,18 +107,18 @@ class WeightGatherer:
             yield rank
 
     def recall(self, memory: Memory) -> Collected:
-        """The same when the other ranks have left, from the snapshots on this host, as far as those have it."""
+        """Like collect(), after the other ranks have exited: read whatever the snapshots on this host contain."""
         places: dict[str, str] = {}
         for unit, layer in enumerate(self._model.layers):
             for name in tensors_of(layer) if unit not in self._engine.state.modules else ():
                 places.setdefault(name, f"{unit}.{name}")
         like = {name: tensor for layer in self._model.layers for name, tensor in tensors_of(layer).items()}
-        wished = {places[name]: torch.empty(like[name].shape, dtype=like[name].dtype) for name in places}
-        lost = {*memory.fill(self._engine.step, wished)}
-        return Collected({name: wished[place] for name, place in places.items() if place not in lost})
+        targets = {places[name]: torch.empty(like[name].shape, dtype=like[name].dtype) for name in places}
+        lost = {*memory.fill(self._engine.step, targets)}
+        return Collected({name: targets[place] for name, place in places.items() if place not in lost})
 
     def detach(self, collected: Collected | None) -> None:
-        """Training is over. With `collected` the script's model becomes complete, on the CPU."""
+        """Stop serving. If `collected` is passed, complete the script's model with it, on the CPU."""
         with self._changed:
             self._group, self._published = None, (NO_STEP, Collected())
             self._changed.notify_all()
@@ -124,7 +126,7 @@ class WeightGatherer:
             self._model.finish(collected)
 
     def linger(self) -> None:
-        """The script ends without having finished its loop. It may have left it in order to save the model."""
+        """Wait at exit if the loop did not finish: the script may have broken out of it in order to save the model."""
         if self._group is not None and self.asks:
             with contextlib.suppress(Fenced, PeerLost):
                 list(self._ask(self._group, NO_STEP))

@@ -24,18 +24,18 @@ from .weight_sync import digest_of_tensors, tensors_of
 def choose_sources(
     wanted: Collection[str], agreed: Mapping[int, Collection[str]], known: Mapping[int, Collection[str]]
 ) -> dict[str, int]:
-    """Name -> the rank whose value counts. Raises ConfigError if no rank has one."""
+    """Map each name to the rank that provides its value. Raises ConfigError if no rank has one."""
     sources = {}
     for name in sorted(wanted):
         having = [rank for names in (agreed, known) for rank in sorted(names) if name in names[rank]]
         if not having:
-            raise ConfigError(f"no rank has a value of {name}: an earlier Trainer left it on a rank that is gone")
+            raise ConfigError(f"no rank has a value of {name}: an earlier Trainer stored it on a rank that was lost")
         sources[name] = having[0]
     return sources
 
 
 def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], group: Group) -> None:
-    """Give the hosted `modules` the job's initial weights and buffers. Collective. Raises Fenced or PeerLost."""
+    """Load the job's initial weights and buffers into the hosted `modules`. Collective. Raises Fenced or PeerLost."""
     weights, parts = model.weights, model.parts
     hosted: dict[str, list[torch.Tensor]] = {}
     for module in modules.values():
@@ -50,8 +50,8 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
     hosted = {name: places for name, places in hosted.items() if name in parts.parameters or name in parts.buffers}
     wanted = {name: digest_of_tensors(places[:1]) for name, places in hosted.items() if name not in weights.agreed}
     known = weights.known | parts.buffers.keys()
-    told = group.allgather_bytes(json.dumps([wanted, sorted(weights.agreed & known), sorted(known)]).encode())
-    rows = {rank: json.loads(row) for rank, row in told.items()}
+    sent = group.allgather_bytes(json.dumps([wanted, sorted(weights.agreed & known), sorted(known)]).encode())
+    rows = {rank: json.loads(row) for rank, row in sent.items()}
     agreed, having = ({rank: {*row[part]} for rank, row in rows.items()} for part in (1, 2))
     sources = choose_sources({name for row in rows.values() for name in row[0]}, agreed, having)
     own = {n: wanted.get(n) or digest_of_tensors([value(n)]) for n, rank in sources.items() if rank == group.rank}

@@ -1,4 +1,4 @@
-"""Builds the layers that a plan gives one rank, and the state over them; again when the plan changes."""
+"""Builds the layers that a plan assigns to one rank, and their training state, whenever the plan changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .config import TrainerConfig
 
 
 class LayerBuilder:
-    """For one rank. `layers` are those of `model`, if there is one."""
+    """Builds one rank's layers. If `model` is passed, `layers` are its layers."""
 
     def __init__(
         self, config: TrainerConfig, layers: Sequence[LayerSpec], model: SplitModel | None, device: torch.device
@@ -29,11 +29,11 @@ class LayerBuilder:
         """Modules that stay in evaluation mode."""
 
     def build(self, hosted: Sequence[int], *, filled: bool, first: bool) -> ModelState:
-        """The state of these layers. Raises ConfigError.
+        """Build the `hosted` layers and return their state. Raises ConfigError.
 
         Args:
             filled: False skips the initialisation of weights, which a restore is about to overwrite.
-            first: No process of this rank has built layers yet, so layer functions are checked for hidden ties.
+            first: This rank has never built layers in any process, so layer functions are checked for hidden ties.
         """
         config, layers, device, kept = self._config, self._layers, self._device, self._kept
         if self._model is not None:
@@ -46,20 +46,21 @@ class LayerBuilder:
         self.ties, self._kept = find_ties(layers, modules), {}
         separate(layers, modules)
         self.resting = resting(layers, modules) if self._model is None else []
-        # ZeRO-1 cuts each layer for its own holders: there every place keeps its memory.
+        # ZeRO-1 shards each layer over its own replicas, so the occurrences of a tied weight cannot share memory.
         same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
         return ModelState(modules, config.optimizer, config.scheduler, config.state, same)
 
     def let_go(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
-        """Make room on the device for other layers. What functions made for `staying` is reused, unless `rebuild`."""
-        tied = {unit for tie in self.ties for unit, _ in tie.places}  # they may share memory with one that goes
+        """Free device memory for other layers. Unless `rebuild` is set, layers in `staying` are not built again."""
+        tied = {unit for tie in self.ties for unit, _ in tie.places}  # may share memory with a layer that leaves
         if state.optimizer is not None:
             state.optimizer.state.clear()
         reunite(self.ties, state.modules)
         for unit in state.modules.keys() - staying if self._model is None else ():
-            state.modules[unit].to("cpu")  # it may be the script's, also if a function gave it, and come back
+            # the script may own the module, even if a function returned it, and the layer may return to this rank
+            state.modules[unit].to("cpu")
         made = {unit for unit in staying if not isinstance(self._layers[unit], nn.Module)} - tied
         self._kept = {unit: module for unit, module in state.modules.items() if unit in made and not rebuild}
 
@@ -67,7 +68,7 @@ class LayerBuilder:
 def origin_of(
     config: TrainerConfig, plan: Plan, rank: int, state: ModelState, ties: Sequence[Tie], compute: str
 ) -> dict[str, Any]:
-    """What a checkpoint records of a rank once per plan: who had what, and what data order and numerics depend on."""
+    """Describe a rank for checkpoints, once per plan: its layers, and settings that affect data order or numerics."""
     worked, optimizer = plan.worked(rank), state.optimizer
     return {
         "world_size": plan.world_size,

@@ -1,15 +1,17 @@
-"""From what the user asked and how many ranks there are to the plans of training and of validation.
+"""Derives the training and validation plans from the Trainer's arguments and the number of ranks.
 
-    chain     every microbatch visits the layers in order; interleaved if asked for
-    swapped   every other one visits the ends in reverse (pipeline/swap.py); validation is a chain of the same split
-    one rank  with `swap` and `stages`: the swapped order of that many stages in one process, to compare with
-    stages    what a coordinator made of it for the ranks that are left (proto/elastic_planner.py)
+    chain          every microbatch visits the layers in order, optionally interleaved
+    swapped        every second microbatch visits the end stages in reverse (pipeline/swapped_plan.py);
+                   validation uses a chain with the same split
+    single rank    with `swap` and `stages`: the swapped order of that many stages in one process, as a reference
+    repartitioned  the stages that the coordinator chose for the remaining ranks (proto/elastic_planner.py)
 
-Stages are swapped if the script says so (`swap`), or to recover by --recovery neighbours+, then with shadows. Which
-layers are blocks must be known before ranks talk, for all layers and not only the hosted ones: a function that makes a
-layer is called once for its shapes, with initial values left out. (torch's meta device would do, but loads its compiler
-for an arange: 820 modules, seconds in every replacement.) That ranks have come to the same plan is seen from its digest
-when they join. Not here: what a plan is for (engine.py), how it is made (pipeline/).
+Stages are swapped if the script passes `swap`, or under `--recovery neighbours+`, which also adds shadows. Each rank
+must then identify the blocks among all layers before it can communicate, so it calls every layer function once for its
+shapes, without initialising weights. (The meta device would also work, but an arange on it imports torch's compiler:
+820 modules, and seconds in every replacement.) Ranks compare a digest of the plan when they join.
+
+A `unit` in the code is a layer.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from .config import TrainerConfig
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The grid of a job."""
+    """The arrangement of a job's layers over pipeline stages and replicas."""
 
     config: TrainerConfig
     units: int
@@ -41,11 +43,11 @@ class Layout:
     swap: bool = False
     shadows: bool = False
     single: bool = False
-    """All of it on one rank."""
+    """Whether one rank runs all stages."""
     blocks: tuple[int, ...] = ()
-    """Known if stages are swapped."""
+    """Indices of the identically shaped layers. Set only if stages are swapped."""
     balance: tuple[float, ...] | None = None
-    """Costs of the layers by which stages are cut, unless the script gives a split; None: equal costs."""
+    """Layer costs for balancing the stages if the script passes no split; None means equal costs."""
 
     @staticmethod
     def of(
@@ -55,20 +57,22 @@ class Layout:
         recovery: Mode,
         balance: tuple[float, ...] | None = None,
     ) -> Layout:
-        """Raises ConfigError, one line, for what cannot be laid out so."""
+        """Choose the layout. Raises ConfigError if the arguments do not allow one."""
         plus = recovery == "neighbours+"
         if not (config.swap or plus):
             stages, replicas = choose_grid(world_size, config.stages, config.replicas)
             if config.accumulate > 1 and config.step_microbatches < replicas * config.accumulate:
                 raise ConfigError(
-                    f"{replicas} replicas need {replicas * config.accumulate} microbatches a step with accumulate="
-                    f"{config.accumulate}, there are {config.step_microbatches}: one replica runs a whole group"
+                    f"{replicas} replicas need {replicas * config.accumulate} microbatches per step with accumulate="
+                    f"{config.accumulate}, got {config.step_microbatches}: each replica runs complete groups"
                 )
             return Layout(config, len(layers), stages, replicas, balance=balance)
         if config.accumulate > 1:
-            raise ConfigError("accumulate needs consecutive microbatches on one rank, which swapped stages alternate")
+            raise ConfigError(
+                "accumulate is incompatible with swapped stages, which alternate microbatches: remove one"
+            )
         if config.interleave > 1:
-            raise ConfigError("swapped stages and interleave are two ways to visit the stages: use one of them")
+            raise ConfigError("swapped stages and interleave cannot be combined: use one of them")
         single = world_size == 1 and not plus
         ranks = (config.stages or 1) * (config.replicas or 1) if single else world_size
         stages, replicas = choose_grid(ranks, config.stages, config.replicas)
@@ -76,12 +80,12 @@ class Layout:
         return Layout(config, len(layers), stages, replicas, True, config.shadows or plus, single, blocks)
 
     def training(self, division: Partition = AT_FIRST) -> Plan:
-        """The plan of a step."""
+        """Return the plan of a training step."""
         plan, size = self.of_groups(division), self.config.accumulate
         return replace(plan, paths=tuple(path for path in plan.paths for _ in range(size))) if size > 1 else plan
 
     def of_groups(self, division: Partition = AT_FIRST) -> Plan:
-        """The plan with one path for each group of `accumulate` microbatches. A coordinator deals out whole groups."""
+        """Return the plan with one path per group of `accumulate` microbatches. The coordinator assigns such groups."""
         if division.stages:
             last = max(rank for stage in division.stages for rank in stage.ranks)
             return staged_plan(max(self.stages * self.replicas, last + 1), division.stages, self.config.schedule)
@@ -100,9 +104,9 @@ class Layout:
         return alone(plan) if self.single else plan
 
     def validation(self, microbatches: int, division: Partition = AT_FIRST) -> Plan:
-        """A plan of forwards in order, which hosts what the training plan hosts.
+        """Return a forward-only plan that visits the layers in order, on the ranks that host them for training.
 
-        With fewer microbatches than replicas it is of one each: those beyond the data are left out when it is run.
+        The plan has at least one microbatch per replica. The executor skips any beyond the requested number.
         """
         if division.stages:
             microbatches = max(microbatches, *(len(stage.ranks) for stage in division.stages))
@@ -117,7 +121,7 @@ class Layout:
 
     @property
     def costs(self) -> tuple[float, ...] | None:
-        """Costs of the units, for the schedule of the training plan; None for all the same."""
+        """Layer costs for scheduling the training plan; None means equal costs."""
         return swap_costs(self.units, self.blocks) if self.swap and not self.single else None
 
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
@@ -136,18 +140,16 @@ class Layout:
 def _given(blocks: tuple[int, int], units: int) -> tuple[int, ...]:
     first, last = blocks
     if not 0 <= first < last < units:
-        raise ConfigError(
-            f"blocks are the first and the last layer of one kind, got {first} and {last} of {units} layers"
-        )
+        raise ConfigError(f"blocks must be two ascending layer indices, got {first} and {last} for {units} layers")
     return tuple(range(first, last + 1))
 
 
 def kinds_of(layers: Sequence[LayerSpec]) -> list[str]:
-    """The kind of every layer, hosted here or not; a function is called once for all its places in the list."""
+    """Return kind_of() for every layer, hosted or not. A function that is listed several times is called once."""
     known: dict[int, str] = {}
     for unit, layer in enumerate(layers):
         if id(layer) not in known:
-            # A module stays where it is.
+            # Existing modules are not moved to the CPU.
             made = (
                 layer if isinstance(layer, nn.Module) else build_unit(layer, unit, 0, torch.device("cpu"), filled=False)
             )

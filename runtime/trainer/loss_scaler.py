@@ -1,8 +1,8 @@
-"""Loss scaling for fp16: one scale for the whole job, changed by all ranks from the same flags.
+"""Loss scaling for fp16. The job has one scale, which every rank updates from the same inputs.
 
-Grows twofold after `growth_interval` finite steps, halves on a step with infinite gradients, which is
-skipped (Micikevicius et al., Mixed Precision Training, 2018; the constants are torch.amp.GradScaler's).
-Powers of two only, so that scaling and unscaling are exact.
+A dynamic scale doubles after `growth_interval` finite steps. It halves after a step with non-finite gradients, which is
+skipped (Micikevicius et al., Mixed Precision Training, 2018; the constants are those of torch.amp.GradScaler). It is
+always a power of two, so scaling and unscaling are exact.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Literal
 
 
 class LossScaler:
-    """Fixed or dynamic scale. Pure state; no tensors."""
+    """A fixed or dynamic loss scale. It holds no tensors."""
 
     def __init__(self, scale: float | Literal["dynamic"] | None, growth_interval: int = 2000) -> None:
         self.dynamic = scale == "dynamic"
@@ -20,7 +20,7 @@ class LossScaler:
         self.finite_steps = 0
 
     def update(self, finite: bool) -> None:
-        """Account for a step."""
+        """Update the scale after a step, depending on whether its gradients were finite."""
         if not self.dynamic:
             return
         if not finite:
@@ -31,9 +31,9 @@ class LossScaler:
             self.scale, self.finite_steps = self.scale * 2.0, 0
 
     def state_dict(self) -> dict[str, float | int]:
-        """Captured with the state."""
+        """Return the state to snapshot."""
         return {"scale": self.scale, "finite_steps": self.finite_steps}
 
     def load_state_dict(self, state: dict[str, float | int]) -> None:
-        """Undo state_dict."""
+        """Restore the output of state_dict()."""
         self.scale, self.finite_steps = float(state["scale"]), int(state["finite_steps"])

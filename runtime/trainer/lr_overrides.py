@@ -1,14 +1,14 @@
-"""What a script sets in the optimizer's groups by hand: `group["lr"] = rate(step.number)`, before `step.run()`.
+"""Tracks optimizer settings that the script overrides before `step.run()`: `group["lr"] = rate(step.number)`.
 
-    captured after step 4 ──▶ set for step 5 ──▶ step 5 begins with it ──▶ captured after step 5
-         └── a recovery begins here, on every rank: what was set for a step is set again when that step is redone
+    snapshot after step 4 ──▶ override for step 5 ──▶ step 5 runs with it ──▶ snapshot after step 5
+         └── a recovery resumes here on every rank, and reapplies each step's overrides when it repeats that step
 
-A process that replaces another one sets it itself: its loop begins with the step that comes next. What is set behind
-`step.run()` it would miss, so that is refused; so is a change of what is trained.
+A replacement process applies the overrides itself, because its loop starts at the next step. It would miss an override
+made after `step.run()`, so that is rejected, as is a change to `requires_grad`.
 
-A rank whose layers have changed redoes steps for which its loop has set another optimizer. So ranks tell each other
-what was set, by the names of parameters. For those of a lost rank counts what was set for groups with the very same
-settings; if there are none the step is not exact. Main thread only.
+After a repartition, a rank may repeat steps whose overrides it applied to a different optimizer. Ranks therefore
+exchange their overrides by parameter name. The parameters of a lost rank take the overrides of groups with identical
+settings; if there is no such group, the step is not exact.
 """
 
 from __future__ import annotations
@@ -26,33 +26,34 @@ from .resume_checks import Group
 
 Settings = list[dict[str, Any]]
 KEPT_STEPS: Final = 1 << 16
-"""So many steps may lie between a checkpoint and a failure that leaves nothing else."""
+"""Steps of history to retain: the largest supported distance between a failure and the checkpoint that it resumes from.
+"""
 PARTING_STEPS: Final = 4
-"""A planned change redoes one step, or with ZeRO-1 a few."""
+"""Steps of history that a departing rank passes on. A planned repartition repeats one step, or a few with ZeRO-1."""
 _PLAIN = (bool, int, float, str, tuple)
 
 
 @dataclass(frozen=True, slots=True)
 class _Record:
-    """What was set in one optimizer."""
+    """The overrides applied to one optimizer."""
 
     names: Sequence[Sequence[str]]
-    """Of each group's parameters."""
+    """The parameter names of each group."""
     made: dict[int, Settings] = field(default_factory=dict)
-    """Step -> what was changed in each group; empty if nothing was."""
+    """Step -> the changed settings of each group; empty if nothing changed."""
 
 
 class Adjustments:
-    """See the module's docstring."""
+    """Records the script's overrides and reapplies them in repeated steps. Main thread only."""
 
     def __init__(self) -> None:
         self.newest = NO_STEP
-        """The last committed step for which anything was set here: part of the state."""
-        self._reached = 0  # the step that the loop is at
+        """The last committed step that had an override on this rank. It is included in snapshots."""
+        self._reached = 0  # the loop's current step
         self._records: list[_Record] = []
 
     def watch(self, state: ModelState) -> None:
-        """This is what the rank trains from now on."""
+        """Start tracking the optimizer and parameters of `state`."""
         self._groups: Sequence[dict[str, Any]] = state.optimizer.param_groups if state.optimizer is not None else ()
         weights = [weight for module in state.modules.values() for weight in module.parameters()]
         self._trained = [weight for weight in weights if weight.requires_grad]
@@ -74,22 +75,27 @@ class Adjustments:
         ]
 
     def tell(self, step: int) -> list[Any]:
-        """What was set here for the steps after `step`, as plain values."""
+        """Return this rank's overrides for the steps after `step`, as JSON-compatible values."""
         again = range(step + 1, self._reached + 1)
         found = [[one.names, {at: one.made[at] for at in again if at in one.made}] for one in self._records]
         return [one for one in found if one[1]]
 
     def parting(self) -> str:
-        """What tell() gives of the last steps, as JSON; empty if this script sets nothing."""
+        """Return the overrides of the last few steps as JSON; empty if the script overrides nothing."""
         sets = self.newest != NO_STEP or any(self._made.get(self._reached, ()))
         return json.dumps(self.tell(self._reached - PARTING_STEPS)) if sets else ""
 
-    def agree(self, step: int, told: Iterable[Any], groups: Iterable[Group]) -> str:
-        """Take what is to be set when the steps after `step` are redone; in words if some is not known, else empty.
+    def agree(self, step: int, reports: Iterable[Any], groups: Iterable[Group]) -> str:
+        """Work out the overrides for repeating the steps after `step`.
 
-        `told`: what all ranks tell; `groups`: those of all ranks, as they are after `step`.
+        Args:
+            reports: The results of tell() on all ranks.
+            groups: The parameter groups of all ranks after `step`.
+
+        Returns:
+            A message if an override is unknown, otherwise an empty string.
         """
-        records, unknown = list(told), ""
+        records, unknown = list(reports), ""
         kind = {name: json.dumps(settings, sort_keys=True) for settings, names in groups for name in names}
         for at in [at for at in range(step + 1, self._reached + 1) if at not in self._made]:
             known = {
@@ -101,25 +107,25 @@ class Adjustments:
             }
             self._made[at] = []
             if {*known.values()} <= {"{}"} and self.newest < step:
-                continue  # no sign that this script sets anything
+                continue  # there is no sign that the script overrides anything
             for names in self._records[-1].names:
                 values = _set_for(names, known, kind)
                 self._made[at].append(values or {})
                 if values is None and not unknown:
-                    unknown = f"what the loop set in the optimizer for {names[0]} in step {at} went with its rank"
+                    unknown = f"the loop's optimizer settings for {names[0]} in step {at} were lost with its rank"
         return unknown
 
     def applied(self, step: int) -> None:
-        """`step` is committed."""
+        """Record that `step` was committed."""
         self.newest = step if any(self._made.get(step, ())) else self.newest
         self.captured()
 
     def captured(self) -> None:
-        """The groups are those of a committed state."""
+        """Use the current settings as the baseline. They must belong to a committed state."""
         self._captured = self._settings()
 
     def take_back(self) -> None:
-        """Be as captured."""
+        """Reset the settings to the baseline."""
         self._put(self._captured)
 
     def _put(self, settings: Settings) -> None:
@@ -127,12 +133,12 @@ class Adjustments:
             group.update(values)
 
     def made_for(self, step: int) -> None:
-        """The script runs `step` now, with what it has set. Raises ConfigError if it trains something else."""
+        """Record the overrides when the script runs `step`. Raises ConfigError if the trainable parameters changed."""
         same = len(self._groups) == len(self._captured) and all(p.requires_grad for p in self._trained)
         if not same or any(p.requires_grad for p in self._frozen):
             raise ConfigError(
-                "requires_grad was changed after the Trainer was made, which had decided by then what is trained: end "
-                "the loop there, and make another Trainer for the steps that follow"
+                "requires_grad was changed after the Trainer was created, but its trainable parameters are fixed: end "
+                "the loop there, and create another Trainer for the remaining steps"
             )
         self._made.pop(step - KEPT_STEPS, None)
         self._reached, self._made[step] = step, changed if any(changed := self._changed()) else []
@@ -140,22 +146,22 @@ class Adjustments:
             self.take_back()
 
     def begin(self, step: int) -> None:
-        """`step` begins, or begins again."""
+        """Apply the overrides of `step`, each time that it starts."""
         self._put(self._made.get(step, []) or [{} for _ in self._groups])
 
     def check_behind(self) -> None:
-        """The loop's body has ended. Raises ConfigError if it has set something behind `step.run()`."""
+        """Check at the end of the loop body that nothing was overridden after `step.run()`. Raises ConfigError."""
         if names := sorted({name for values in self._changed() for name in values}):
             raise ConfigError(
-                f"the optimizer's {', '.join(names)} was set behind step.run(), where a process that replaces this one "
-                "does not come by: set it before step.run(), from the step's number, or give a scheduler"
+                f"the optimizer's {', '.join(names)} was set after step.run(), which a replacement process would miss: "
+                "set it before step.run() from the step's number, or pass a scheduler"
             )
 
 
 def _set_for(names: Sequence[str], known: Mapping[str, str], kind: Mapping[str, str]) -> dict[str, Any] | None:
-    """What was set for a group with these parameters; None if that cannot be told.
+    """Return the overrides for a group with these parameter names, or None if they cannot be determined.
 
-    `known`: parameter -> what was set for its group, and `kind`: -> that group's settings before, both as JSON.
+    `known` maps a parameter to its group's overrides, and `kind` to its group's earlier settings, both as JSON.
     """
     if not names:
         return {}

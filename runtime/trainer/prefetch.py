@@ -1,14 +1,15 @@
-"""A rank's data between steps and generations: read in time, read once, and the same on every rank.
+"""Prefetches a rank's data, so that each step's data is read once and is consistent across ranks and recoveries.
 
-    commit of s ▸ begin(s + 1): the captured position then tells what came after it ▸ snapshot
-    recovery    ▸ a rank that lost its data goes on from the position, and compares what it reads with what was read
-                  the same                          it reads on by itself
-                  other, and some rank has it yet   that rank hands it on, each step from now on: exact
-                  other, and nobody has it          all go on from the position: not exact, and said to be
+After step s commits, the data of step s + 1 is read before the snapshot starts. The saved data position can therefore
+identify the data that followed it. A rank that lost its data resumes from that position and compares what it reads:
 
-Reading may change the user's objects (Trainer's `state`). It is the first thing of a step, and is not done again with
-it: so what it made of them is remembered, and what is captured is from before it. Not here: where data comes from
-(data.py), and the comparison between ranks in every step (barrier.py).
+- The data is the same: the rank continues to read it.
+- It differs, and another rank still has the original: that rank forwards it in every later step. The recovery is exact.
+- It differs, and no rank has the original: all ranks resume from the position. The recovery is reported as not exact.
+
+Reading may modify the user's objects (Trainer's `state`), and is not repeated when a step is repeated. Their state
+after reading is therefore cached, while snapshots contain their state before reading. parallel/step_barrier.py compares
+the data between ranks in every step.
 """
 
 from __future__ import annotations
@@ -37,10 +38,10 @@ log = logging.getLogger(__name__)
 
 
 class Feed:
-    """See the module's docstring. Main thread only."""
+    """One rank's training data across steps and generations. Main thread only."""
 
     def __init__(self, config: TrainerConfig, plan: Plan | None, rank: int) -> None:
-        """Forks the processes that load data, if there are to be any. A model has no `plan` until it is traced."""
+        """Create the data source and fork its worker processes, if any. `plan` is None until a model is traced."""
         self.every_hop = config.model is not None
         self.source = make_source(
             config.data,
@@ -54,21 +55,21 @@ class Feed:
         self._objects = config.state
         self._begun = NO_STEP
         self._before: dict[str, Any] = {}
-        """The user's objects before the data of the step that was begun was read."""
+        """State of the user's objects before the most recently started step's data was read."""
         self._after: dict[int, dict[str, Any]] = {}
-        """Step -> the same after it."""
+        """Step -> state of the user's objects after its data was read."""
         self._giver, self._takers = -1, frozenset[int]()
         self._given = 0
 
     def begin(self, step: int, group: Group | None) -> None:
-        """Read the data of `step`, if that was not done. Raises Fenced or PeerLost while data is handed on."""
+        """Read the data of `step` unless it was already read. Raises Fenced or PeerLost while forwarding data."""
         before = self._before if step == self._begun else self._states()
         if group is not None and self._takers and self._given < step:
             self._hand_on(step, group)
         try:
             self.source.begin(step)
         except BaseException:
-            self._put(before)  # what half of a step's reading made of them is of no step
+            self._put(before)  # undo the effects of a partial read
             raise
         if step == self._begun:
             return
@@ -78,7 +79,7 @@ class Feed:
 
     @contextmanager
     def sample(self) -> Iterator[Batch]:
-        """The job's first microbatch. What reading and using it does to the user's objects is undone."""
+        """Yield the job's first microbatch, and undo the changes that using it makes to the user's objects."""
         self.begin(1, None)
         try:
             yield self.source.microbatch(1, 0)
@@ -86,11 +87,11 @@ class Feed:
             self._put(self._after[1])
 
     def follow(self, plan: Plan, rank: int) -> None:
-        """The job is divided in another way."""
+        """Load the microbatches that `rank` needs under a new plan."""
         self.source.want(wanted(plan, rank, every_hop=self.every_hop))
 
     def forget(self, step: int) -> None:
-        """No step up to this one will be done again."""
+        """Drop the cached data up to and including `step`, which will not be repeated."""
         self.source.position.forget(step)
         self._after = {later: made for later, made in self._after.items() if later > step}
 
@@ -111,26 +112,26 @@ class Feed:
             self.source.position.take(step, receive_parcel(group, self._giver).metadata)
         self._given = step
 
-    # ---- captured with the state ----------------------------------------------------------------------
+    # ---- snapshots ------------------------------------------------------------------------------------
 
     def metadata(self, step: int) -> dict[str, Any]:
-        """What belongs to the state after `step`."""
-        # Not copied: whoever captures it says better what cannot be captured.
+        """Return the snapshot metadata for the state after `step`."""
+        # Not copied here: the snapshot writer reports unsupported values with a better error message.
         present = {name: value.state_dict() for name, value in self._objects.items()}
         objects = self._before if self._begun == step + 1 else present
-        # A rank whose layers are moving has no step, and describes the rest of its state all the same.
+        # A rank whose layers are migrating has no current step, but still has to describe the rest of its state.
         return {"data": self.source.position.state(step) if step != NO_STEP else None, "user": objects}
 
     def load(self, step: int, metadata: Mapping[str, Any]) -> None:
-        """Go on after `step`; the user's objects are as they were captured."""
+        """Resume after `step`. The user's objects must already be restored."""
         self._begun = NO_STEP
         self._after = {old: made for old, made in self._after.items() if old <= step + 1}
         self.source.position.load_state(step, metadata["data"])
 
-    # ---- a generation ---------------------------------------------------------------------------------
+    # ---- recovery -------------------------------------------------------------------------------------
 
     def tell(self, step: int) -> str:
-        """Whether this rank has the data that comes after `step`: "lost", "kept", or "gives" if others can get it."""
+        """Report on the data after `step`: "lost", "kept", or "gives" if this rank has it and can also send it."""
         self.source.resume()
         position, before = self.source.position, self._states()
         reads = isinstance(position, Steps) and position.unsure
@@ -145,23 +146,23 @@ class Feed:
             known = copied(self.source.position.known(step + 1))
             blob.encode(known, is_tensor=lambda value: isinstance(value, torch.Tensor))
         except ConfigError:
-            return "kept"  # of types that cannot be sent
+            return "kept"  # the data contains types that cannot be sent
         return "gives"
 
-    def agree(self, step: int, told: Mapping[int, str]) -> str:
-        """What follows from what all ranks tell; in words if data from here on is not what it was, else empty."""
-        self._takers = frozenset(rank for rank, one in told.items() if one == "lost")
+    def agree(self, step: int, reports: Mapping[int, str]) -> str:
+        """Act on every rank's result of tell(). Returns a message if the data changes, otherwise an empty string."""
+        self._takers = frozenset(rank for rank, one in reports.items() if one == "lost")
         self._giver, self._given, first = -1, step, step + 1
         if not self._takers:
             return ""
-        if givers := [rank for rank, one in told.items() if one == "gives"]:
+        if givers := [rank for rank, one in reports.items() if one == "gives"]:
             self._giver = givers[0]
             lost = ", ".join(map(str, sorted(self._takers)))
-            log.info("from step %d on rank %s gets its data from rank %d", first, lost, self._giver)
+            log.info("starting at step %d, rank %s receives its data from rank %d", first, lost, self._giver)
             return ""
         if self._begun == first:
             self._put(self._before)  # it will be read again
         self._takers, self._after, self._begun = frozenset(), {}, NO_STEP
         self.source.position.reload(step)
-        log.warning("from step %d on the data is not what it was before", first)
-        return f"other data from step {first} on: its saved position does not hold all that decides what comes"
+        log.warning("starting at step %d, the data differs from the data read before the failure", first)
+        return f"different data from step {first} on: the saved data position does not determine the later batches"

@@ -1,11 +1,10 @@
-"""What all ranks must agree on before a generation trains: where the job is, and how shared parameters are updated.
+"""Consistency checks that the engine runs on values from all ranks before a generation starts training.
 
-    step, loss scale, position of the schedule      the same on every rank that knows it
-    settings of a parameter's group                 the same wherever that parameter is: in replicas, shadows, ties
+    step, loss scale, scheduler position    must be equal on every rank that has them
+    settings of a parameter's group         must be equal for all copies of it: replicas, shadows and tied weights
 
-Nothing else: stages may have other rates (layer-wise rates, Muon beside AdamW) and other groups. Values only; who tells
-them and when is in engine.py. Settings that are neither numbers nor text are not compared: a function has another
-address in every process.
+Stages may otherwise have different groups and learning rates (layer-wise rates, or Muon alongside AdamW). Settings
+other than numbers and strings are not compared, because a function has a different address in every process.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from holdfast.proto.errors import ConfigError
 from ..layers.tied_weights import Tie
 
 Group = tuple[Mapping[str, Any], Sequence[str]]
-"""Settings of a group of the optimizer, and the names of its parameters."""
+"""The settings of an optimizer's parameter group, and the names of its parameters."""
 
 
 def settings(groups: Iterable[Mapping[str, Any]]) -> list[Group]:
-    """Of the optimizer's groups as captured (ModelState.metadata), what can be compared."""
+    """Extract the comparable settings from the groups in ModelState.metadata()."""
     return [
         ({key: plain for key, value in group.items() if key != "names" and (plain := _plain(value))}, group["names"])
         for group in groups
@@ -32,7 +31,7 @@ def settings(groups: Iterable[Mapping[str, Any]]) -> list[Group]:
 
 
 def _plain(value: Any) -> str:
-    """Numbers and text, exactly; empty for everything else."""
+    """Format numbers and strings without loss. Returns an empty string for any other value."""
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = value.item()
     if isinstance(value, (list, tuple)):
@@ -41,19 +40,19 @@ def _plain(value: Any) -> str:
     return repr(value) if isinstance(value, (int, float, str)) else ""
 
 
-def check_position(told: Mapping[int, Mapping[str, Any]]) -> None:
-    """`told`: by rank, one value for each thing that must be the same; None if it does not know. Raises ConfigError."""
-    for key in next(iter(told.values())):
-        known = {rank: row[key] for rank, row in told.items() if row[key] is not None}
+def check_position(reports: Mapping[int, Mapping[str, Any]]) -> None:
+    """Raise ConfigError if the ranks report different values for a key. None means that a rank has no value."""
+    for key in next(iter(reports.values())):
+        known = {rank: row[key] for rank, row in reports.items() if row[key] is not None}
         if len(set(map(str, known.values()))) > 1:
             raise ConfigError(f"the ranks disagree on the {key} that they resume with: {known}")
 
 
-def check_settings(told: Mapping[int, Sequence[Group]], ties: Iterable[Tie]) -> None:
-    """`told`: by rank. Raises ConfigError if a parameter is not updated alike wherever it is."""
+def check_settings(reports: Mapping[int, Sequence[Group]], ties: Iterable[Tie]) -> None:
+    """Raise ConfigError if two copies of a parameter have different optimizer settings. `reports` is keyed by rank."""
     first = {name: tie.names[0] for tie in ties for name in tie.names}
     seen: dict[str, tuple[int, str, Mapping[str, Any]]] = {}
-    for rank, groups in told.items():
+    for rank, groups in reports.items():
         for ours, names in groups:
             for name in names:
                 other, its, theirs = seen.setdefault(first.get(name, name), (rank, name, ours))

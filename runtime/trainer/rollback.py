@@ -1,13 +1,13 @@
-"""Takes an unfinished step back: what a forward may change although nothing was committed.
+"""Rolls back the side effects of a step that was interrupted before its commit.
 
     compute():   before = Undo(...) ▸ forward, backward, barrier ──▶ commit: `before` is dropped
-                                       └─ fence or lost peer ──▶ before.restore()
+                                       └─ Fenced or PeerLost ──▶ before.restore()
 
-The optimizer changes parameters and its state only in the commit, so they are not copied; data that was read is kept
-by step (steps.py). Buffers (batch statistics), what modules and the user's objects keep, and the process' generators
-change as soon as a microbatch runs: a survivor that kept them would do the step again with other numbers than an
-unbroken run. The copies are made once a step, and are small next to the parameters. A forward may also put another
-tensor in the place of a buffer or a weight: the one before is put back.
+Parameters and optimizer state change only in the commit, so they are not copied, and data/stream.py caches the data by
+step. Buffers (such as batch-norm statistics), modules' extra state, the user's objects and the RNG state change as soon
+as a microbatch runs. Without a rollback, a surviving rank would repeat the step with different results from an
+uninterrupted run. These copies are made once per step and are small compared with the parameters. If a forward pass
+replaces a buffer or weight with another tensor, the original is restored too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..layers.state import ModelState
 
 
 class Undo:
-    """The state between two steps, as far as a step can change it before its commit."""
+    """A copy of the state that a step can modify before its commit."""
 
     def __init__(self, state: ModelState, device: torch.device) -> None:
         self._state = state
@@ -32,13 +32,13 @@ class Undo:
         self._places = [(kept, dict(kept)) for kept in registered]
         self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
         self._buffers = [(buffer, buffer.clone()) for unit in state.modules for buffer in state.buffers(unit)]
-        # A state_dict may hold what the object goes on changing.
+        # A state_dict may refer to values that its object continues to modify.
         self._user = {name: copy.deepcopy(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())
         self._generators = rng.capture(device)
 
     def restore(self) -> None:
-        """Be as if the step had not begun."""
+        """Restore the state from before the step."""
         for kept, registered in self._places:
             kept.update(registered)
         for weight, data in self._weights:

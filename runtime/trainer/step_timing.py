@@ -1,7 +1,7 @@
-"""What a rank reports of its speed: its fastest step of each window. Pure.
+"""Selects the timing that a rank reports for straggler detection: its fastest step in each window. No I/O.
 
-Time spent waiting for other ranks is not counted, so the neighbours of a slow rank do not look slow. Not here: who is a
-straggler (launcher/coordinator/stragglers.py).
+Time spent waiting for other ranks is excluded, so the neighbours of a slow rank do not look slow.
+launcher/coordinator/stragglers.py evaluates the reports.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from holdfast.proto.messages import Pace
 
 STEPS: Final = 3
 SECONDS: Final = 1.0
-"""A window has at least STEPS steps, and at least this much time in steps."""
+"""A window lasts at least STEPS steps and at least this many seconds of step time."""
 
 
 class PaceWindow:
-    """Of one generation."""
+    """The current window of step timings in one generation."""
 
     def __init__(self) -> None:
         self._steps: list[Pace] = []

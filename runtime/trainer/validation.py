@@ -1,8 +1,7 @@
-"""Validation of a committed state: the mean loss over the same microbatches every time. Collective, changes no state.
+"""Validation of a committed state: the mean loss over the same microbatches every time.
 
-    due at step s ─▶ forward only, over the training plan's layout ─▶ gather ─▶ (s, loss), the same on every rank
-
-Not here: when it is due (engine.py).
+It is a collective that runs forward passes in the training layout, changes no state, and gives every rank the same
+result. The engine decides when it is due.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from .layout import Layout
 
 
 class Validation:
-    """The validation data of a job, and its newest result."""
+    """A job's validation data and its latest result."""
 
     def __init__(self, config: TrainerConfig, layout: Layout | None, rank: int, lease: Lease) -> None:
-        """Forks the processes that load data. A model has no `layout` until it is traced."""
+        """Create the data source and fork its worker processes. `layout` is None until a model is traced."""
         self._count = config.validation_microbatches or config.step_microbatches
         self.source = make_source(
             config.validation,
@@ -43,9 +42,9 @@ class Validation:
         self._executor: Executor | None = None
         self._config, self._rank, self._lease = config, rank, lease
         self.newest: tuple[int, float] | None = None
-        """Step and loss of the newest validation in this generation."""
+        """Step and loss of the latest validation in this generation."""
         self.metrics: dict[str, float] = {}
-        """Of that validation."""
+        """Metrics of the latest validation."""
 
     def prepare(
         self,
@@ -54,13 +53,13 @@ class Validation:
         names: tuple[str, ...] | None,
         make_executor: Callable[[Plan], Executor],
     ) -> None:
-        """The layers of a partition are built. `names`: see DataSource."""
-        plan = layout.validation(self._count, division)  # of more paths if there are more replicas
+        """Set up validation after the layers of a partition are built. For `names`, see DataSource."""
+        plan = layout.validation(self._count, division)  # has at least one path per replica
         self.source.want(wanted(plan, self._rank, every_hop=self._config.model is not None))
         self.source.names, self._executor = names, make_executor(plan)
 
     def attach(self, group: Group) -> None:
-        """A new generation: what was validated before may have to be done again by a replacement, so by all."""
+        """Start a new generation. A replacement may have to repeat the last validation, so all ranks repeat it."""
         assert self._executor is not None
         self._executor.attach(group)
         self.newest = None
@@ -69,7 +68,7 @@ class Validation:
         """Validate the state after `step`. Raises Fenced or PeerLost."""
         self._lease.renew(Phase.USER)
         assert self._executor is not None
-        self.source.begin(1)  # every validation sees the same
+        self.source.begin(1)  # every validation uses the same data
         outcome = self._executor.run(1, self.source, None, first=self._count)
         vector = torch.full((2 * self._count,), math.nan, dtype=torch.float64)
         for microbatch, (value, tokens) in outcome.losses.items():

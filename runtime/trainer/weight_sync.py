@@ -1,14 +1,15 @@
-"""Layers that a script gave as modules are in all its processes: alike before the first step, and after the last.
+"""Synchronises layers that the script passed as modules across all processes, before and after training.
 
-Each process made them with its own random numbers (`torch.manual_seed(seed + rank)`, or no seed at all). The job starts
-from those of rank 0, as with DDP: so replicas and tied weights are equal, and any layout starts from the same values.
+Each process may have initialised them with different random numbers (`torch.manual_seed(seed + rank)`, or no seed). As
+with DDP, the job starts from the values of rank 0, so replicas and tied weights are equal and every layout starts from
+the same values.
 
-    rank 0  A✓ B✓ C  D       after the last step each layer's first worker gives its
-    rank 1  A  B  C✓ D✓  ──▶ weights and buffers to the ranks that only have the module     ──▶  A✓ B✓ C✓ D✓  everywhere
+    rank 0  A✓ B✓ C  D       after the last step, the first replica of each layer sends its
+    rank 1  A  B  C✓ D✓  ──▶ weights and buffers to the ranks that do not host it    ──▶  A✓ B✓ C✓ D✓  everywhere
 
-So whatever a script does next is what it would be in one process: save the model, measure it, train again with another
-split or with more layers. Layers given as functions exist where they are hosted, and nowhere else. A process that comes
-when the others have left takes the weights from its host's snapshots, since nobody can give them.
+The rest of the script can then behave as it would in a single process: save or evaluate the model, or train it again
+with a different split or more layers. Layers passed as functions exist only on the ranks that host them. A process that
+starts after the other ranks have exited reads the weights from the snapshots on its host.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 def elsewhere(engine: Engine) -> dict[int, nn.Module]:
-    """Units that other ranks train, and this process has as the script's own modules."""
+    """Return the layers that exist in this process as the script's modules, but are trained on other ranks."""
     hosted = set(engine.plan.hosted(engine.rank))
     return {
         unit: layer for unit, layer in enumerate(engine.layers) if isinstance(layer, nn.Module) and unit not in hosted
@@ -40,9 +41,10 @@ def elsewhere(engine: Engine) -> dict[int, nn.Module]:
 
 
 def start_alike(engine: Engine, group: Group) -> None:
-    """Take rank 0's weights and buffers where they are others. Collective. Raises Fenced or PeerLost.
+    """Copy rank 0's weights and buffers to the ranks whose values differ. Collective. Raises Fenced or PeerLost.
 
-    Once a job: who was restored at step 0 has what the job started from, but perhaps not in layers that others train.
+    A rank that has already started is never treated as rank 0 here. If it was restored at step 0, its hosted layers
+    have the job's initial values, but its other modules may not.
     """
     modules = {**elsewhere(engine), **engine.state.modules}
     tied = {place for tie in engine.ties for place in tie.places[1:]}
@@ -51,19 +53,20 @@ def start_alike(engine: Engine, group: Group) -> None:
         for unit, layer in enumerate(engine.layers)
         if isinstance(layer, nn.Module)
     }
-    told = {str(unit): (kind_of(modules[unit]), digest_of_tensors(tensors.values())) for unit, tensors in given.items()}
-    told_by = group.allgather_bytes(json.dumps([engine.begun, told]).encode())
-    rows = {rank: json.loads(row) for rank, row in told_by.items()}
+    own = {str(unit): (kind_of(modules[unit]), digest_of_tensors(tensors.values())) for unit, tensors in given.items()}
+    reports = group.allgather_bytes(json.dumps([engine.begun, own]).encode())
+    rows = {rank: json.loads(row) for rank, row in reports.items()}
     first = next((rank for rank, (begun, _) in rows.items() if not begun), None)
     if first is None:
         return
     for unit in range(engine.plan.units):
         found = {rank: row.get(str(unit), ("", "")) for rank, (_, row) in rows.items()}
         worker = engine.plan.workers(unit)[0]
-        source = first if found[first][0] == found[worker][0] else worker  # a script may have dummies for the others'
+        # A script may use placeholder modules for the layers of other ranks.
+        source = first if found[first][0] == found[worker][0] else worker
         kind, digest = found[source]
         takers = [rank for rank, other in found.items() if other[0] == kind and other[1] != digest]
-        _hand(engine, group, [Link(unit, source, taker) for taker in takers if kind], given.get(unit, {}))
+        _transfer(engine, group, [Link(unit, source, taker) for taker in takers if kind], given.get(unit, {}))
     for tie in engine.ties:
         unit, name = tie.places[0]
         for other, there in tie.places[1:] if unit in given else ():
@@ -72,15 +75,15 @@ def start_alike(engine: Engine, group: Group) -> None:
 
 
 def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
-    """Of their bytes."""
-    whole: Any = xxhash.xxh3_128()
+    """Return a checksum of the tensors' bytes."""
+    digest: Any = xxhash.xxh3_128()
     for tensor in tensors:
-        whole.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
-    return str(whole.hexdigest())
+        digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+    return str(digest.hexdigest())
 
 
-def _hand(engine: Engine, group: Group, links: Sequence[Link], tensors: Mapping[str, torch.Tensor]) -> None:
-    """One layer's tensors over its links."""
+def _transfer(engine: Engine, group: Group, links: Sequence[Link], tensors: Mapping[str, torch.Tensor]) -> None:
+    """Copy one layer's tensors from the source to the target of each link."""
     if engine.rank in {end for link in links for end in (link.source, link.target)}:
         found = cross(group, links, {links[0].unit: [tensor.detach() for tensor in tensors.values()]})
         for tensor, value in zip(tensors.values(), found.get(links[0].unit, ()), strict=False):
@@ -88,7 +91,7 @@ def _hand(engine: Engine, group: Group, links: Sequence[Link], tensors: Mapping[
 
 
 def spread(engine: Engine, group: Group) -> None:
-    """Give and take, layer by layer. Collective. Raises Fenced or PeerLost; then it is done again."""
+    """Copy each trained layer to the ranks that do not host it. Collective. Retry it after Fenced or PeerLost."""
     plan = engine.plan
     modules = {**elsewhere(engine), **engine.state.modules}
     mine = {
@@ -100,20 +103,22 @@ def spread(engine: Engine, group: Group) -> None:
         kind = kinds[source].get(str(unit))
         takers = [to for to in group.ranks if to not in plan.holders(unit) and kinds[to].get(str(unit)) == kind]
         links = [Link(unit, source, taker) for taker in takers if kind]
-        _hand(engine, group, links, tensors_of(modules[unit]) if unit in modules else {})
+        _transfer(engine, group, links, tensors_of(modules[unit]) if unit in modules else {})
 
 
 def tensors_of(module: nn.Module) -> dict[str, torch.Tensor]:
-    """Weights, and buffers that belong to the state, by name."""
+    """Return the weights and persistent buffers by name."""
     return {name: value for name, value in module.state_dict(keep_vars=True).items() if isinstance(value, torch.Tensor)}
 
 
 def recall(engine: Engine, memory: Memory) -> None:
-    """The same when the others have left: from what this host's ranks kept of the last step."""
-    wished = {
+    """Like spread(), after the other ranks have exited: read this host's snapshots of the last step."""
+    targets = {
         f"{unit}.{name}": tensor
         for unit, module in elsewhere(engine).items()
         for name, tensor in tensors_of(module).items()
     }
-    if lost := sorted({int(name.partition(".")[0]) for name in memory.fill(engine.step, wished)}):
-        log.warning("layers %s were trained on other hosts: this process has them as the script made them", lost)
+    if lost := sorted({int(name.partition(".")[0]) for name in memory.fill(engine.step, targets)}):
+        log.warning(
+            "layers %s were trained on other hosts: in this process they still have their initial weights", lost
+        )

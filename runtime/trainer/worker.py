@@ -1,12 +1,11 @@
-"""One rank's trainer, put together: engine, snapshots, checkpoints and recovery; and its way from step to step.
+"""Connects one rank's engine, snapshots, checkpoints and recovery, and drives them from step to step.
 
-    train_step()   compute ▸ copy of the state before is whole ▸ barrier ▸ apply ▸ told ▸ copy of the new state begins,
-                                                                                          and overlaps the next step
-    survive()      a fence, or a lost peer ──▶ Session.rejoin: report() ▸ enter() ──▶ the same attempt again
+    train_step()   compute ▸ wait for the previous snapshot ▸ barrier ▸ update ▸ report ▸ start the next snapshot
+    survive()      Fenced or PeerLost ──▶ Session.rejoin: report() ▸ enter() ──▶ retry
 
-The barrier tells which snapshot everybody holds whole: only then may the half of an older one be overwritten. A step
-counts when every rank's snapshot of it is whole, which the next step's barrier tells. Not here: what a step computes
-(engine.py), how generations are formed (recovery/rejoin.py), the script's loop (trainer.py).
+The snapshot copy overlaps the next step. The barrier establishes which snapshot is complete on every rank, and only
+then may the buffer of an older snapshot be overwritten. A step is therefore known to be recoverable at the next step's
+barrier. engine.py computes a step, and rank/session.py forms generations.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ from .weight_sync import recall, spread, start_alike
 
 
 class Worker:
-    """See the module's docstring. Main thread only."""
+    """Runs steps and recoveries on one rank. Main thread only."""
 
     def __init__(self, config: TrainerConfig, session: Session) -> None:
-        """Raises ConfigError for what cannot be trained, captured or resumed."""
+        """Build the rank's state. Raises ConfigError if it cannot be trained, snapshotted or resumed."""
         identity = session.identity
         self.session = session
         self.until = 0
-        """The last step that the script wants."""
+        """The last step that the script requested."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         self.checkpoints = Checkpoints(engine, session)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
@@ -57,7 +56,7 @@ class Worker:
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
         self._divisions: tuple[Partition, ...] = (AT_FIRST,)
         self._migration: Migration | None = None
-        """Until the moments of layers that have moved are in place."""
+        """Set until the optimizer state of migrated layers has arrived."""
         self._pace = PaceWindow()
         self._first = True
         """Whether the next step is the first of its generation."""
@@ -66,16 +65,16 @@ class Worker:
 
     @property
     def step(self) -> int:
-        """The step after which the state is; NO_STEP if it is of none."""
+        """The last step applied to the state, or NO_STEP if the state is invalid."""
         return self.engine.step
 
     # ---- a step -------------------------------------------------------------------------------------
 
     def advance(self, number: int) -> None:
-        """Come to the state after `number` from wherever the generation resumed. Raises Fenced or PeerLost.
+        """Train from the generation's resume step up to step `number`. Raises Fenced or PeerLost.
 
-        Every rank does the same collectives on the way, whether it is told of a step for the first time or
-        redoes it: so the validation that was due at the resume step comes first.
+        Every rank must run the same collectives, whether it runs a step for the first time or repeats it. A validation
+        that was due at the resume step therefore runs first.
         """
         self._validate()
         while self.step < number:
@@ -83,7 +82,7 @@ class Worker:
             self._validate()
 
     def train_step(self) -> None:
-        """Compute and commit the next step. Raises Fenced or PeerLost; the state is then what it was, or forgotten."""
+        """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         started = time.monotonic()
         session.check()
@@ -97,7 +96,7 @@ class Worker:
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
         tell = first or durability.protected_under() != before.protected_under()
-        tell = tell or before.sealed < self._began <= durability.sealed  # what is planned may begin now
+        tell = tell or before.sealed < self._began <= durability.sealed  # a planned membership change may start now
         session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
         if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
             session.pace(pace)
@@ -109,7 +108,7 @@ class Worker:
         engine.outside.look()
         try:
             engine.feed.begin(step + 1, engine.group)
-        finally:  # this step was told: it is kept, whatever becomes of the next one's data
+        finally:  # The step is already reported, so snapshot it even if prefetching fails.
             snapshots.begin(step)
         if snapshots.settled:
             lease.owe(False)
@@ -117,9 +116,9 @@ class Worker:
             self.tracer.committed(gathered.loss)
 
     def _ready(self) -> Holdings:
-        """The optimizer may change the state: it is all here, and the copy of it is whole."""
+        """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""
         self.settle()
-        self.session.lease.renew(Phase.SNAPSHOT)  # the manager's own deadlines bound it
+        self.session.lease.renew(Phase.SNAPSHOT)  # bounded by the snapshot manager's own timeouts
         self.snapshots.fence()
         self.session.injector.at("commit", self.step + 1)
         return self.snapshots.holdings()
@@ -130,7 +129,7 @@ class Worker:
         return self._migration is not None
 
     def settle(self) -> None:
-        """Wait until all of the layers that move has left and come. Raises Fenced or PeerLost."""
+        """Wait until migrating layers are completely sent and received. Raises Fenced or PeerLost."""
         if self._migration is not None:
             self.session.lease.renew(Phase.WAITING)
             self._migration.finish()
@@ -144,7 +143,7 @@ class Worker:
     # ---- generations --------------------------------------------------------------------------------
 
     def survive(self, attempt: Callable[[], None]) -> list[str]:
-        """Run `attempt` to its end, through as many generations as it takes; a line for people for each."""
+        """Retry `attempt` in each new generation until it succeeds. Returns one line of text per recovery."""
         recovered: list[str] = []
         while True:
             try:
@@ -153,7 +152,7 @@ class Worker:
             except (Fenced, PeerLost) as error:
                 started, session = time.monotonic(), self.session
                 before = "between two steps" if self.step == NO_STEP else f"at {self.step}"
-                # Its traceback holds the broken step's tensors, just when a copy of the state may be needed.
+                # The traceback references the failed step's tensors, and recovery may need that memory.
                 session.rejoin(self, error.with_traceback(None))
                 inexact = f"; NOT exact: {session.announced}" if session.announced else ""
                 recovered.append(
@@ -162,7 +161,7 @@ class Worker:
                 )
 
     def report(self) -> Join:
-        """What this rank tells when it joins a generation, once the copy under way is whole."""
+        """Wait for the snapshot in progress, then return this rank's request to join a generation."""
         engine, snapshots, lossy = self.engine, self.snapshots, self.engine.lossy
         snapshots.fence()
         if (migration := self._migration) is not None:
@@ -198,13 +197,16 @@ class Worker:
 
     @property
     def live_step(self) -> int:
-        """Step of the state in this process' memory. A replacement's initial state counts only if it must be
-        what the first process had, and what the job starts from."""
+        """The step of the state in this process's memory, or NO_STEP if recovery must not use that state.
+
+        The initial state is usable only if the job does not resume from a checkpoint and, in a replacement, only if it
+        is guaranteed to equal that of the original process.
+        """
         lost = self.session.identity.incarnation > 0 and not self.engine.deterministic_start
         return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self.step
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
-        """Restore the state that the generation goes on from, and train over `group`; None: this rank is alone."""
+        """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
         snapshots.redundancy.placement = formed.placement
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
@@ -214,7 +216,7 @@ class Worker:
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
-        ahead, told = engine.attach(group, snapshots.holdings(), formed.by_hand)
+        ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
         if engine.step == 0:
@@ -227,8 +229,8 @@ class Worker:
             self.gatherer.attach(group)
         engine.begun = self._first = True
         self._pace = PaceWindow()
-        session.lease.owe(True)  # others may have told of this step
-        snapshots.resumed(engine.step, told, formed.kept.number)
+        session.lease.owe(True)  # other ranks may already have reported this step
+        snapshots.resumed(engine.step, holdings, formed.kept.number)
         if snapshots.settled:
             session.lease.owe(False)
         session.announced = "; ".join(filter(None, (formed.inexact, ahead)))
@@ -236,7 +238,7 @@ class Worker:
         return replace(restored, note=note, inexact_since=engine.lossy.since)
 
     def _follow(self, formed: Form, group: Group | None) -> list[Fetched] | None:
-        """Take up the generation's partition. What this rank's state came from, if layers have moved here."""
+        """Switch to the generation's partition. Returns the sources of this rank's state if it was migrated."""
         engine, step = self.engine, formed.resume_step
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
         own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
@@ -248,16 +250,16 @@ class Worker:
         moved = self._migration.switch(own)
         return moved if self._migration.takes else None
 
-    # ---- the end ------------------------------------------------------------------------------------
+    # ---- the end of training ------------------------------------------------------------------------
 
     def finish(self) -> list[str]:
-        """Wait until every rank holds the last state whole, so that none can lose what another reported; then leave."""
+        """Wait until every rank has snapshotted the last step, so that no reported result can be lost; then leave."""
         engine, session, gatherer = self.engine, self.session, self.gatherer
         collected: Collected | None = None
 
         def attempt() -> None:
             nonlocal collected
-            self.advance(self.until)  # a rank that died now may have taken everybody back a step
+            self.advance(self.until)  # a failure here may have rolled all ranks back a step
             self.settle()
             session.lease.renew(Phase.WAITING)
             if gatherer is not None:
@@ -278,7 +280,7 @@ class Worker:
         return recovered
 
     def collect(self) -> Collected | None:
-        """What the other ranks have of the model after the current step; None on all ranks but the lowest."""
+        """Fetch the other ranks' parts of the model after the current step. Returns None except on the lowest rank."""
         gatherer, step = self.gatherer, self.step
         collected: Collected | None = None
         assert gatherer is not None

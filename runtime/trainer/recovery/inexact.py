@@ -1,14 +1,15 @@
-"""What a job that may recover inexactly keeps: since when it is not exact, norms of gradients, rates of rebuilt layers.
+"""State for inexact recovery: the first inexact step, gradient norms, and learning-rate boosts of rebuilt layers.
 
-The learning rate of rebuilt layers is multiplied inside optimizer.step(), and nowhere else:
+The learning rate of a rebuilt layer is multiplied only for the duration of optimizer.step():
 
-    scheduler ─▶ group["lr"] ─┬─ pre-step hook: groups cut in rebuilt and other parameters, lr * factor for the former
+    scheduler ─▶ group["lr"] ─┬─ pre-step hook: split each group, and use lr * factor for rebuilt parameters
                               ├─ the optimizer's own step
-                              └─ post-step hook: the groups as they were ─▶ scheduler.step() sees what it set
+                              └─ post-step hook: restore the groups ─▶ scheduler.step() sees its own values
 
-So it works with every scheduler, also with one that computes the next rate from the last, and what a rank tells of its
-learning rate stays the script's. Kept by unit, not by rank: it moves with a layer, and all replicas of one agree. Norms
-cost no message: the barrier carries them anyway. Not here: rebuilding (rebuild.py).
+This works with every scheduler, including those that compute the next rate from the previous one, and the reported
+learning rate remains the script's. A boost is recorded per layer, not per rank, so it moves with the layer and all
+replicas agree. Gradient norms need no extra messages, because they are computed for the barrier anyway. restore.py
+rebuilds the layers.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 
 class Boosts:
-    """Which units were rebuilt, after which step; hooked into one optimizer."""
+    """Multiplies the learning rates of rebuilt layers through hooks on one optimizer."""
 
     def __init__(
         self,
@@ -34,19 +35,19 @@ class Boosts:
         options: NeighbourOptions,
         committed: Callable[[], int],
     ) -> None:
-        """`committed`: the last step before the one that the optimizer makes."""
+        """`committed` returns the last step before the one that the optimizer is applying."""
         self.since: dict[int, int] = {}
-        """Unit -> the step after which it was rebuilt last."""
+        """Layer -> the step after which it was last rebuilt."""
         self._unit_of = {id(p): unit for unit, listed in parameters.items() for p in listed}
         self._options = options
         self._committed = committed
-        self._whole: list[dict[str, Any]] | None = None
+        self._original_groups: list[dict[str, Any]] | None = None
         if optimizer is not None:
             optimizer.register_step_pre_hook(self._before)
             optimizer.register_step_post_hook(self._after)
 
     def factor(self, unit: int) -> float:
-        """Of the learning rate of `unit` in the next step."""
+        """Return the learning-rate multiplier of layer `unit` in the next step."""
         since = self.since.get(unit)
         return 1.0 if since is None else self._options.factor(self._committed() - since)
 
@@ -54,11 +55,11 @@ class Boosts:
         factors = {unit: factor for unit in self.since if (factor := self.factor(unit)) != 1.0}
         if not factors:
             return
-        self._whole = optimizer.param_groups
-        optimizer.param_groups = [part for group in self._whole for part in self._parts(group, factors)]
+        self._original_groups = optimizer.param_groups
+        optimizer.param_groups = [part for group in self._original_groups for part in self._parts(group, factors)]
 
     def _parts(self, group: dict[str, Any], factors: Mapping[int, float]) -> list[dict[str, Any]]:
-        """The group as one group for each factor. What a step changes in a part's settings is not kept."""
+        """Split a group into one group per factor. Changes that the optimizer makes to their settings are discarded."""
         by_factor: dict[float, list[nn.Parameter]] = {}
         for parameter in group["params"]:
             factor = factors.get(self._unit_of.get(id(parameter), -1), 1.0)
@@ -69,54 +70,54 @@ class Boosts:
         ]
 
     def _after(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
-        if self._whole is not None:
-            optimizer.param_groups, self._whole = self._whole, None
+        if self._original_groups is not None:
+            optimizer.param_groups, self._original_groups = self._original_groups, None
 
 
 class Lossy:
-    """What of a run was not exact, and what a rank keeps so that others can be rebuilt from it. Main thread only."""
+    """Records when a run became inexact, and the gradient norms needed to rebuild other ranks. Main thread only."""
 
     def __init__(self, mode: Mode, boosts: Boosts, *, clipped: bool) -> None:
-        """`clipped`: norms are those after clipping."""
+        """`clipped` selects the norms after gradient clipping."""
         self.mode: Mode = mode
         self.boosts = boosts
         self.norms: dict[int, float] = {}
-        """Of each hosted unit's last gradient."""
+        """Norm of each hosted layer's latest gradient."""
         self.since = 0
-        """First step that was not exact; 0: all were."""
+        """First step that was not exact, or 0 if all steps were exact."""
         self._clipped = clipped
         self._raw: dict[int, float] = {}
 
     @property
     def allowed(self) -> bool:
-        """Whether this job may go on without a snapshot of its last step."""
+        """Whether this job may resume without a snapshot of its last step."""
         return self.mode != "exact"
 
     def began(self, step: int) -> None:
-        """From this step on the run is not exact, if it was until now."""
+        """Mark the run as inexact from `step` on, unless it already is from an earlier step."""
         self.since = min(self.since or step, step)
 
     def measured(self, norms: Mapping[tuple[int, str], float]) -> None:
-        """Norms of this rank's final gradients, unscaled, by parameter."""
+        """Record the unscaled norms of this rank's final gradients, which are passed per parameter."""
         squares: dict[int, list[float]] = {}
         for (unit, _), norm in norms.items():
             squares.setdefault(unit, []).append(norm**2)
         self._raw = {unit: math.sqrt(math.fsum(listed)) for unit, listed in squares.items()}
 
     def applied(self, mean: float, final: float) -> None:
-        """The step was committed; gradients were multiplied by `final`, of which `mean` is not clipping."""
+        """Record a commit. The gradients were multiplied by `final`; `mean` is that factor without clipping."""
         scale = final if self._clipped else mean
         if all(map(math.isfinite, self._raw.values())):
             self.norms = {unit: norm * scale for unit, norm in self._raw.items()}
 
     def metadata(self) -> dict[str, Any]:
-        """What belongs to the state; nothing as long as the run is exact."""
+        """Return the snapshot metadata, which is empty while the run is exact."""
         if not self.since and not self.boosts.since:
             return {}
         return {"lossy": {"since": self.since, "rebuilt": {str(u): s for u, s in sorted(self.boosts.since.items())}}}
 
     def load(self, metadata: Mapping[str, Any]) -> None:
-        """Undo metadata()."""
+        """Load the output of metadata()."""
         lossy = metadata.get("lossy", {"since": 0, "rebuilt": {}})
         self.since, self.norms = int(lossy["since"]), {}
         self.boosts.since = {int(unit): int(step) for unit, step in lossy["rebuilt"].items()}

@@ -1,15 +1,17 @@
-"""Layers move from rank to rank when the job is divided anew: weights at the switch, moments behind the next step.
+"""Moves layers between ranks after a repartition: weights at once, and optimizer state during the next step.
 
-    the switch      who has the resume step live? ▸ givers list their pieces ▸ takers ask by name and range ▸ weights
-    the next step   forward and backward, while two threads send and receive the optimizer's state
-    its barrier     finish(): all has come, with the right digests, and is in place before the update
+    switch()    find the ranks with live state ▸ senders list their pieces ▸ receivers request ranges ▸ weights move
+    start()     two threads send and receive the optimizer state during the next forward and backward passes
+    finish()    before that step's barrier: everything has arrived, is verified by checksum, and is loaded
 
-Non-blocking migration, as in ElasWave (arXiv 2510.00606). Layers that stay are not copied. What no live rank has
-comes from snapshots. The coordinator has made sure that those hold everything, so a failure at any point of a move is
-simply the next generation (docs/adr/0016-layers-move-behind-a-step.md). Invariants:
+This is non-blocking migration, as in ElasWave (arXiv 2510.00606). Layers that stay on a rank are not copied. State that
+no live rank has is read from snapshots. The coordinator has checked that the snapshots are complete, so a failure at
+any point simply starts the next generation (docs/adr/0016-layers-move-behind-a-step.md).
 
-* a giver's tensors do not change until they are sent: no rank passes the barrier before finish();
-* a rank whose moments did not all come has no state.
+In the code, a `giver` sends, a `taker` receives, and `moments` are optimizer state. Invariants:
+
+- A sender's tensors do not change until they are sent, because no rank passes the barrier before finish().
+- A rank that did not receive all of its optimizer state has no valid state.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ from ..engine import Engine
 Key = tuple[str, str]
 _THREAD: Final = "holdfast-migration"
 CHUNK_BYTES: Final = 2 << 20
-"""Activations go over the same connections, and wait for at most one chunk."""
+"""Activations share the same connections, and are delayed by at most one chunk."""
 _LISTING, _REQUEST, _DATA, _DIGEST = range(4)
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -54,10 +56,12 @@ _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int6
 def givers(
     before: Plan, after: Plan, rank: int, unit: int, live: Collection[int], *, alike: bool, zero: bool
 ) -> list[int]:
-    """The ranks of `before` whose state of `unit` goes to `rank`; of what several have, the first one's counts.
+    """Return the ranks of plan `before` that provide layer `unit` to `rank`, in order of preference.
 
-    `live`: they have it in their memory. `alike`: replicas have the same state; else each has buffers of its own, which
-    follow its place among them. `zero`: each has a part of the moments.
+    Args:
+        live: Ranks that have the state in their process memory.
+        alike: Replicas have identical state. Otherwise each has its own buffers, which follow its replica index.
+        zero: Each replica has only a shard of the optimizer state.
     """
     old, new = before.workers(unit), after.workers(unit)
     usable = [other for other in old if other in live] if alike else []
@@ -67,12 +71,12 @@ def givers(
 
 
 class Live(Keeper):
-    """This rank's own state, as it was before it followed another partition."""
+    """This rank's own state from before the repartition."""
 
     def __init__(self, engine: Engine) -> None:
         encoded, extra = blob.encode(engine.metadata(), is_tensor=lambda value: isinstance(value, torch.Tensor))
         tied = {name for tie in engine.ties for name in tie.names}
-        # The script's modules may share memory with layers that come, which are given their initial values first.
+        # The script's modules may share memory with incoming layers, which are first set to their initial values.
         entries = [
             replace(entry, tensor=entry.tensor.clone())
             if entry.early or (entry.state == "weight" and entry.name in tied)
@@ -87,7 +91,7 @@ class Live(Keeper):
         self._checksums: dict[Piece, int] = {}
 
     def set_aside(self, staying: Collection[int]) -> None:
-        """The engine is about to make layers and an optimizer. What leaves waits on the host, out of their way."""
+        """Before the engine builds new layers, move outgoing ones to host memory and checksum the remaining weights."""
         for piece, tensor in self._tensors.items():
             if piece.state != "extra" and _unit(piece.name) not in staying:
                 self._tensors[piece] = tensor.cpu()
@@ -96,42 +100,42 @@ class Live(Keeper):
 
     @property
     def is_intact(self) -> bool:
-        """Whether the weights are what they were: the script's function that makes an optimizer may write to them."""
+        """Whether the weights are unchanged. The script's optimizer function may have written to them."""
         return all(_checksum(self._tensors[piece]) == before for piece, before in self._checksums.items())
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
-        """See Keeper."""
+        """Return the elements of `piece` that `part` covers."""
         tensor = self._tensors[piece]
         return tensor if part == piece else tensor.reshape(-1)[part.start - piece.start : part.stop - piece.start]
 
     def listing(self, units: Collection[int]) -> list[Any]:
-        """What a taker of these units can ask for, and the metadata."""
+        """Return the pieces that a receiver of these layers can request, and the metadata."""
         return [[astuple(p) for p in self.pieces if p.state == "extra" or _unit(p.name) in units], self._encoded]
 
     def keep(self, pieces: Collection[Piece]) -> None:
-        """Let go of the memory of all others."""
+        """Release all tensors except those of `pieces`."""
         self._tensors = {piece: self._tensors[piece] for piece in pieces}
 
 
 class _Remote(Keeper):
-    """Another rank's live state: what is asked of it arrives here."""
+    """Another rank's live state, with receive buffers for the parts requested from it."""
 
     def __init__(self, slot: int, listing: Sequence[Any]) -> None:
         super().__init__(slot, [_piece(row) for row in listing[0]], listing[1])
         self.asked: dict[Piece, tuple[Piece, torch.Tensor]] = {}
-        """Its piece -> the part that is wanted, and memory for that."""
+        """The sender's piece -> the requested part, and its receive buffer."""
 
     def ask(self, piece: Piece, part: Piece) -> None:
-        """Have room for it."""
+        """Add `part` to the request, and allocate its receive buffer."""
         self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype])
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
-        """See Keeper."""
+        """Return the receive buffer of `piece`."""
         return self.asked[piece][1]
 
 
 class _Shipment:
-    """Tensors to and from other ranks, each rank's with a digest. Receives are posted at once."""
+    """Tensors to send and receive, with one checksum per peer. The constructor posts the receives."""
 
     def __init__(self, group: Group, incoming: Mapping[int, Sequence[torch.Tensor]]) -> None:
         self._group = group
@@ -143,7 +147,7 @@ class _Shipment:
             self._incoming[giver] = chunks, digest, [*works, group.irecv(digest, giver, MOVES[_DIGEST])]
 
     def send(self) -> None:
-        """Raises Fenced or PeerLost."""
+        """Send all outgoing tensors. Raises Fenced or PeerLost."""
         group = self._group
         while self.outgoing:
             taker, tensors = self.outgoing.popitem()
@@ -155,7 +159,7 @@ class _Shipment:
             group.wait(group.isend(_joined(digests), taker, MOVES[_DIGEST]))
 
     def receive(self) -> None:
-        """Wait for what comes. Raises Fenced, or PeerLost, also for a wrong digest."""
+        """Wait for all incoming tensors. Raises Fenced or PeerLost; a checksum mismatch also raises PeerLost."""
         group = self._group
         for giver, (chunks, digest, works) in self._incoming.items():
             digests = []
@@ -164,16 +168,16 @@ class _Shipment:
                 digests.append(digest_of(bytes_of(chunk).data))
             group.wait(works[-1])
             if not digest.equal(_joined(digests)):
-                raise PeerLost(f"the layers that came from rank {giver} are not what it sent", rank=group.rank)
+                raise PeerLost(f"checksum mismatch in the layers received from rank {giver}", rank=group.rank)
 
 
 class Migration:
-    """One rank's part in one change of the partition. Main thread only; the threads for the moments are inside."""
+    """One rank's side of one repartition. Call it from the main thread only; it manages the transfer threads."""
 
     def __init__(self, engine: Engine, memory: Memory, group: Group, formed: Form, lease: Lease) -> None:
         self._engine, self._memory, self._group, self._formed, self._lease = engine, memory, group, formed, lease
         self.takes = formed.sources[engine.rank].rung in ("snapshot", "parity")
-        """Whether this rank's state comes by it."""
+        """Whether this rank receives its state through the migration."""
         self._opened = ExitStack()
         self._snapshots: list[Snapshot] = []
         self._pieces = Pieces(())
@@ -181,14 +185,15 @@ class Migration:
         self._metadata: Any = None
         self._moments = _Shipment(group, {})
         self._under_way: tuple[Future[None], Future[dict[Key, torch.Tensor]]] | None = None
-        """The moments: that they are sent, and those that have come."""
+        """Futures for sending and for receiving the optimizer state."""
 
     # ---- the switch -----------------------------------------------------------------------------------
 
     def switch(self, own: Live | None) -> list[Fetched]:
-        """Give and take all but the moments; what is taken from where. `own`: this rank's state of the resume step.
+        """Transfer everything except the optimizer state, and return a summary of this rank's sources.
 
-        Collective. Raises Fenced, PeerLost or SnapshotError.
+        `own` is this rank's live state at the resume step, if it has one. Collective. Raises Fenced, PeerLost or
+        SnapshotError.
         """
         group, rank = self._group, self._engine.rank
         own = own if own is not None and own.is_intact else None
@@ -223,13 +228,13 @@ class Migration:
         return _fetched(parts, {Live: "live", _Remote: "peer", Snapshot: rung})
 
     def _routes(self, own: Live | None) -> tuple[dict[int, list[int]], dict[int, list[int]], set[int]]:
-        """Unit -> who gives it to this rank; rank -> the units that it takes from this one; who has live state."""
+        """Return this rank's senders by layer, the layers that it sends by receiver, and the ranks with live state."""
         engine, group = self._engine, self._group
         row = torch.tensor([own is not None, own is None or own.alike, self.takes])
-        told = dict(zip(group.ranks, (row.tolist() for row in group.allgather(row)), strict=True))
-        live = {rank for rank, (has, _, _) in told.items() if has}
+        flags = dict(zip(group.ranks, (row.tolist() for row in group.allgather(row)), strict=True))
+        live = {rank for rank, (has, _, _) in flags.items() if has}
         before, after = engine.layout.training(self._formed.kept), engine.plan
-        how = {"alike": all(alike for _, alike, _ in told.values()), "zero": bool(engine.config.zero)}
+        how = {"alike": all(alike for _, alike, _ in flags.values()), "zero": bool(engine.config.zero)}
         mine = after.hosted(engine.rank) if self.takes else ()
         sources = {unit: givers(before, after, engine.rank, unit, live, **how) for unit in mine}
         takers: dict[int, list[int]] = {}
@@ -237,21 +242,21 @@ class Migration:
             for rank in after.workers(unit):
                 if (
                     rank != engine.rank
-                    and told[rank][2]
+                    and flags[rank][2]
                     and engine.rank in givers(before, after, rank, unit, live, **how)
                 ):
                     takers.setdefault(rank, []).append(unit)
         return sources, takers, live
 
     def _choose(self, keepers: Sequence[Keeper], sources: Mapping[int, list[int]]) -> list[tuple[Keeper, Piece, Piece]]:
-        """Where each element of this rank's new state comes from."""
+        """Choose a source for each element of this rank's new state."""
         engine = self._engine
         self._pieces = pieces = Pieces(keepers)
         own, old = engine.metadata(), old_of(keepers, "the job's memory")
         if dropped := {name for name in old.group_of() if _unit(name) in sources} - {*trained(own, old)}:
             raise ConfigError(
-                f"{min(dropped)} was trained until layers moved, and the optimizer's function now leaves it out: it "
-                "must treat a parameter alike whichever others it is given"
+                f"{min(dropped)} was trained before the repartition, but the optimizer function now omits it: the "
+                "function must treat a parameter the same way regardless of which other parameters it receives"
             )
         for key in wanted(engine.entries(), own, old):
             pieces.prefer(*key, sources[_unit(key[0])])
@@ -260,7 +265,7 @@ class Migration:
         return [*extra, *(part for key, region in self._regions.items() for part in pieces.parts(*key, region))]
 
     def _serve(self, own: Live, takers: Iterable[int], weights: _Shipment) -> None:
-        """Hear what each taker wants."""
+        """Receive each receiver's request, and queue the requested tensors."""
         for taker in takers:
             rows = receive_json(self._group, taker, MOVES[_REQUEST])
             asked = [(_piece(piece), _piece(part)) for piece, part in rows]
@@ -273,10 +278,10 @@ class Migration:
         tensors = {key: pieces.read(*key, region) for key, region in self._regions.items() if not _is_late(key[1])}
         engine.load(self._formed.resume_step, tensors, self._metadata, moments=False)
 
-    # ---- behind the next step -------------------------------------------------------------------------
+    # ---- during the next step -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Have the moments move. Call it when all ranks have switched: it takes the network that those need."""
+        """Start moving the optimizer state. Call it after all ranks have switched, so it does not delay the weights."""
         self._engine.injector.at("move", self._formed.resume_step)
         self._under_way = in_background(self._moments.send, _THREAD), in_background(self._receive, _THREAD)
 
@@ -287,11 +292,11 @@ class Migration:
             for snapshot in self._snapshots:
                 snapshot.confirm()
         except SnapshotError as error:
-            raise PeerLost(f"layers could not move: {error}") from None
+            raise PeerLost(f"layer migration failed: {error}") from None
         return found
 
     def _owned(self, key: Key, region: Region) -> torch.Tensor:
-        """In memory that the optimizer can keep: an update may depend on where a tensor begins."""
+        """Return a tensor with its own allocation, because an update's rounding may depend on memory alignment."""
         tensor = self._pieces.read(*key, region)
         match self._pieces.parts(*key, region):
             case [(Snapshot(), _, _)]:
@@ -301,17 +306,17 @@ class Migration:
         return tensor
 
     def finish(self) -> None:
-        """Wait until all is sent and received, and put it in place. Raises Fenced or PeerLost."""
+        """Wait for all transfers, and load the optimizer state. Raises Fenced or PeerLost."""
         assert self._under_way is not None
         sent, received = self._under_way
         sent.result()
         self._put_in_place(received.result())
 
     def end(self) -> None:
-        """Its group is closed: this rank has its state if all has come, whatever became of what it sent; else none."""
+        """Clean up after the group has closed. The state is valid if all receives succeeded, even if a send failed."""
         if self._under_way is not None:
             sent, received = self._under_way
-            sent.exception()  # until nothing reads this rank's tensors any more
+            sent.exception()  # wait until the thread no longer reads this rank's tensors
             if received.exception() is None:
                 return self._put_in_place(received.result())
         self._opened.close()
@@ -326,13 +331,13 @@ class Migration:
 
 
 def _checksum(tensor: torch.Tensor) -> int:
-    """Of its bits, computed where it lies."""
+    """Return a checksum of the tensor's bits, computed on its own device."""
     kind = _INTEGERS[tensor.element_size()]
     return int(tensor.view(kind).sum(dtype=kind).cpu())
 
 
 def _is_late(state: str) -> bool:
-    """Whether it is not needed before the update."""
+    """Whether this kind of state is not needed until the optimizer update."""
     return state not in (*MODEL_STATES, "extra")
 
 

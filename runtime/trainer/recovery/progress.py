@@ -1,11 +1,10 @@
-"""What a rank that lost its state takes from a live one besides tensors: the step that the job is at.
+"""Merges the job's current progress into the metadata of a rank that is recovered inexactly.
 
-    of the present, from a live rank    step's report, scaler, data position, scheduler, settings of the groups
-    its own                             user's objects, generators, base rates: as the script made them, or of its older
-                                        snapshot
+    from a live rank (`present`)    step report, loss scaler, data position, scheduler, parameter group settings
+    from the rank itself (`own`)    user objects, RNG state, base learning rates: initial, or from an older snapshot
 
-Groups are matched by their settings, as a rank may have other groups than the one that it asks (with and without
-weight decay, say). Values only. Invariant: what all ranks must agree on (Engine.gate) comes from the live rank.
+Parameter groups are matched by their settings, because two ranks may have different groups (for example, with and
+without weight decay). Invariant: everything that resume_checks.py compares across ranks comes from the live rank.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from typing import Any, Final
 from ...recovery.remap import merge_scheduler
 
 SCHEDULED: Final = frozenset({"lr", "momentum", "betas"})
-"""Settings that a scheduler changes: of two groups that differ in these alone, each can stand for the other."""
+"""Settings that a scheduler modifies. Two groups match if they differ only in these."""
 OWN: Final = frozenset({"names", "weight_decay", "eps"})
-"""What belongs to the parameters of a group, and stays when no group of the live rank is like it."""
+"""Settings that belong to a group's parameters, and are never taken from the live rank."""
 
 
 def present_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of a live rank's metadata that another one takes."""
+    """Return the part of a live rank's metadata that a recovering rank uses."""
     taken = ("report", "scaler", "data", "scheduler", "groups", "lossy")
     return {key: metadata[key] for key in taken if key in metadata} | {"born": metadata["origin"]["generation"]}
 
@@ -30,9 +29,12 @@ def present_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
 def compose_present(
     own: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], present: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The metadata with which a rank becomes one of the present step.
+    """Return the metadata that brings a rank to the job's current step.
 
-    `own`: its own, of an older step or as the script made it; `groups`: as the script made them, with names.
+    Args:
+        own: The rank's own metadata, either initial or from an older step.
+        groups: Its parameter groups as the script created them, with parameter names.
+        present: The result of present_of() on a live rank.
     """
     meta = {**own, **{key: present[key] for key in ("report", "scaler", "data")}}
     meta["origin"] = {**own["origin"], "generation": present["born"]}
@@ -50,7 +52,7 @@ def compose_present(
 
 
 def _keep_rates(meta: dict[str, Any], own: Mapping[str, Any], groups: Sequence[Mapping[str, Any]]) -> None:
-    """Layers may have rates of their own: this rank keeps its own, at the place of the schedule where the job is."""
+    """Preserve this rank's layer-specific learning rates, scaled to the job's current position in the schedule."""
     if "scheduler" not in meta:
         for group, mine in zip(meta["groups"], groups, strict=True):
             group.update({"lr": mine["lr"]} if "lr" in mine else {})
@@ -67,7 +69,7 @@ def _keep_rates(meta: dict[str, Any], own: Mapping[str, Any], groups: Sequence[M
 
 
 def match_groups(mine: Sequence[Mapping[str, Any]], theirs: Sequence[Mapping[str, Any]]) -> list[int]:
-    """For each of my groups the one of theirs that has the same settings; failing that, the one in the same place."""
+    """For each group in `mine`, return the index in `theirs` with equal settings, or else the same position."""
     return [_match(group, index, theirs) for index, group in enumerate(mine)]
 
 

@@ -1,15 +1,16 @@
-"""Puts every rank's state of a generation in place; also of one that goes on without a snapshot of its last step.
+"""Restores each rank's state at the start of a generation, exactly or, where permitted, approximately.
 
-    1 told      who has applied the step tells those that only have it ready, and they apply it       (all)
-    2 exact     own memory, snapshot, parity, checkpoint; replicas send                               (each its own)
-    3 stages    live ranks say what their layers are and how large their gradients were               (all)
-    4 parcels   for each lost rank: each of its sources sends the present, weights, moments of shared layers
-    5 load      a lost rank combines them, or lays the present over its older snapshot
+1. Roll forward: ranks that missed the end of the last barrier receive its result and apply the step.
+2. Exact sources: each rank uses its own memory, a snapshot, parity, a checkpoint or a live replica.
+3. Survey: all ranks exchange their layer shapes and gradient norms.
+4. Transfer: the sources of each lost rank send it the job's progress, weights, and optimizer state of shared layers.
+5. Load: a lost rank combines these, or merges the progress into its older snapshot.
 
-1, 3 and 4 only happen if the Form has a rung that needs them. Who sends what to whom follows from the Form and the
-plan, so all ranks agree without asking; parcels are sent in one order over all ranks, so none waits in a circle. Not
-here: the recipes (neighbours.py), the decision (ladder.py). Invariant: until its state is whole, a rank that is being
-rebuilt has none.
+Phases 1, 3 and 4 run only if the Form names a recovery source (`rung`) that needs them. Senders and receivers follow
+from the Form and the plan, so ranks agree without negotiation. Transfers follow one global order, so they cannot
+deadlock. proto/recovery/fallback.py chooses the sources, and proto/recovery/neighbours.py the rebuild recipes.
+
+Invariant: a rank that is being rebuilt has no valid state until the rebuild is complete.
 """
 
 from __future__ import annotations
@@ -52,16 +53,19 @@ def restore_state(
     lease: Lease,
     moved: list[Fetched] | None = None,
 ) -> Restored:
-    """Become the state after formed.resume_step, unless it has `moved` here. Raises Fenced, PeerLost, SnapshotError."""
+    """Restore the state after `formed.resume_step`, unless a migration has already `moved` it to this rank.
+
+    Raises Fenced, PeerLost or SnapshotError.
+    """
     step, rolled = formed.resume_step, engine.roll_forward
     mine = formed.sources[engine.rank]
     lossy = sorted(rank for rank, source in formed.sources.items() if source.rung in INEXACT)
-    told = None
+    gathered = None
     if group is not None and any(source.rung == "ready" for source in formed.sources.values()):
-        told, born = _told(engine, group, step, lease)
+        gathered, born = _share_barrier_result(engine, group, step, lease)
         if mine.rung == "ready":
-            engine.apply_pending(told, born)
-    rolled.pending = None  # what others have not applied is done again
+            engine.apply_pending(gathered, born)
+    rolled.pending = None  # a step that no other rank applied is repeated
     lease.renew(Phase.RECOVERING)
     sources = moved or []
     if moved is None and mine.rung != "stale":
@@ -75,17 +79,17 @@ def restore_state(
         sources, note = _rebuild(engine, memory, group, formed, lossy, sources, lease)
     if formed.inexact_since:
         engine.lossy.began(formed.inexact_since)
-    if told is not None:
-        rolled.told, rolled.told_step = told, step  # whoever is left can tell it again
+    if gathered is not None:
+        rolled.told, rolled.told_step = gathered, step  # any survivor of another failure can share it again
     lease.renew(Phase.RECOVERING)
     return Restored(formed.generation, step, tuple(sources), note)
 
 
-# ---- 1: the barrier that some did not hear the end of ------------------------------------------------
+# ---- 1: roll forward ---------------------------------------------------------------------------------
 
 
-def _told(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[Gathered, int]:
-    """What the barrier of `step` told, and the generation in which it was applied."""
+def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[Gathered, int]:
+    """Return the result of the barrier of `step`, and the generation in which the step was applied. Collective."""
     rolled, mine = engine.roll_forward, None
     if rolled.told is not None and rolled.told_step == engine.step == step:
         mine = {"gathered": asdict(rolled.told), "born": engine.born}
@@ -96,12 +100,12 @@ def _told(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[Gather
     return Gathered(**{**row["gathered"], "holdings": holdings}), row["born"]
 
 
-# ---- 3 to 5: stages that are not what they were --------------------------------------------------------
+# ---- 3 to 5: inexact recovery ------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Stages:
-    """What all ranks know before the first parcel."""
+    """The result of the survey, which is the same on all ranks."""
 
     layout: UnitLayout
     live: tuple[int, ...]
@@ -110,7 +114,7 @@ class _Stages:
     recipes: Mapping[int, tuple[Recipe, ...]]
 
     def giver(self, rank: int) -> int:
-        """Whose present a lost rank takes: of the live rank that is nearest in the model."""
+        """Return the live rank that sends the job's progress to lost `rank`: the nearest one in the model."""
         mine = self.layout.hosted(rank)
         candidates = [other for other in self.live if other in self.trains] or list(self.live)
 
@@ -120,7 +124,7 @@ class _Stages:
         return min(candidates, key=lambda other: (distance(other), other))
 
     def wanted(self, rank: int, source: int) -> list[tuple[int, bool]]:
-        """Units that `source` sends to a lost rank, and whether with their moments."""
+        """Return the layers that `source` sends to lost `rank`, each with whether optimizer state is included."""
         found: dict[tuple[int, bool], None] = {}
         for recipe in self.recipes[rank]:
             if isinstance(recipe, Copy) and recipe.from_rank == source:
@@ -130,7 +134,7 @@ class _Stages:
         return list(found)
 
     def sources(self, rank: int) -> list[int]:
-        """Who sends something to a lost rank."""
+        """Return the ranks that send anything to lost `rank`."""
         return [s for s in self.live if s == self.giver(rank) or self.wanted(rank, s)]
 
 
@@ -143,9 +147,9 @@ def _rebuild(
     exact: list[Fetched],
     lease: Lease,
 ) -> tuple[list[Fetched], str]:
-    """What the rank took, and how its state was made if it is not exact."""
+    """Run phases 3 to 5. Returns this rank's sources and, if its state is not exact, how it was produced."""
     lease.renew(Phase.WAITING)
-    stages = _learn(engine, group, formed, lossy)
+    stages = _survey(engine, group, formed, lossy)
     parcels: dict[int, Parcel] = {}
     for rank in lossy:
         for source in stages.sources(rank):
@@ -167,8 +171,8 @@ def _rebuild(
     return sources, note
 
 
-def _learn(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _Stages:
-    """What every rank's layers are, and the gradients of the live ones."""
+def _survey(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _Stages:
+    """Exchange the layer shapes and gradient norms of all ranks, and plan the rebuild. Collective."""
     mine: dict[str, Any] = {
         "kinds": {str(unit): kind for unit, kind in engine.kinds().items()},
         "norms": {str(unit): norm for unit, norm in engine.lossy.norms.items()},
@@ -191,7 +195,7 @@ def _learn(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _Sta
 
 
 def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]], *, giver: bool) -> None:
-    """One parcel: weights of `wanted`; moments, and all else that belongs to a layer, of those it is to get exactly."""
+    """Send the weights of the `wanted` layers, and all other state of those that are restored exactly."""
     metadata = engine.metadata()
     moments = {unit for unit, exact in wanted if exact}
     units = {unit for unit, _ in wanted}
@@ -210,7 +214,7 @@ def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]
 
 
 def _load_stale(engine: Engine, memory: Memory, formed: Form, present: Mapping[str, Any]) -> list[Fetched]:
-    """Own older snapshot, moments too, with the present laid over what all ranks must agree on."""
+    """Load this rank's older snapshot with its optimizer state, and merge the job's current progress into it."""
     groups = engine.state.metadata().get("groups", [])
 
     def over(own: Mapping[str, Any]) -> dict[str, Any]:
@@ -228,7 +232,7 @@ def _load_combined(
     parcels: Mapping[int, Parcel],
     recipes: tuple[Recipe, ...],
 ) -> list[Fetched]:
-    """What the recipes make of what was sent; optimizer state is fresh but for layers that came exactly."""
+    """Load the layers that the recipes produce. Optimizer state is reset, except in layers that were copied exactly."""
     tensors: Tensors = {}
     for recipe in recipes:
         made = combine(recipe, lambda unit, rank: _of_unit(parcels[rank].tensors, unit, engine.layers[unit]))
@@ -250,7 +254,7 @@ def _load_combined(
 
 
 def combine(recipe: Recipe, fetch: Callable[[int, int], Mapping[str, Any]]) -> dict[str, Any]:
-    """The tensors of recipe.unit. `fetch(unit, rank)`: name within the unit -> tensor, as a live rank has them."""
+    """Compute the tensors of `recipe.unit`. `fetch(unit, rank)` returns a live rank's tensors of a layer, by name."""
     if isinstance(recipe, Copy):
         return dict(fetch(recipe.from_unit, recipe.from_rank))
     fetched = [fetch(term.unit, term.rank) for term in recipe.terms]
@@ -259,9 +263,9 @@ def combine(recipe: Recipe, fetch: Callable[[int, int], Mapping[str, Any]]) -> d
 
 
 def blend(tensors: Sequence[Any], weights: Sequence[float]) -> Any:
-    """Weighted average; of what is no floating-point tensor (a counter) the one with the greatest weight.
+    """Return the weighted average or, for non-floating-point tensors such as counters, the most heavily weighted one.
 
-    Give tensors of 16 bits as float32: the sum is computed in the type that they have.
+    The sum is computed in the tensors' dtype, so pass 16-bit tensors as float32.
     """
     if not tensors[0].is_floating_point():
         return tensors[max(range(len(weights)), key=lambda i: weights[i])]
@@ -272,7 +276,7 @@ def blend(tensors: Sequence[Any], weights: Sequence[float]) -> Any:
 
 
 def _of_unit(tensors: Tensors, unit: int, layer: LayerSpec) -> dict[str, torch.Tensor]:
-    """A unit's tensors by "path@state"; 16-bit ones as float32, which an average is made in."""
+    """Return a layer's tensors by "path@state". 16-bit floats are converted to float32 for averaging."""
     found: dict[str, torch.Tensor] = {}
     for (name, state), tensor in tensors.items():
         if _unit(name) == unit:

@@ -1,10 +1,10 @@
-"""A step that was cut off at its barrier, and what the barrier told: who missed its end can still commit it.
+"""Lets a rank commit a step even though a failure interrupted it at the barrier.
 
-    cut off at the barrier ─▶ pending: final gradients, and what the forward changed ─┐ the others have applied it?
-    commit                 ─▶ told: what the barrier told, for those cut off at it    ├─▶ apply it too: same bits
-                                                                                      ┘   else it is done again
+An interrupted rank retains the step as `pending`: its final gradients and the side effects of its forward passes. A
+rank that committed the step retains the barrier's result as `told`. If any rank has applied the step, the interrupted
+ranks apply it too, with identical results; otherwise the step is repeated.
 
-No message in a healthy step. Not here: who applies what (ladder.py), how it is told (rebuild.py).
+This costs no messages in a step without failures. restore.py shares the barrier's result.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ Gradients = dict[tuple[int, str], torch.Tensor | None]
 
 @dataclass(frozen=True, slots=True)
 class PendingStep:
-    """A step that only lacks its commit."""
+    """A step that is fully computed but not yet committed."""
 
     step: int
     gradients: Gradients
     after: Undo
-    """What the forward changed."""
+    """The state after the forward passes."""
 
 
 class RollForward:
-    """Of one rank. Main thread only."""
+    """One rank's pending step and latest barrier result. Main thread only."""
 
     def __init__(self) -> None:
         self.pending: PendingStep | None = None
@@ -41,13 +41,13 @@ class RollForward:
 
     @property
     def ready_step(self) -> int:
-        """The step that only lacks its commit; NO_STEP for none."""
+        """The number of the pending step, or NO_STEP."""
         return self.pending.step if self.pending is not None else NO_STEP
 
     def applied(self, step: int, gathered: Gathered) -> None:
-        """The step was committed with what its barrier told."""
+        """Record that `step` was committed with the barrier result `gathered`."""
         self.pending, self.told, self.told_step = None, gathered, step
 
     def forget(self) -> None:
-        """The state is another one."""
+        """Discard everything, because the training state was replaced."""
         self.pending, self.told, self.told_step = None, None, NO_STEP

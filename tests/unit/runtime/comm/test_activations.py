@@ -1,4 +1,4 @@
-"""What crosses between ranks says its shape, which may be another one for every microbatch."""
+"""Activations are sent with their shapes, which may differ for every microbatch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def pair(post: Post) -> tuple[Wire, Wire]:
 
 
 def cross(wires: tuple[Wire, Wire], step: int, microbatch: int, *tensors: torch.Tensor) -> None:
-    """Hand them on at hop 0, and see that they arrive."""
+    """Send the tensors at hop 0, and check that they arrive."""
     first, second = wires
     first.send_forward(tensors, 1, step, microbatch, 0)
     received, grads = second.wait_forward(second.receive_forward(0, step, microbatch, 0))
@@ -30,8 +30,8 @@ def cross(wires: tuple[Wire, Wire], step: int, microbatch: int, *tensors: torch.
     assert [tensor.dtype for tensor in received] == [tensor.dtype for tensor in tensors]
 
 
-def test_two_paths_may_hand_on_different_things_at_one_hop_between_two_ranks() -> None:
-    """Hop 0 of an odd microbatch ends behind a frozen embedding, of an even one behind a block."""
+def test_two_paths_may_send_different_tensors_at_one_hop_between_two_ranks() -> None:
+    """Hop 0 ends after a frozen embedding in odd microbatches, and after a block in even ones."""
     post = Post()
     wires = pair(post)
     for microbatch, tensor in ((1, torch.rand(5)), (0, torch.rand(2, 3, requires_grad=True))) * 2:
@@ -40,7 +40,7 @@ def test_two_paths_may_hand_on_different_things_at_one_hop_between_two_ranks() -
 
 
 def test_microbatches_of_any_length_cross_whatever_was_seen_before() -> None:
-    """Shorter, longer, empty, of other dimensions; in the first run and in later ones."""
+    """Covers shorter, longer and empty tensors and different numbers of dims, in the first run and in later ones."""
     post = Post()
     wires = pair(post)
     shapes = [(2, 3), (2, 1), (2, 9), (0, 3), (4,), (2, 3, 5), ()]
@@ -53,7 +53,7 @@ def test_microbatches_of_any_length_cross_whatever_was_seen_before() -> None:
     assert not any(post.boxes.values()), "something was sent that nobody took"
 
 
-def test_a_shape_that_was_there_before_goes_into_room_that_waits_for_it() -> None:
+def test_a_known_shape_is_received_into_a_buffer_that_was_posted_in_advance() -> None:
     post = Post()
     wires = pair(post)
     cross(wires, 1, 0, torch.rand(7, 3))
@@ -77,12 +77,12 @@ def test_more_tensors_cross_than_the_header_describes() -> None:
         assert [tensor.tolist() for tensor in received] == [tensor.tolist() for tensor in sent]
 
 
-def test_what_cannot_cross_is_refused_in_words() -> None:
+def test_unsupported_tensors_are_rejected_with_a_message() -> None:
     first = pair(Post())[0]
     first.send_forward((torch.rand(2, 3),), 1, 1, 0, 0)
-    with pytest.raises(ConfigError, match=r"microbatch 2 leaves hop 0 as int64\[2\], earlier ones as tensors of other"):
+    with pytest.raises(ConfigError, match=r"microbatch 2 leaves hop 0 as int64\[2\], but .* different dtypes"):
         first.send_forward((torch.ones(2, dtype=torch.int64),), 1, 1, 2, 0)
-    with pytest.raises(ConfigError, match="another number of them"):
+    with pytest.raises(ConfigError, match="a different number of tensors"):
         first.send_forward((torch.rand(2), torch.rand(2)), 1, 1, 2, 0)
     with pytest.raises(ConfigError, match="at most 8 dimensions"):
         first.send_forward((torch.rand([1] * 9),), 1, 1, 1, 0)

@@ -1,4 +1,4 @@
-"""Messages between ranks over real sockets: what arrives where, what survives a generation, and what frees a wait."""
+"""Messages between ranks over real sockets: delivery, changes of generation, and interrupted waits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation  # noqa: E
 from holdfast.runtime.comm import mailbox  # noqa: E402
 from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES  # noqa: E402
 from holdfast.runtime.comm.group import Group  # noqa: E402
-from holdfast.runtime.rank import hang_probe as witness  # noqa: E402
+from holdfast.runtime.rank import hang_probe  # noqa: E402
 
 from support.network import Network  # noqa: E402
 
@@ -110,7 +110,7 @@ def test_a_message_of_an_older_generation_is_never_received(network: Network) ->
     cross(old, other, torch.zeros(1))
     other.close()
     network.groups[1] = Group(network.ends[1], 2, links=[0])
-    old.wait(old.isend(torch.tensor([1.0]), 1, 0))  # its fence is late
+    old.wait(old.isend(torch.tensor([1.0]), 1, 0))  # this rank learns late that the generation has ended
     old.close()
     new = Group(network.ends[0], 2, links=[1])
     assert cross(new, network.groups[1], torch.tensor([2.0])).item() == 2.0
@@ -133,7 +133,7 @@ def test_generations_that_end_in_the_midst_of_messages_leave_nothing_behind(netw
             network.replace(draw.randrange(4))
 
 
-def test_a_connection_that_broke_while_nobody_used_it_is_made_anew(network: Network) -> None:
+def test_a_connection_that_broke_while_idle_is_reopened(network: Network) -> None:
     one, other, *_ = network.form()
     cross(one, other, torch.zeros(1))
     sock = network.ends[0]._outgoing[1]._socket
@@ -146,7 +146,7 @@ def test_a_connection_that_broke_while_nobody_used_it_is_made_anew(network: Netw
     assert cross(one, other, torch.ones(1)).item() == 1.0
 
 
-def test_a_fence_frees_whoever_waits(network: Network) -> None:
+def test_ending_a_generation_wakes_waiting_threads(network: Network) -> None:
     group = network.form()[0]
     with ThreadPoolExecutor() as pool:
         waits = [pool.submit(group.wait, group.irecv(torch.zeros(1), src, 0)) for src in (1, 2)]
@@ -195,7 +195,7 @@ def test_links_are_kept_until_a_step_shows_which_are_used(network: Network) -> N
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 7, 8])
-def test_all_hear_what_all_say_and_what_many_say_alike_crosses_to_each_once(
+def test_allgather_bytes_reaches_all_ranks_and_sends_equal_values_once(
     ranks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = [[b"a" * 10_000, b"b" * 10_000, b""][rank % 3] for rank in range(ranks)]
@@ -208,7 +208,7 @@ def test_all_hear_what_all_say_and_what_many_say_alike_crosses_to_each_once(
     assert sum(size // 10_000 for size in sent) == sum(len({*said} - {b"", own}) for own in said)
 
 
-def test_a_stranger_is_not_heard(network: Network) -> None:
+def test_a_sender_without_the_secret_is_ignored(network: Network) -> None:
     one, other, *_ = network.form()
     with socket.create_connection(split(network.ends[1].address[SECRET_BYTES:].decode()), 10) as stranger:
         stranger.sendall(bytes(SECRET_BYTES) + struct.pack("<IQIQf", 0, 1, 0, 4, 13.0))
@@ -217,7 +217,7 @@ def test_a_stranger_is_not_heard(network: Network) -> None:
     assert cross(one, other, torch.ones(1)).item() == 1.0
 
 
-def test_a_scripts_default_timeout_does_not_reach_our_sockets_also_not_by_a_fork() -> None:
+def test_a_scripts_default_timeout_does_not_affect_holdfasts_sockets_even_after_a_fork() -> None:
     script = """
         import os, socket, torch
         from support.network import Network
@@ -237,7 +237,7 @@ def test_a_scripts_default_timeout_does_not_reach_our_sockets_also_not_by_a_fork
     subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
 
 
-def test_a_rank_that_has_no_thread_for_a_connection_says_so_and_takes_the_next(
+def test_a_rank_that_cannot_start_a_thread_for_a_connection_reports_it_and_accepts_the_next(
     network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other, *_ = network.form()
@@ -250,17 +250,17 @@ def test_a_rank_that_has_no_thread_for_a_connection_says_so_and_takes_the_next(
 
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refused)
-        with pytest.raises(PeerLost, match="cannot take a connection: can't start new thread"):
+        with pytest.raises(PeerLost, match="cannot accept a connection: can't start new thread"):
             cross(one, other, torch.zeros(1))
     network.replace(0)
     all_to_all(network.form())
 
 
-def test_our_threads_are_not_taken_for_ones_that_could_end_a_deadlock(network: Network) -> None:
+def test_the_hang_probe_does_not_assume_that_transport_threads_could_end_a_deadlock(network: Network) -> None:
     all_to_all(network.form())
     ours = {thread.ident for thread in threading.enumerate() if thread.name in ("holdfast-receive", "holdfast-send")}
-    deadline_s = time.monotonic() + 10  # each has to come back to its wait
-    while witness._may_wake([frame for ident, frame in sys._current_frames().items() if ident in ours]):
+    deadline_s = time.monotonic() + 10  # each thread needs time to return to its wait
+    while hang_probe._may_wake([frame for ident, frame in sys._current_frames().items() if ident in ours]):
         assert time.monotonic() < deadline_s
 
 

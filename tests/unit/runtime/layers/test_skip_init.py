@@ -1,4 +1,4 @@
-"""A layer whose weights are overwritten is made without drawing them, and is the same in all else."""
+"""A layer that is built without initialising its weights is otherwise identical to one that is built normally."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CPU = torch.device("cpu")
 
 
 def linear(then: Callable[[nn.Linear], Any]) -> Callable[[], nn.Module]:
-    """A layer that keeps what `then` gives where no snapshot looks."""
+    """Return a layer function that stores the result of `then` where snapshots do not include it."""
 
     def make() -> nn.Module:
         layer = nn.Linear(4, 4)
@@ -81,7 +81,7 @@ IN_FULL = {
 
 
 @pytest.mark.parametrize("name", [*QUICK, *IN_FULL])
-def test_all_but_the_parameters_is_as_in_a_layer_that_is_made_in_full(name: str) -> None:
+def test_everything_but_the_parameters_matches_a_normal_build(name: str) -> None:
     make = (QUICK | IN_FULL)[name]
     full, quick = (make_layer(make, 3, 0, CPU, filled=filled) for filled in (True, False))
     assert [(p.shape, p.dtype) for p in quick.parameters()] == [(p.shape, p.dtype) for p in full.parameters()]
@@ -97,7 +97,7 @@ def test_ordinary_layers_draw_nothing(name: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_what_a_function_keeps_from_an_attempt_that_was_given_up_has_its_values(dtype: torch.dtype) -> None:
+def test_tensors_that_a_function_cached_in_an_abandoned_attempt_are_initialised(dtype: torch.dtype) -> None:
     @functools.cache
     def projection() -> nn.Linear:
         torch.manual_seed(7)
@@ -115,6 +115,6 @@ def test_what_a_function_keeps_from_an_attempt_that_was_given_up_has_its_values(
     assert quick.table.equal(make_layer(make, 0, 0, CPU).table)
 
 
-def test_a_function_that_fails_says_why() -> None:
+def test_a_failing_layer_function_reports_its_error() -> None:
     with pytest.raises(ConfigError, match=r"layer 3 cannot be built: .*negative dimension"):
         make_layer(lambda: nn.Linear(-1, 2), 3, 0, CPU, filled=False)

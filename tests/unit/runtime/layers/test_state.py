@@ -1,4 +1,4 @@
-"""A rank's state by name: built the same in every layout, captured and restored bit for bit."""
+"""A rank's named state is built identically in every layout, and is snapshotted and restored bit for bit."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def train(state: ModelState, steps: int, seed: int) -> None:
 
 
 def captured(state: ModelState) -> tuple[dict[tuple[str, str], torch.Tensor], Any]:
-    """What a snapshot makes of it: copies, and metadata through the blob."""
+    """Return the state as a snapshot stores it: copied tensors, and encoded and decoded metadata."""
     coded, extra = blob.encode(state.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
     tensors = {(e.name, e.state): e.tensor.clone() for e in state.entries()}
     return tensors, blob.decode(coded, [tensor.clone() for _, tensor in extra])
@@ -88,9 +88,9 @@ def test_a_fresh_process_that_loads_a_state_trains_on_with_the_same_bits(optimiz
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_a_survivor_that_is_taken_back_forgets_what_it_did_since(optimizer: str) -> None:
+def test_a_rolled_back_survivor_discards_its_later_state(optimizer: str) -> None:
     state = make_state(OPTIMIZERS[optimizer])
-    before = captured(state)  # no optimizer state yet: it must be gone again
+    before = captured(state)  # there is no optimizer state yet, so the rollback must remove it
     train(state, 2, seed=1)
     state.load(*before)
     after = captured(state)
@@ -99,7 +99,7 @@ def test_a_survivor_that_is_taken_back_forgets_what_it_did_since(optimizer: str)
     assert str(after[1]) == str(before[1])
 
 
-def test_names_say_unit_path_and_kind() -> None:
+def test_entry_names_contain_the_layer_the_path_and_the_kind() -> None:
     state = make_state(OPTIMIZERS["adamw"])
     train(state, 1, seed=1)
     named = {(entry.name, entry.state) for entry in state.entries()}
@@ -148,7 +148,7 @@ def test_frozen_parameters_are_kept_but_not_trained_and_a_rank_may_have_nothing_
 
 
 class Remembers:
-    """A user's object that hands out what it goes on changing."""
+    """A user object whose state_dict() refers to values that it continues to modify."""
 
     def __init__(self) -> None:
         self.seen: list[int] = []
@@ -189,16 +189,16 @@ def test_a_snapshot_of_another_model_is_refused_by_name() -> None:
         state.load(tensors, metadata)
 
 
-def test_what_is_no_layer_is_named_by_its_place() -> None:
+def test_an_invalid_layer_is_reported_with_its_index() -> None:
     with pytest.raises(ConfigError, match=r"layers\[1\] is a str"):
         check_layers([nn.ReLU(), "relu"])
-    with pytest.raises(ConfigError, match="layers is an ordered list"):
+    with pytest.raises(ConfigError, match="layers must be a list of modules"):
         check_layers(nn.Linear(1, 1))  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="layer 5 is neither a module nor a function that returns one"):
         build_unit(lambda: 3, 5, 0, CPU)  # type: ignore[arg-type, return-value]
 
 
-def test_a_restored_loss_scale_grows_at_the_step_at_which_the_unbroken_one_does() -> None:
+def test_a_restored_loss_scale_grows_at_the_same_step_as_an_uninterrupted_one() -> None:
     unbroken, restored = LossScaler("dynamic", growth_interval=3), LossScaler("dynamic", growth_interval=3)
     for finite in (False, True, True):
         unbroken.update(finite)

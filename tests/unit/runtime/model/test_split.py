@@ -1,4 +1,4 @@
-"""A model that is split at any of its layers computes the plain model's bits, or is refused by name."""
+"""A model that is split at any layer computes the unsplit model's bits, or is rejected with a specific reason."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_models_mean_loss_is_weighted_by_the_targets_that_it_counted():
     assert staged(zoo.build("bert"), sample, batch, [0])[1] == all_labels
 
 
-# ---- forwards that people write ---------------------------------------------------------------------------------
+# ---- unusual forward methods ------------------------------------------------------------------------------------
 
 
 class Block(nn.Module):
@@ -284,7 +284,7 @@ def averaged(net, x):
 
 
 class Kernel(Doubled):
-    """As a custom kernel does, it fills its result in a way that torch does not see."""
+    """Like a custom kernel, fills its result in a way that torch cannot observe."""
 
     @staticmethod
     def forward(ctx, x):
@@ -336,7 +336,7 @@ def test_blocks_are_the_outermost_lists_members_or_what_the_user_names():
     assert list(find_blocks(model["head"])) == ["0", "2"]
     assert list(find_blocks(model, ["head", "body.first"])) == ["head.0", "head.2", "body.first"]
     assert list(find_blocks(model, [Block])) == list(find_blocks(model))
-    with pytest.raises(ConfigError, match="names 'tail', and the model has no such"):
+    with pytest.raises(ConfigError, match="names 'tail', but the model has no such"):
         find_blocks(model, ["tail"])
     with pytest.raises(ConfigError, match="cannot split Linear: it has no ModuleList"):
         find_blocks(nn.Linear(4, 4))

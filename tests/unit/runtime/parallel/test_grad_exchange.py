@@ -1,4 +1,4 @@
-"""Gradient exchange: the bits of one process however microbatches are dealt, and less than twice the gradients sent."""
+"""Gradient reduction gives single-process bits for any assignment of microbatches, with bounded traffic."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ UNITS = 3
 
 
 def parameters() -> list[nn.Parameter]:
-    """Odd sizes, a narrow type, complex numbers, a scalar, nothing, and what does not lie in row-major order."""
+    """Parameters with odd sizes, a narrow dtype, a complex dtype, no dims, no elements, and a non-contiguous layout."""
     return [
         nn.Parameter(torch.zeros(67, 131)),
         nn.Parameter(torch.zeros(33, 7, dtype=torch.bfloat16)),
@@ -43,7 +43,7 @@ def parameters() -> list[nn.Parameter]:
 
 
 def gradients(unit: int, microbatch: int) -> Values:
-    """Of every magnitude; of some parameters there are none in some microbatches, of one in none."""
+    """Gradients of widely varying magnitude. Some are missing in some microbatches, and one is always missing."""
     generator = torch.Generator().manual_seed(100 * unit + microbatch)
     drawn: Values = [
         torch.randn(p.shape, generator=generator, dtype=p.dtype if p.is_complex() else torch.float32).to(p.dtype)
@@ -63,7 +63,7 @@ def gradients(unit: int, microbatch: int) -> Values:
 
 
 def deal(owners: Sequence[int]) -> Plan:
-    """Data parallelism; `owners`: whose each microbatch is."""
+    """Return a data-parallel plan in which rank `owners[m]` runs microbatch m."""
     return Plan(max(owners) + 1, UNITS, tuple(Route((Hop(rank, tuple(range(UNITS))),)) for rank in owners))
 
 
@@ -78,7 +78,7 @@ def exchanged(
     def work(rank: int) -> None:
         own = {unit: parameters() for unit in plan.worked(rank)}
         reducer = GradientReducer(plan, rank, own, exact=exact, accumulate=accumulate, apart=apart)
-        for _ in range(2):  # the second step finds the first one's numbers in its buffers
+        for _ in range(2):  # the second step starts with the first step's values in its buffers
             groups[rank].sent, totals[rank] = 0, None
             reducer.begin(SocketShares(groups[rank], eager_bytes=0))  # type: ignore[arg-type]
             for microbatch in sorted(range(plan.microbatches), reverse=accumulate == 1):
@@ -99,7 +99,7 @@ def exchanged(
 
 
 def bits(total: dict[int, Values]) -> dict[tuple[int, int], Any]:
-    """To the sign of a zero, and with the strides, on which a norm may depend."""
+    """Return a comparable form that includes the sign of zeros and the strides, on which a norm may depend."""
     return {
         (unit, index): None
         if value is None
@@ -115,7 +115,7 @@ def bits(total: dict[int, Values]) -> dict[tuple[int, int], Any]:
     ids=["halves", "5 and 3", "7 ranks", "dealt out", "the first one later"],
 )
 @pytest.mark.parametrize(("one_hop_bytes", "bucket_bytes"), [(0, 1 << 30), (0, 1000), (1 << 30, 1000)])
-def test_every_deal_of_microbatches_gives_each_rank_the_bits_of_one_process(
+def test_every_assignment_of_microbatches_gives_each_rank_the_bits_of_one_process(
     owners: list[int], one_hop_bytes: int, bucket_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exchange, "ONE_HOP_BYTES", one_hop_bytes)
@@ -125,7 +125,7 @@ def test_every_deal_of_microbatches_gives_each_rank_the_bits_of_one_process(
     assert [bits(total) == bits(alone[0]) for total in found] == [True] * len(found)
 
 
-def test_units_with_other_holders_are_exchanged_apart() -> None:
+def test_layers_with_different_holders_are_reduced_separately() -> None:
     """Two stages beside one: the middle unit's holders are 0 and 2, the last one's 1 and 2."""
     two, one = (Hop(0, (0, 1)), Hop(1, (2,))), (Hop(2, (0, 1, 2)),)
     found, _ = exchanged(Plan(3, UNITS, (Route(two), Route(two), Route(one))))
@@ -155,8 +155,8 @@ def test_a_rank_sends_less_than_twice_its_gradients_however_many_replicas_there_
     assert sum(sent) / ranks <= 2 * (ranks - 1) / ranks * size * 1.05
 
 
-def test_with_zero1_a_rank_gets_its_own_shares_alone_and_sends_half(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parts are those that it updates; what is not apart comes whole."""
+def test_with_zero1_a_rank_receives_only_its_shards_and_sends_half_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rank receives the shards that it updates, and complete gradients of parameters that are not in `apart`."""
     monkeypatch.setattr(exchange, "ONE_HOP_BYTES", 0)
     plan, apart = deal(range(4)), {unit: {0, 1, 2} for unit in range(UNITS)}
     whole, much = exchanged(plan)
@@ -175,7 +175,7 @@ def test_with_zero1_a_rank_gets_its_own_shares_alone_and_sends_half(monkeypatch:
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_a_norm_does_not_show_who_measured_which_blocks(threads: int) -> None:
+def test_a_norm_does_not_depend_on_which_rank_measured_which_blocks(threads: int) -> None:
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
@@ -211,7 +211,7 @@ def test_accumulated_groups_are_added_in_order_and_then_by_the_tree_in_every_dea
 
 
 class Recorded:
-    """A transport that only notes when it is used."""
+    """A transport that only records when it is used."""
 
     def __init__(self) -> None:
         self.used = threading.Event()
@@ -223,7 +223,7 @@ class Recorded:
 
 
 def train(reducer, layers, microbatches, transport=None, forward=None):
-    """One step; its gradients."""
+    """Run one step, and return its gradients."""
     reducer.begin(transport or Recorded())
     for microbatch in microbatches:
         with reducer.collecting(microbatch, range(UNITS)):
@@ -232,7 +232,7 @@ def train(reducer, layers, microbatches, transport=None, forward=None):
 
 
 def three_layers(plan, monkeypatch, **options):
-    """Each is a bucket."""
+    """Return three layers with one bucket each."""
     monkeypatch.setattr(reducing, "BUCKET_BYTES", 1)
     layers = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(UNITS)))
     return GradientReducer(plan, 0, {unit: [layers[unit].weight] for unit in range(UNITS)}, **options), layers

@@ -1,4 +1,4 @@
-"""The step's barrier: what ranks bring is added up on the way, and comes out with the same bits whoever adds it."""
+"""The step barrier sums the ranks' contributions with identical bits in any order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def sent(one: Brought, other: Brought) -> Brought:
     return Brought.of((Brought.of(one.vector()) + Brought.of(other.vector())).vector())
 
 
-def test_sums_have_the_bits_of_one_rounding_whatever_ranks_have_and_in_whatever_order_they_are_added() -> None:
+def test_sums_are_rounded_once_for_any_distribution_over_ranks_and_any_order() -> None:
     draw = random.Random(7)
     for _ in range(50):
         values = [draw.random() ** 2 * 2.0 ** draw.randint(-90, 60) for _ in range(40)]
@@ -33,14 +33,14 @@ def test_sums_have_the_bits_of_one_rounding_whatever_ranks_have_and_in_whatever_
             assert Gathered.of(functools.reduce(sent, ranks)).norm == whole
 
 
-def test_what_is_not_finite_stays_so() -> None:
+def test_non_finite_sums_stay_non_finite() -> None:
     bad = Brought((Holdings(),), 0, losses=exact([math.inf, 1.0]), counts=exact([1.0]), squares=exact([math.nan]))
     good = Brought((Holdings(),), 1, losses=exact([1.0]), counts=exact([1.0]), squares=exact([1.0]))
     told = Gathered.of(sent(good, bad))
     assert (told.loss, told.norm) == (math.inf, math.inf)
 
 
-def test_the_first_rank_that_trains_says_the_rate() -> None:
+def test_the_learning_rate_comes_from_the_first_rank_that_trains() -> None:
     ranks = [
         Brought((Holdings(),), 0),
         *(Brought((Holdings(),), rank, rate / 8, rank) for rank, rate in ((1, 3), (2, 5))),
@@ -49,7 +49,7 @@ def test_the_first_rank_that_trains_says_the_rate() -> None:
         assert Gathered.of(functools.reduce(sent, order)).lr == 3 / 8
 
 
-def test_two_holdings_stand_for_those_of_all_ranks() -> None:
+def test_two_holdings_summarise_all_ranks() -> None:
     draw = random.Random(3)
     for _ in range(2000):
         placement = draw.choice([0, 7])
@@ -71,7 +71,7 @@ def test_two_holdings_stand_for_those_of_all_ranks() -> None:
         assert Durability.of(few, 7, before) == Durability.of(told, 7, before), told
 
 
-def test_ranks_that_read_other_data_for_a_microbatch_are_noticed_and_no_others() -> None:
+def test_a_data_mismatch_is_detected_exactly_when_readers_of_a_microbatch_differ() -> None:
     """Ranks 0 and 1 are the ends of the path of microbatches 0 and 1, 2 and 3 of the others."""
     paths = [Path((Hop(first, (0,)), Hop(first + 1, (1,)))) for first in (0, 0, 2, 2)]
     plan = Plan(4, 2, tuple(paths))

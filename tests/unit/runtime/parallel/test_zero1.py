@@ -1,4 +1,4 @@
-"""ZeRO-1: where parameters are cut, that parts give the bits of the whole, what is refused, and failures."""
+"""ZeRO-1: shard boundaries, bit-identical updates, unsupported optimizers, and failures."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CPU = torch.device("cpu")
 Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]
 
 
-# ---- where the cuts are -------------------------------------------------------------------------------------
+# ---- shard boundaries -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("holders", [1, 2, 3, 7, 16])
@@ -56,7 +56,7 @@ def test_parts_cover_each_parameter_once_in_the_order_of_holders_at_multiples_of
 
 
 @pytest.mark.parametrize("holders", [2, 3, 8])
-def test_holders_of_a_layer_have_nearly_the_same_to_do(holders: int) -> None:
+def test_holders_of_a_layer_have_nearly_equal_shares(holders: int) -> None:
     sizes = [1024 * 1024, 1024, 4 * 1024 * 1024, 4096, 1024, 1024, 3 * 1024 * 1024 + 17]
     parts = cut_unit(sizes, holders)
     loads = [sum(each[holder][1] - each[holder][0] for each in parts) for holder in range(holders)]
@@ -73,7 +73,7 @@ def test_large_parameters_are_cut_between_the_chunks_of_a_checkpoint() -> None:
 
 
 def test_a_resumed_holder_reads_its_own_bytes_and_hardly_any_others(tmp_path: Path) -> None:
-    """Chunks are read whole, to be verified: a cut inside of one would have both sides read it."""
+    """Verification reads entire chunks, so both holders would read a chunk that contains a boundary."""
     shapes = {"embed": (3000, 512), "up": (512, 1536), "down": (1536, 512), "bias": (1536,), "norm": (512,)}
     arrays = {(name, "exp_avg"): np.random.default_rng(1).random(shape, np.float32) for name, shape in shapes.items()}
     checkpoint = save(tmp_path / "saved", arrays)
@@ -89,7 +89,7 @@ def test_a_resumed_holder_reads_its_own_bytes_and_hardly_any_others(tmp_path: Pa
                 assert reader.bytes_read <= 1.05 * reader.bytes_wanted
 
 
-def test_what_is_tried_is_cut_at_an_odd_multiple_of_the_grain_too() -> None:
+def test_the_trial_includes_a_boundary_at_an_odd_multiple_of_the_grain() -> None:
     small = cut_unit([math.prod(SHAPES[1])], HOLDERS)[0]
     assert [stop // GRAIN % 2 for _, stop in small[:-1]] == [1, 0]
     assert math.prod(SHAPES[0]) > 2 * 32_768, "torch splits it over threads"
@@ -99,7 +99,7 @@ def test_what_is_tried_is_cut_at_an_odd_multiple_of_the_grain_too() -> None:
 
 
 class Scaled(nn.Module):
-    """Odd sizes, a narrow type, a scalar, nothing, something frozen, and what does not lie in row-major order."""
+    """Parameters with odd sizes, a narrow dtype, no dims, no elements, no gradient, and a non-contiguous layout."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,7 +113,7 @@ class Scaled(nn.Module):
 
 
 def by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
-    """Groups that only whole parameters tell apart."""
+    """Groups by shape, which requires the complete parameters."""
     matrices, vectors = ([p for p in parameters if (p.dim() > 1) == wide] for wide in (True, False))
     return torch.optim.AdamW([{"params": matrices, "weight_decay": 0.3}, {"params": vectors, "lr": 1e-3}], lr=1e-2)
 
@@ -132,7 +132,7 @@ OPTIMIZERS: dict[str, Make] = {
 
 
 class Wire:
-    """What ranks in threads have for a group."""
+    """A stand-in for the network, for ranks that are threads."""
 
     def __init__(self) -> None:
         self.sent: dict[tuple[int, int, int], SimpleQueue[torch.Tensor]] = {}
@@ -144,7 +144,7 @@ class Wire:
 
 
 class Joined:
-    """One rank's end of it."""
+    """One rank's group on a Wire."""
 
     def __init__(self, wire: Wire, rank: int) -> None:
         self.wire, self.rank = wire, rank
@@ -170,7 +170,7 @@ def make_state(make: Make, holders: int = 1, rank: int = 0, scheduler: Any = Non
 
 
 def train(holders: list[ModelState], steps: int, seed: int) -> None:
-    """Some steps of all holders; in one of them some parameters get no gradient."""
+    """Run steps on all holders. In one step, some parameters get no gradient."""
     wire = Wire()
 
     def work(rank: int, state: ModelState) -> None:
@@ -192,7 +192,7 @@ def train(holders: list[ModelState], steps: int, seed: int) -> None:
 
 
 def together(holders: list[ModelState]) -> dict[tuple[str, str], torch.Tensor]:
-    """Every tensor whole: parts in their places, and what all hold the same on all."""
+    """Assemble complete tensors from the shards, and check that unsharded tensors are equal on all holders."""
     found: dict[tuple[str, str], torch.Tensor] = {}
     covered: dict[tuple[str, str], int] = {}
     for state in holders:
@@ -215,7 +215,7 @@ def assert_same(one: dict[Any, torch.Tensor], other: dict[Any, torch.Tensor]) ->
 
 @pytest.mark.parametrize("holders", [2, 3, 5])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_holders_that_update_parts_have_the_bits_of_one_that_updates_all(optimizer: str, holders: int) -> None:
+def test_sharded_updates_give_the_bits_of_an_unsharded_update(optimizer: str, holders: int) -> None:
     alone = make_state(OPTIMIZERS[optimizer])
     states = [make_state(OPTIMIZERS[optimizer], holders, rank) for rank in range(holders)]
     train([alone], 5, seed=1)
@@ -224,15 +224,15 @@ def test_holders_that_update_parts_have_the_bits_of_one_that_updates_all(optimiz
     if optimizer == "adamw":
         kept = [sum(e.tensor.numel() for e in state.entries() if e.state == "exp_avg") for state in states]
         total = sum(p.numel() for p in alone.parameters.values())
-        whole = 3 * 19 * 23  # what is not cut is kept by all
+        whole = 3 * 19 * 23  # every holder has the unsharded parameter's state
         assert sum(kept) == total + (holders - 1) * whole
         assert max(kept) - whole <= (total - whole) / holders * 1.1
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_a_replacement_that_loads_what_a_holder_kept_trains_on_with_the_same_bits(optimizer: str) -> None:
+def test_a_replacement_that_loads_a_holders_snapshot_continues_with_the_same_bits(optimizer: str) -> None:
     def scheduler(o: torch.optim.Optimizer) -> Any:
-        return torch.optim.lr_scheduler.LambdaLR(o, lambda step: step / 4)  # nothing moves in the first step
+        return torch.optim.lr_scheduler.LambdaLR(o, lambda step: step / 4)  # the first step's learning rate is 0
 
     def begun() -> list[ModelState]:
         states = [make_state(OPTIMIZERS[optimizer], 2, rank, scheduler) for rank in (0, 1)]
@@ -252,8 +252,8 @@ def test_a_replacement_that_loads_what_a_holder_kept_trains_on_with_the_same_bit
     assert replacement.metadata() == unbroken[1].metadata()
 
 
-def test_engines_that_get_their_parts_of_large_gradients_alone_train_and_clip_as_one_process_does() -> None:
-    """Three replicas of layers with a large weight, a small one, and one in another order, over 4 microbatches."""
+def test_engines_that_receive_only_their_gradient_shards_train_and_clip_like_one_process() -> None:
+    """Three replicas of layers with a large, a small and a non-contiguous weight, over 4 microbatches."""
 
     class Turned(nn.Linear):
         def __init__(self) -> None:
@@ -277,11 +277,11 @@ def test_engines_that_get_their_parts_of_large_gradients_alone_train_and_clip_as
         assert [name for name in expected if not torch.equal(weights[name], expected[name])] == []
 
 
-# ---- what is refused ----------------------------------------------------------------------------------------
+# ---- unsupported optimizers and options -------------------------------------------------------------------------
 
 
 class Lamb(torch.optim.Optimizer):
-    """Steps as long as the parameter."""
+    """Scales each update by the parameter's norm."""
 
     def __init__(self, params: Any, lr: float) -> None:
         super().__init__(params, {"lr": lr})
@@ -294,7 +294,7 @@ class Lamb(torch.optim.Optimizer):
 
 
 class Own(torch.optim.SGD):
-    """Updates what it was made with, whatever its groups say."""
+    """Updates the parameters that its constructor received, ignoring its groups."""
 
     def __init__(self, params: Any, lr: float) -> None:
         super().__init__(params, lr)
@@ -307,7 +307,7 @@ class Own(torch.optim.SGD):
 
 
 class Needy(torch.optim.SGD):
-    """An optimizer like any other, whose constructor wants what no group tells."""
+    """An ordinary optimizer whose constructor needs an argument that is not in its groups."""
 
     def __init__(self, params: Any, secret: object) -> None:
         super().__init__(params, lr=0.1)
@@ -336,15 +336,15 @@ def parameters() -> list[nn.Parameter]:
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda p: Lamb(p, 0.1), "gives other numbers on a part of a parameter"),
-        (lambda p: torch.optim.Adafactor(p), "cannot be tried on parts of parameters"),
-        (lambda p: torch.optim.Muon(p[:1]), "cannot be tried on parts of parameters"),
-        (lambda p: Own(p, 0.1), "gives other numbers on a part of a parameter"),
-        (lambda p: torch.optim.LBFGS(p), "cannot be tried on parts of parameters"),
+        (lambda p: Lamb(p, 0.1), "gives different results on a shard"),
+        (lambda p: torch.optim.Adafactor(p), "cannot be tested on parameter shards"),
+        (lambda p: torch.optim.Muon(p[:1]), "cannot be tested on parameter shards"),
+        (lambda p: Own(p, 0.1), "gives different results on a shard"),
+        (lambda p: torch.optim.LBFGS(p), "cannot be tested on parameter shards"),
     ],
     ids=["LAMB", "Adafactor", "Muon", "own list", "LBFGS"],
 )
-def test_an_optimizer_that_looks_at_more_than_an_element_is_refused_with_a_line(make: Make, says: str) -> None:
+def test_an_optimizer_that_is_not_elementwise_is_rejected_in_one_line(make: Make, says: str) -> None:
     optimizer = make(parameters())
     drawn = torch.get_rng_state()
     with pytest.raises(ConfigError, match=says) as error:
@@ -354,7 +354,7 @@ def test_an_optimizer_that_looks_at_more_than_an_element_is_refused_with_a_line(
     assert torch.equal(drawn, torch.get_rng_state())
 
 
-def test_what_is_tried_says_which_states_are_cut_and_a_rate_that_begins_at_zero_hides_nothing() -> None:
+def test_the_trial_finds_the_sharded_states_even_if_the_learning_rate_starts_at_zero() -> None:
     assert prove(torch.optim.AdamW(parameters())) == {"exp_avg", "exp_avg_sq"}
     assert prove(torch.optim.AdamW(parameters(), amsgrad=True), again=True) == {
         "exp_avg",
@@ -382,20 +382,20 @@ def test_the_script_and_the_command_may_both_choose(script: int | None, option: 
 
 def test_a_script_and_a_command_that_disagree_are_refused() -> None:
     for script, option in ((1, "0"), (0, "1")):
-        with pytest.raises(ConfigError, match=f"the script says zero={script} and the command --zero {option}"):
+        with pytest.raises(ConfigError, match=f"zero={script} in the script conflicts with --zero {option}"):
             config(zero=script).with_zero(option, "exact")
 
 
 @pytest.mark.parametrize("mode", ["neighbours", "neighbours+", "stale", "auto"])
-def test_moments_that_only_a_lost_rank_had_are_refused_where_recovery_would_need_anothers(mode: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(f"--recovery {mode} does not go with ZeRO-1")):
+def test_zero1_is_rejected_with_inexact_recovery_modes(mode: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(f"--recovery {mode} is incompatible with ZeRO-1")):
         config(zero=1).with_zero("", mode)
     assert config().with_zero("", mode).zero == 0
-    with pytest.raises(ConfigError, match="zero is 0 or 1"):
+    with pytest.raises(ConfigError, match="zero must be 0 or 1"):
         config(zero=2)
 
 
-# ---- what a failure leaves ----------------------------------------------------------------------------------
+# ---- failures ---------------------------------------------------------------------------------------------------
 
 
 def config(**more: Any) -> TrainerConfig:
@@ -405,7 +405,7 @@ def config(**more: Any) -> TrainerConfig:
 
 
 class Broken:
-    """A holder was lost before its part was here."""
+    """A group in which a holder was lost before its shard arrived."""
 
     def part(self, key: Any, gradient: Any) -> Any:
         return gradient
@@ -417,7 +417,7 @@ class Broken:
         raise PeerLost("a holder is gone")
 
 
-def test_a_rank_whose_weights_are_of_two_steps_has_no_live_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rank_whose_weights_mix_two_steps_has_no_live_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_SNAPSHOTS", "off")
     worker = Worker(config(), Session.from_environment())
     worker.session.rejoin(worker, PeerLost("start"))
@@ -429,7 +429,7 @@ def test_a_rank_whose_weights_are_of_two_steps_has_no_live_state(monkeypatch: py
     assert worker.live_step == NO_STEP
 
 
-def test_a_rank_that_keeps_parts_has_no_peer_that_could_stand_in_for_it() -> None:
+def test_a_rank_with_shards_cannot_be_restored_from_a_peer() -> None:
     plan = grid_plan(units=3, stages=1, replicas=2, microbatches=2)
     for holders, peers in ((1, (0, 1)), (2, (0,))):
         state = make_state(OPTIMIZERS["adamw"], holders)
@@ -438,12 +438,12 @@ def test_a_rank_that_keeps_parts_has_no_peer_that_could_stand_in_for_it() -> Non
         assert Engine.peers(rank) == peers
 
 
-def test_who_has_lost_moments_gets_them_from_the_snapshot_and_never_from_a_replica() -> None:
-    """With ZeRO-1 a rank names itself alone as its peer; torn ranks (no live step) go back with it."""
+def test_lost_optimizer_state_comes_from_the_snapshot_and_never_from_a_replica() -> None:
+    """With ZeRO-1, a rank lists only itself as a peer. Ranks without a live step roll back with it."""
     held = {rank: frozenset({6, 7}) for rank in range(4)}
     live = [7, -1, 7, -1]
     decision = decide_resume([Join(rank, live[rank], (rank,), held) for rank in range(4)])
     assert decision == Resume(7, sources={r: Source("snapshot" if live[r] < 0 else "live") for r in range(4)})
-    torn = [8, -1, -1, -1]  # one has all parts of step 8, the others have some
+    torn = [8, -1, -1, -1]  # one rank has all shards of step 8, and the others have only some
     decision = decide_resume([Join(rank, torn[rank], (rank,), held) for rank in range(4)])
     assert decision == Resume(7, sources={r: Source("snapshot") for r in range(4)})

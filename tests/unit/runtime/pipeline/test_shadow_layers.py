@@ -1,4 +1,4 @@
-"""What shadows get, what it costs, and that it is enough to stay equal to the bit. One process plays all ranks."""
+"""Shadow layers stay bit-identical to their sources, at a known cost in traffic. One process plays all ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WORDS, DIM = 11, 6
 
 
 class Head(nn.Module):
-    """Gradients in an odd layout, one that does not exist, and a buffer."""
+    """A layer with a non-contiguous gradient, a missing gradient and a buffer."""
 
     seen: torch.Tensor
 
@@ -42,7 +42,7 @@ def states_of(plan: Plan) -> dict[int, ModelState]:
 
 
 def hand_on(plan: Plan, states: dict[int, ModelState], gradients: dict[int, Gradients]) -> Post:
-    """One step's handing on, workers first; nothing may be left in the post."""
+    """Run one step's transfers, senders first, and check that every message is consumed."""
     post = Post()
     for rank in sorted(states, key=lambda rank: rank in {shadow.rank for shadow in plan.shadows}):
         Shadows(plan, rank, states[rank]).hand_on(post.group(rank), gradients[rank])
@@ -51,17 +51,17 @@ def hand_on(plan: Plan, states: dict[int, ModelState], gradients: dict[int, Grad
 
 
 def made_up(state: ModelState, worked: tuple[int, ...], step: int) -> Gradients:
-    """What exchanges and ties left at a rank: nothing yet for units that it only shadows."""
+    """Return a rank's gradients after reduction. Layers that it only shadows have none yet."""
     found: Gradients = dict.fromkeys(state.parameters)
     for number, (key, parameter) in enumerate(state.parameters.items()):
         if key[0] in worked and key[1] != "unused":
             generator = torch.Generator().manual_seed(100 * step + number)
             across = torch.randn(parameter.shape[::-1], generator=generator)
-            found[key] = across.permute(*reversed(range(across.ndim)))  # not row by row
+            found[key] = across.permute(*reversed(range(across.ndim)))  # not row-major
     return found
 
 
-def test_a_shadow_has_its_workers_weights_moments_and_buffers_at_every_step() -> None:
+def test_a_shadow_has_its_workers_weights_optimizer_state_and_buffers_at_every_step() -> None:
     states = states_of(PLAN)
     for step in (1, 2, 3):
         gradients = {rank: made_up(state, PLAN.worked(rank), step) for rank, state in states.items()}

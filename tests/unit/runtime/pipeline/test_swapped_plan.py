@@ -1,4 +1,4 @@
-"""The swapped plan: who visits what in which order, who keeps what besides, and what is refused."""
+"""The swapped plan: the order of visits, the placement of shadows, and invalid arguments."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FOUR: dict[str, Any] = {"units": 10, "blocks": range(1, 9), "stages": 4, "replic
 
 
 def plain(stages: int, each: int, before: int, after: int, odd: bool) -> list[tuple[int, list[int]]]:
-    """The order as the paper words it, by stage numbers from 1: (rank, units) of each hop."""
+    """Return the (rank, layers) of each hop, derived as in the paper, which numbers stages from 1."""
     numbers = list(range(1, stages + 1))
     if odd:
         numbers = [2, 1, *numbers[2:-2], stages, stages - 1]
@@ -73,7 +73,7 @@ def test_a_model_of_blocks_alone_has_no_edges_to_keep() -> None:
     assert [hop.rank for hop in plan.paths[1].hops] == [1, 0, 3, 2]
 
 
-def test_blocks_are_dealt_evenly_whatever_the_edges_weigh() -> None:
+def test_blocks_are_spread_evenly_regardless_of_the_edge_layers() -> None:
     plan = swapped_plan(units=14, blocks=range(3, 13), stages=4, replicas=1, microbatches=2)
     assert [plan.worked(rank) for rank in range(4)] == [tuple(range(0, 6)), (6, 7, 8), (9, 10), (11, 12, 13)]
 
@@ -95,8 +95,8 @@ def test_edges_cost_nothing_and_blocks_one_each() -> None:
 @pytest.mark.parametrize(
     ("wrong", "sentence"),
     [
-        ({"stages": 3}, "4 stages are needed, so that both ends have two, not 3"),
-        ({"blocks": (4, 5, 6)}, "4 stages need as many layers in a row with the same names"),
+        ({"stages": 3}, "4 stages are needed (two at each end), got 3"),
+        ({"blocks": (4, 5, 6)}, "4 stages need at least as many consecutive layers with identical tensor names"),
         ({"blocks": ()}, "the model has 0"),
         ({"microbatches": 1}, "every replica needs 2 microbatches"),
         ({"microbatches": 7, "replicas": 4}, "every replica needs 2 microbatches"),
@@ -118,7 +118,7 @@ def test_what_cannot_be_swapped_is_refused_in_one_sentence(wrong: dict[str, Any]
 CHAIN = Path((Hop(0, (0,)), Hop(1, (1,))))
 
 
-def test_shadows_are_part_of_what_plans_are_compared_by() -> None:
+def test_plans_with_different_shadows_are_different() -> None:
     plan = Plan(3, 2, (CHAIN,))
     shadowed = replace(plan, shadows=(Shadow(0, 2),))
     assert plan.digest() != shadowed.digest() != replace(plan, shadows=(Shadow(1, 2),)).digest()
@@ -129,7 +129,7 @@ def test_shadows_are_part_of_what_plans_are_compared_by() -> None:
     [(Shadow(0, 0),), (Shadow(0, 3),), (Shadow(2, 1),), (Shadow(0, 2), Shadow(0, 2))],
     ids=["works on it", "no such rank", "no such unit", "twice"],
 )
-def test_a_shadow_that_cannot_be_is_no_plan(shadows: tuple[Shadow, ...]) -> None:
+def test_a_plan_with_an_invalid_shadow_is_rejected(shadows: tuple[Shadow, ...]) -> None:
     with pytest.raises(ValueError, match="hadow"):
         Plan(3, 2, (CHAIN,), shadows=shadows)
 

@@ -1,4 +1,4 @@
-"""Ranks that read other data than each other, or than before a failure: never a wrong model, never called exact."""
+"""Data that differs between ranks or across a failure never corrupts the model, and is never reported as exact."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from support.crew import Crew, assert_equal
 
 
 class Buffered:
-    """Numbers through a shuffle buffer, whose content is not in the state."""
+    """Yields numbers through a shuffle buffer whose contents are missing from the saved state."""
 
     def __init__(self) -> None:
         self.position = 0
 
     def __iter__(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         buffer: list[int] = []
-        chance = random.Random(7)  # ranks are threads here, and would share the process' generator
+        chance = random.Random(7)  # ranks are threads here, and would share the global RNG
         while True:
             while len(buffer) < 50:
                 self.position += 1
@@ -52,7 +52,7 @@ class Buffered:
 
 
 class Part(Buffered):
-    """Begins elsewhere on each rank, as data does that was divided for torch's own data parallelism."""
+    """Starts at a different position on each rank, like data that was sharded for DDP."""
 
     copies = 0
 
@@ -64,7 +64,7 @@ class Part(Buffered):
 
 
 class Keeps(nn.Module):
-    """Hands the first input on, so that the loss can compare it with the target."""
+    """Passes the first input through, so that the loss can compare it with the target."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +93,7 @@ def make(data: Any, wrong: list[bool]) -> Crew:
     )
 
 
-def test_ranks_that_read_different_data_end_the_step_and_name_it() -> None:
+def test_ranks_that_read_different_data_fail_with_an_error_that_names_the_step() -> None:
     with pytest.raises(ConfigError, match="step 1: ranks 0 and 1 have read different data for microbatch 0"):
         make(Part(), []).train(1)
 
@@ -111,12 +111,12 @@ def test_a_rank_that_lost_its_data_gets_the_same_from_one_that_has_it() -> None:
     assert not any(wrong)
 
 
-def test_data_that_nobody_has_any_more_makes_a_recovery_that_is_not_exact_and_no_wrong_pairs() -> None:
+def test_data_that_no_rank_still_has_makes_the_recovery_inexact_without_mismatching_targets() -> None:
     wrong: list[bool] = []
     crew = make(Buffered(), wrong)
     crew.train(9, ["rank=0,step=3,at=backward:0"])
     crew.recover()
-    crew.train(9, ["rank=1,step=4,at=backward:0"])  # whose data rank 0 lived on
+    crew.train(9, ["rank=1,step=4,at=backward:0"])  # rank 0 was receiving its data from this rank
     crew.recover()
     assert [engine.lossy.since for engine in crew.engines] == [4, 4]
     crew.train(6)
@@ -126,7 +126,7 @@ def test_data_that_nobody_has_any_more_makes_a_recovery_that_is_not_exact_and_no
 
 
 class Seen:
-    """A user's object that the data's code changes."""
+    """A user object that the dataset modifies."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -139,7 +139,7 @@ class Seen:
 
 
 class Telling(Buffered):
-    """Counts in it what it gives."""
+    """Records the samples that it yields in a Seen object."""
 
     def __init__(self, seen: Seen) -> None:
         super().__init__()
@@ -152,8 +152,8 @@ class Telling(Buffered):
             yield torch.ones(1), torch.ones(1)
 
 
-def test_what_reading_does_to_a_users_object_is_done_once_for_each_step() -> None:
-    """The data of step 2 is read before the state after step 1 is captured, and not again by who has it."""
+def test_reading_modifies_a_user_object_once_per_step() -> None:
+    """Step 2's data is read before step 1 is snapshotted, and a rank that has it does not read it again."""
 
     def make_feed() -> tuple[Feed, Seen]:
         seen = Seen()
@@ -177,16 +177,16 @@ def test_what_reading_does_to_a_users_object_is_done_once_for_each_step() -> Non
         assert feed.metadata(1) == kept
 
 
-def test_a_coordinator_that_hears_of_other_data_calls_the_recovery_not_exact() -> None:
+def test_the_coordinator_reports_a_recovery_with_different_data_as_not_exact() -> None:
     recovery = Recovery()
     for rank in range(2):
-        recovery.heard(rank, Restored(1, 3, note="other data from step 4 on", inexact_since=4))
+        recovery.heard(rank, Restored(1, 3, note="different data from step 4 on", inexact_since=4))
     event, line = recovery.ended(2, 4, 0)
-    assert line.endswith("NOT exact: other data from step 4 on")
+    assert line.endswith("NOT exact: different data from step 4 on")
     assert (event["exact"], recovery.inexact.since) == (False, 4)
 
 
-def test_a_digest_tells_values_types_shapes_and_places_apart() -> None:
+def test_the_data_digest_distinguishes_values_types_shapes_and_positions() -> None:
     large = torch.zeros(3 << 20)
     changed = large.clone()
     changed[-1] = 1

@@ -1,4 +1,4 @@
-"""From Trainer's arguments to plans: blocks are found without building them, refusals are one line."""
+"""Deriving plans from the Trainer's arguments: blocks are found cheaply, and invalid layouts give one-line errors."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def config(**arguments: Any) -> TrainerConfig:
     return TrainerConfig(**(plain | {"microbatch_size": 1, "microbatches": 6} | arguments))
 
 
-def test_a_chain_is_laid_out_as_ever() -> None:
+def test_the_default_layout_is_a_chain() -> None:
     layout = Layout.of(config(stages=2, interleave=2, schedule="gpipe"), LAYERS, 4, "exact")
     chain: dict[str, Any] = {"units": 10, "stages": 2, "replicas": 2, "interleave": 2, "schedule": "gpipe"}
     assert layout.training() == grid_plan(microbatches=6, **chain)
     assert layout.validation(3) == grid_plan(microbatches=3, **chain)
-    assert layout.validation(1).microbatches == 2  # one for each replica at least
+    assert layout.validation(1).microbatches == 2  # at least one per replica
     assert layout.costs is None
 
 
@@ -45,7 +45,7 @@ def test_swapped_stages_validate_in_order_on_the_units_that_ranks_work_on() -> N
     assert layout.costs == (0, *[1] * 8, 0)
 
 
-def test_neighbours_plus_swaps_and_shadows_whatever_the_script_says() -> None:
+def test_neighbours_plus_always_enables_swapping_and_shadows() -> None:
     layout = Layout.of(config(), LAYERS, 4, "neighbours+")
     assert layout.training() == swapped_plan(**SWAPPED, shadows=True)
     assert not Layout.of(config(), LAYERS, 4, "neighbours").swap
@@ -53,21 +53,21 @@ def test_neighbours_plus_swaps_and_shadows_whatever_the_script_says() -> None:
         Layout.of(config(), LAYERS, 1, "neighbours+").training()
 
 
-def test_one_process_runs_the_order_of_as_many_stages_as_it_is_told() -> None:
+def test_one_process_can_reproduce_the_swapped_order_of_several_stages() -> None:
     layout = Layout.of(config(swap=True, shadows=True, stages=4), LAYERS, 1, "exact")
     assert layout.training() == alone(swapped_plan(**SWAPPED))
     assert layout.validation(6).world_size == 1
-    with pytest.raises(ConfigError, match="4 stages are needed, so that both ends have two, not 1"):
+    with pytest.raises(ConfigError, match=r"4 stages are needed \(two at each end\), got 1"):
         Layout.of(config(swap=True), LAYERS, 1, "exact").training()
 
 
-def test_a_split_is_the_users() -> None:
+def test_an_explicit_split_is_respected() -> None:
     layout = Layout.of(config(swap=True, split=[2, 3, 2, 3]), LAYERS, 4, "exact")
     assert [layout.training().worked(rank) for rank in range(4)] == [(0, 1), (2, 3, 4), (5, 6), (7, 8, 9)]
     assert layout.validation(4).hosted(1) == (2, 3, 4)
 
 
-def test_blocks_that_are_given_are_not_looked_for() -> None:
+def test_explicit_blocks_skip_detection() -> None:
     def dear() -> nn.Module:
         raise AssertionError("called")
 
@@ -80,8 +80,8 @@ def test_blocks_that_are_given_are_not_looked_for() -> None:
     [
         ({"swap": True, "blocks": (3, 10)}, 4, "got 3 and 10 of 10 layers"),
         ({"swap": True, "blocks": (3, 3)}, 4, "got 3 and 3 of 10 layers"),
-        ({"swap": True, "interleave": 2}, 4, "swapped stages and interleave are two ways to visit the stages"),
-        ({"shadows": True}, 4, "use swap=True with them"),
+        ({"swap": True, "interleave": 2}, 4, "swapped stages and interleave cannot be combined"),
+        ({"shadows": True}, 4, "also pass swap=True"),
         ({"swap": True}, 3, "4 stages are needed"),
         ({"swap": True, "layers": [nn.Tanh] * 9}, 4, "the model has 0"),
         ({"swap": True, "stages": 4, "microbatches": 7}, 16, "every replica needs 2 microbatches"),
@@ -101,7 +101,7 @@ def test_what_cannot_be_swapped_is_refused_in_one_line(wrong: dict[str, Any], wo
 # ---- kinds
 
 
-def test_kinds_tell_names_shapes_and_types_and_nothing_else() -> None:
+def test_a_layers_kind_depends_only_on_tensor_names_shapes_and_types() -> None:
     class Named(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -129,7 +129,7 @@ def test_finding_kinds_takes_no_memory_and_leaves_all_generators_alone() -> None
 
 
 def test_finding_kinds_loads_nothing_that_training_would_not() -> None:
-    """On torch's meta device it would: its compiler, for a random fill or an arange."""
+    """The meta device would import torch's compiler for a random fill or an arange."""
     script = """
 import sys, torch
 from torch import nn

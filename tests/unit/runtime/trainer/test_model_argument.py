@@ -21,7 +21,7 @@ from support.crew import Crew, assert_equal
 
 
 def arguments(name="llama", **more):
-    """Without dropout: threads share their random generators."""
+    """Return Trainer arguments without dropout, because threads share the RNG."""
     return {
         "model": zoo.build(name, dropout=0.0),
         "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
@@ -62,7 +62,7 @@ def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host,
 
 
 class Small(torch.nn.Module):
-    """Tells its blocks of the batch by an attribute, and has buffers that different layers use."""
+    """Passes batch information to its blocks through an attribute, and has buffers that different layers use."""
 
     def __init__(self, detach=False):
         super().__init__()
@@ -96,7 +96,7 @@ def test_buffers_recomputed_blocks_and_unused_gradients_do_not_depend_on_the_cut
     assert torch.equal(crew.workers[0].collect().tensors["mean"], alone.engines[0].model.module.mean)
 
 
-def test_with_zero1_a_tied_weight_is_trained_in_all_its_places_although_the_script_knows_one():
+def test_zero1_trains_every_copy_of_a_tied_weight_although_the_script_refers_to_one():
     def by_name(parameters):
         return torch.optim.AdamW(dict(parameters.named_parameters()).items(), lr=0.01)
 
@@ -160,7 +160,7 @@ def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0()
     assert_equal(crew, alone)
 
 
-def test_the_source_of_an_initial_value_is_the_lowest_rank_that_has_the_jobs_or_else_any():
+def test_an_initial_value_comes_from_the_lowest_synchronised_rank_or_else_from_any_rank():
     known = {0: {"a", "b"}, 1: {"a", "b", "c"}, 2: {"a", "b", "c"}}
     assert choose_sources("abc", {0: (), 1: (), 2: {"b"}}, known) == {"a": 0, "b": 2, "c": 1}
     with pytest.raises(ConfigError, match="no rank has a value of d"):
@@ -207,7 +207,7 @@ def test_accumulated_groups_give_the_same_bits_in_every_layout(layout):
     assert any(not torch.equal(tensor, tree.state()[name]) for name, tensor in alone.state().items())
 
 
-def test_a_coordinator_deals_out_whole_groups_of_accumulated_microbatches(host):
+def test_a_repartition_assigns_complete_groups_of_accumulated_microbatches(host):
     options = arguments(microbatches=12, accumulate=3)
     alone, crew = Crew(1, "exact", **options), Crew(4, "exact", smp=host.smp, stages=1, **options)
     alone.train(2)
@@ -220,7 +220,7 @@ def test_a_coordinator_deals_out_whole_groups_of_accumulated_microbatches(host):
 
 def test_losses_of_padded_microbatches_are_those_of_a_plain_loop_over_the_whole_batch():
     options = arguments(shuffle=False)
-    options["data"][2]["labels"][:] = options["data"][3]["labels"][:] = -100  # one microbatch counts nothing
+    options["data"][2]["labels"][:] = options["data"][3]["labels"][:] = -100  # one microbatch has no valid targets
     model = copy.deepcopy(options["model"])
     optimizer, trainer = options["optimizer"](model.parameters()), Trainer(**options)
     for step in trainer.steps(until=3):
@@ -238,13 +238,13 @@ def test_losses_of_padded_microbatches_are_those_of_a_plain_loop_over_the_whole_
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
-        ({"layers": [torch.nn.Identity()]}, "give either model"),
-        ({"model": None}, "give either model"),
-        ({"model": "gpt2"}, "model is an nn.Module, got a str"),
-        ({"dtype": torch.int8}, "dtype is a floating-point type"),
+        ({"layers": [torch.nn.Identity()]}, "pass either model"),
+        ({"model": None}, "pass either model"),
+        ({"model": "gpt2"}, "model must be an nn.Module, got a str"),
+        ({"dtype": torch.int8}, "dtype must be a floating-point type"),
         ({"accumulate": 3}, "4 microbatches do not divide into groups of accumulate=3"),
-        ({"accumulate": 2, "swap": True, "stages": 4}, "which swapped stages alternate"),
-        ({"swap": True, "stages": 4}, r"blocks that set attributes, as they do cells.0.penalty"),
+        ({"accumulate": 2, "swap": True, "stages": 4}, "accumulate is incompatible with swapped stages"),
+        ({"swap": True, "stages": 4}, r"blocks that set attributes, such as cells.0.penalty"),
         ({"data": [(torch.ones(10, dtype=torch.long), 0)] * 8}, r"pairs, so Trainer needs loss=fn"),
         ({"metrics": lambda output, labels: output.logits}, "metrics must return a dictionary"),
         ({"metrics": lambda output, labels: {"all": output.logits}}, "and 'all' is neither"),

@@ -1,4 +1,4 @@
-"""What ordinary scripts do to layers, losses and rates: the bits of one process in every layout and through a kill."""
+"""Common idioms in layers, losses and learning rates give single-process bits in every layout and after a kill."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DIM, CLASSES, STEPS = 6, 3, 4
 
 
 class Samples:
-    """Of any shape; the class is the index's."""
+    """Samples of any shape, with a label derived from the index."""
 
     def __init__(self, *shape: int) -> None:
         self.shape = shape
@@ -61,7 +61,7 @@ def head() -> nn.Module:
 
 
 class Pooled(nn.Module):
-    """Gives what its layer gives, and something that nothing uses, as pretrained encoders do."""
+    """Returns its layer's output and an unused extra output, as pretrained encoders do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,7 +81,7 @@ class First(nn.Module):
 
 
 class Turned(nn.Module):
-    """Hands on the words' dimension in front, or one word alone: no copy is made."""
+    """Returns a view without copying: the sequence dim first, or a single token."""
 
     def __init__(self, inner: nn.Module, *, last: bool = False) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ def turned() -> list[nn.Module]:
     [([Pooled(), First()], (DIM,), [2]), (pictures(), (3, 12, 12), [2, 3, 4]), (turned(), (37, 24), [2, 3, 4])],
     ids=["an output that nothing uses", "channels last", "transposed"],
 )
-def test_a_boundary_between_ranks_does_not_show(layers: list[nn.Module], shape: Any, stages: list[int]) -> None:
+def test_a_stage_boundary_does_not_change_results(layers: list[nn.Module], shape: Any, stages: list[int]) -> None:
     alone = crew(layers, 1, data=Samples(*shape))
     alone.train(STEPS)
     for count in stages:
@@ -126,10 +126,10 @@ def test_a_boundary_between_ranks_does_not_show(layers: list[nn.Module], shape: 
         assert_equal(ranks, alone)
 
 
-# ---- what a script has set up ------------------------------------------------------------------------------------
+# ---- modes and optimizers that the script sets up ---------------------------------------------------------------
 
 
-def test_what_was_put_in_evaluation_mode_stays_there_and_a_loaded_model_is_trained() -> None:
+def test_explicit_evaluation_mode_is_preserved_and_a_loaded_model_is_put_in_training_mode() -> None:
     norm: Any = nn.Sequential(nn.Linear(DIM, DIM), nn.BatchNorm1d(DIM))
     norm[1].running_mean.fill_(0.3)
     norm[1].eval()
@@ -145,7 +145,7 @@ def test_what_was_put_in_evaluation_mode_stays_there_and_a_loaded_model_is_train
     assert resting(loaded, dict(enumerate(loaded))) == []
 
 
-def test_a_layer_that_moves_is_in_the_mode_that_it_had_and_one_that_stays_is_not_built_again() -> None:
+def test_a_repartition_preserves_modes_and_does_not_rebuild_layers_that_stay() -> None:
     loaded = [module.eval() for module in (body(), nn.Sequential(body(), nn.Dropout()).requires_grad_(False), head())]
     resting(loaded, {0: loaded[0]})
     loaded[0].train()  # as its first step does
@@ -157,7 +157,7 @@ def test_a_layer_that_moves_is_in_the_mode_that_it_had_and_one_that_stays_is_not
 
 
 class Langevin(torch.optim.SGD):
-    """Adds noise to what it has updated."""
+    """Adds noise to the parameters after each update."""
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         super().step()
@@ -175,11 +175,11 @@ def test_an_update_draws_the_same_random_numbers_in_whatever_process_it_runs() -
     assert all(torch.equal(value, found[1][name]) for name, value in found[0].items())
 
 
-# ---- what a forward changes, and a kill --------------------------------------------------------------------------
+# ---- side effects of a forward pass, with a kill ----------------------------------------------------------------
 
 
 class Average(nn.Module):
-    """Puts another tensor in the place of a buffer, and new memory under a weight."""
+    """Replaces a buffer with a new tensor, and a weight's storage with new memory."""
 
     mean: torch.Tensor
 
@@ -196,7 +196,7 @@ class Average(nn.Module):
 
 
 class Centred(nn.Module):
-    """A loss that remembers."""
+    """A loss with state."""
 
     centre: torch.Tensor
 
@@ -210,8 +210,8 @@ class Centred(nn.Module):
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_what_layers_and_the_loss_make_of_themselves_is_there_after_a_kill(lost: int) -> None:
-    """Of the rank that is lost, and of the one that does the broken step again."""
+def test_state_that_layers_and_the_loss_modify_survives_a_kill(lost: int) -> None:
+    """Checks both the lost rank and the survivor that repeats the interrupted step."""
     layers = [Average(), Average(), head()]
     whole, broken = (crew(layers, loss=Centred()) for _ in range(2))
     whole.train(STEPS)
@@ -221,18 +221,18 @@ def test_what_layers_and_the_loss_make_of_themselves_is_there_after_a_kill(lost:
     assert_equal(broken, whole)
 
 
-def test_a_loss_that_remembers_does_not_take_the_place_of_an_object_that_the_script_calls_loss() -> None:
+def test_a_stateful_loss_does_not_overwrite_a_state_entry_named_loss() -> None:
     loss, meter = Centred(), nn.BatchNorm1d(1)
     given: dict[str, Any] = {"layers": [head()], "loss": loss, "data": Samples(DIM), "state": {"loss": meter}}
     config = TrainerConfig(**given, optimizer=torch.optim.SGD, microbatch_size=1, microbatches=1)  # type: ignore[arg-type]
     assert [*config.with_zero("", "exact").state.values()] == [meter, loss]
 
 
-# ---- what a loop does between two steps --------------------------------------------------------------------------
+# ---- changes between steps --------------------------------------------------------------------------------------
 
 
-def test_a_rate_that_the_loop_sets_for_a_step_is_that_steps_when_it_is_done_again() -> None:
-    """A survivor that is taken back two steps does them again within one run()."""
+def test_a_learning_rate_override_is_reapplied_when_its_step_is_repeated() -> None:
+    """A survivor that is rolled back by two steps repeats them within one run()."""
     (worker,) = crew([head()], 1).workers
     engine = worker.engine
     assert engine.state.optimizer is not None
@@ -265,12 +265,12 @@ OPTIMIZERS: list[torch.optim.Optimizer] = []
 @pytest.mark.parametrize(
     ("change", "behind", "message"),
     [
-        (lambda layer: OPTIMIZERS[-1].param_groups[0].update(lr=0.2), True, "the optimizer's lr was set behind step"),
-        (lambda layer: layer.requires_grad_(False), False, "requires_grad was changed after the Trainer was made"),
+        (lambda layer: OPTIMIZERS[-1].param_groups[0].update(lr=0.2), True, "the optimizer's lr was set after step"),
+        (lambda layer: layer.requires_grad_(False), False, "requires_grad was changed after the Trainer was created"),
         (lambda layer: OPTIMIZERS[-1].add_param_group({"params": [nn.Parameter(torch.ones(1))]}), False, "changed"),
     ],
 )
-def test_what_a_replacement_would_not_come_by_is_refused(change: Any, behind: bool, message: str) -> None:
+def test_changes_that_a_replacement_would_miss_are_rejected(change: Any, behind: bool, message: str) -> None:
     layer = nn.Linear(DIM, CLASSES)
     given: dict[str, Any] = {"loss": functional.cross_entropy, "data": Samples(DIM), "optimizer": rates}
     trainer = Trainer(layers=[layer], microbatch_size=2, microbatches=1, **given)

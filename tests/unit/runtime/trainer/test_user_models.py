@@ -1,4 +1,4 @@
-"""Models as their owners have them: the losses of a plain loop, and the same bits however the layers are laid out."""
+"""Realistic user models give the losses of a plain training loop, and identical bits in every layout."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]
 
 
 class Sentences:
-    """Words, and those that follow."""
+    """A dataset of token sequences and their next tokens."""
 
     def __len__(self) -> int:
         return 64
@@ -50,7 +50,7 @@ def adamw(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 class Head(nn.Module):
-    """Scores by the words' own vectors; `twice`: the weight under a second name."""
+    """An output layer tied to the embedding. `twice` also registers the weight under a second name."""
 
     def __init__(self, words: nn.Embedding, *, twice: bool = False) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class Head(nn.Module):
 
 
 class Mixed(nn.Module):
-    """Looks at all words in the middle of the model; every other time, if `sometimes`."""
+    """Uses the embedding table in the middle of the model; with `sometimes`, only for some microbatches."""
 
     def __init__(self, words: nn.Embedding, *, sometimes: bool = False) -> None:
         super().__init__()
@@ -76,7 +76,7 @@ class Mixed(nn.Module):
 
 
 class Around(nn.Module):
-    """Something of its own around a module that others have too."""
+    """Wraps a module that other layers share, and adds parameters of its own."""
 
     def __init__(self, inner: nn.Module) -> None:
         super().__init__()
@@ -131,7 +131,7 @@ def crew(layers: list[nn.Module], layout: dict[str, Any], **more: Any) -> Crew:
 
 
 def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) -> list[float]:
-    """What a loop without us gives."""
+    """Return the losses of a training loop without Holdfast."""
     model, data = nn.Sequential(*copy.deepcopy(layers)), data or Sentences()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     made, losses = optimizer(trained), []
@@ -150,7 +150,7 @@ def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) ->
 
 
 def assert_as_a_plain_loop(layers: list[nn.Module], optimizer: Make = adamw) -> None:
-    """In float64: a plain loop adds in another order, and in float32 what that is worth depends on the processor."""
+    """Compare in float64: a plain loop sums in a different order, and the float32 error depends on the CPU."""
     precise = [layer.double() for layer in copy.deepcopy(layers)]
     ranks = crew(precise, LAYOUTS[0], optimizer=optimizer)
     ranks.train(STEPS)
@@ -170,7 +170,7 @@ def test_every_layout_gives_the_bits_of_one_rank_and_the_losses_of_a_plain_loop(
 
 
 class Long:
-    """A stream of sentences padded to the longest of their batch, as a collator does; one is very long."""
+    """A stream of sequences padded to the longest in their batch, as by a collator. One is very long."""
 
     def __init__(self) -> None:
         self.at = 0
@@ -198,17 +198,17 @@ def test_microbatches_may_have_any_length() -> None:
     assert all(losses == runs[0] for losses in runs)
 
 
-# ---- optimizers whose groups are not the same on all stages ------------------------------------------------------
+# ---- optimizer groups that differ between stages ----------------------------------------------------------------
 
 
 def one_each(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
-    """A group for each parameter; the first one of a stage has another rate than that of the stage before."""
+    """One group per parameter, with learning rates that differ between stages."""
     groups = [{"params": [p], "lr": 0.01 * p.dim()} for p in parameters]
     return torch.optim.SGD(groups, lr=0.01, momentum=0.9)
 
 
 class Both(torch.optim.Optimizer):
-    """Matrices in one way, all else in another; wants groups that say which, and remembers whom it was made for."""
+    """Updates matrices and other tensors differently, requires labelled groups, and records its parameters."""
 
     made: list[Any] = []  # noqa: RUF012
 
@@ -224,7 +224,7 @@ class Both(torch.optim.Optimizer):
                 kept = self.state[parameter]
                 kept["sum"] = kept.get("sum", 0) + parameter.grad
                 update = kept["sum"].sign() if group["matrices"] else parameter.grad
-                parameter.data = parameter.data - group["lr"] * update  # new memory in the place of the old
+                parameter.data = parameter.data - group["lr"] * update  # replaces the parameter's storage
 
 
 def matrices_apart(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
@@ -236,7 +236,7 @@ def matrices_apart(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize("optimizer", [one_each, matrices_apart])
-def test_stages_may_have_other_groups_and_rates_and_an_optimizer_meets_the_users_parameters_only(
+def test_stages_may_have_different_groups_and_rates_and_optimizers_see_only_the_users_parameters(
     optimizer: Make,
 ) -> None:
     layers = models()["one block four times"]
@@ -265,11 +265,11 @@ def test_one_parameter_that_would_be_updated_in_two_ways_is_refused() -> None:
         crew([words, block(), nn.Tanh(), Head(words)], {"stages": 2, "split": [3, 1]}, optimizer=uneven)
 
 
-# ---- a step in which nothing counts ------------------------------------------------------------------------------
+# ---- a step whose total count is zero ---------------------------------------------------------------------------
 
 
 def masked(scores: torch.Tensor, words: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Only every other sentence of the job has labels; without any, the loss is a constant."""
+    """Only every second sample has labels. Without any labels, the loss is a constant."""
     counts = words[words < 4]
     if not len(counts):
         return torch.zeros(()), torch.zeros(())
@@ -277,7 +277,7 @@ def masked(scores: torch.Tensor, words: torch.Tensor) -> tuple[torch.Tensor, tor
 
 
 class Silent(Sentences):
-    """Those of the second step have no label that counts."""
+    """The samples of the second step have no valid labels."""
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
         words, labels = super().__getitem__(index)
@@ -286,7 +286,7 @@ class Silent(Sentences):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS[:4], ids=str)
-def test_a_step_in_which_nothing_counts_is_left_out_and_said_to_be(layout: dict[str, Any]) -> None:
+def test_a_step_with_a_count_of_zero_is_skipped_and_reported_as_skipped(layout: dict[str, Any]) -> None:
     layers = [nn.Embedding(WORDS, DIM), block(), nn.Linear(DIM, WORDS)]
     ranks = crew(layers, layout, data=Silent(), loss=masked, validation=Silent(), validate_every=1)
     ranks.train(1)
@@ -302,7 +302,7 @@ def test_a_step_in_which_nothing_counts_is_left_out_and_said_to_be(layout: dict[
 
 
 class Borrower(nn.Module):
-    """Scores by a weight that it does not own."""
+    """An output layer that uses a weight without registering it."""
 
     def __init__(self, words: nn.Embedding) -> None:
         super().__init__()
@@ -312,7 +312,7 @@ class Borrower(nn.Module):
         return x @ self.words[0].weight.T
 
 
-def test_a_weight_that_is_used_and_not_registered_is_refused_wherever_its_owner_is() -> None:
+def test_an_unregistered_weight_is_rejected_in_every_layout() -> None:
     words = nn.Embedding(WORDS, DIM)
     for layout in LAYOUTS[:2]:
         with pytest.raises(ConfigError, match=r"layer 2 \(Borrower\) uses a parameter of shape \[11, 8\] that is not"):
@@ -321,7 +321,7 @@ def test_a_weight_that_is_used_and_not_registered_is_refused_wherever_its_owner_
         crew([words, block()], LAYOUTS[0], loss=lambda x, y: next_word(x @ words.weight.T, y)).train(1)
 
 
-def test_a_rank_that_is_lost_with_shared_weights_comes_back_with_them() -> None:
+def test_a_lost_rank_recovers_its_tied_weights() -> None:
     layers = models()["one block four times"]
     whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
     whole.train(STEPS)
@@ -332,10 +332,10 @@ def test_a_rank_that_is_lost_with_shared_weights_comes_back_with_them() -> None:
     assert broken.losses == whole.losses
 
 
-# ---- ties themselves ---------------------------------------------------------------------------------------------
+# ---- finding and building ties ----------------------------------------------------------------------------------
 
 
-def test_names_of_one_parameter_are_one_tie_however_they_were_found() -> None:
+def test_overlapping_names_of_a_parameter_merge_into_one_tie() -> None:
     pairs = [[(3, "w"), (1, "w")], [(2, "b"), (0, "b")], [(1, "w"), (7, "w")], [(5, "x"), (7, "w")], [(9, "y")]]
     assert [tie.names for tie in join_ties(pairs)] == [["0.b", "2.b"], ["1.w", "3.w", "5.x", "7.w"]]
     layers = models()["a weight in five layers, twice in the last"]
@@ -343,7 +343,7 @@ def test_names_of_one_parameter_are_one_tie_however_they_were_found() -> None:
     assert [tie.names for tie in find_ties(layers, {})] == names
 
 
-def test_places_on_one_rank_are_one_memory_with_one_state() -> None:
+def test_tied_weights_on_one_rank_share_memory_and_optimizer_state() -> None:
     engine = crew(models()["one block four times"], {"stages": 1}).engines[0]
     assert engine.state.optimizer is not None
     assert len(engine.state.parameters) == 1 + 4 * 4 + 1
@@ -351,18 +351,16 @@ def test_places_on_one_rank_are_one_memory_with_one_state() -> None:
     assert len({parameter.data_ptr() for parameter in engine.state.parameters.values()}) == 1 + 4
 
 
-def test_ties_that_cannot_be_kept_are_refused_in_words() -> None:
+def test_invalid_ties_are_rejected_with_a_message() -> None:
     one = block()
-    with pytest.raises(
-        ConfigError, match="layer 2 has weights that layer 0 has too, and the function that gives layer 2"
-    ):
+    with pytest.raises(ConfigError, match="layer 2 shares weights with layer 0, and the function of layer 2"):
         crew([lambda: one, block(), lambda: one], {"stages": 1})  # type: ignore[list-item]
     declared = nn.Linear(DIM, DIM)
     declared.holdfast_ties = {"weight": (0, "wight")}  # type: ignore[assignment]
     with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.wight, and there is no such parameter"):
         crew([block(), declared], {"stages": 1})
     declared.holdfast_ties = {"weight": (0, "0.weight")}  # type: ignore[assignment]
-    with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.0\.weight, which has another shape or type"):
+    with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.0\.weight, which has a different shape or dtype"):
         crew([block(), declared], {"stages": 1})
     declared.holdfast_ties = {"weight": (0, "1.weight")}  # type: ignore[assignment]
     frozen(declared)
@@ -372,7 +370,7 @@ def test_ties_that_cannot_be_kept_are_refused_in_words() -> None:
         crew([block(), declared], {"stages": 1})
 
 
-def test_a_function_that_gives_a_part_of_a_model_is_refused_if_another_rank_has_its_weight() -> None:
+def test_a_layer_function_that_returns_a_weight_shared_with_another_rank_is_rejected() -> None:
     @functools.cache
     def words() -> nn.Embedding:
         return nn.Embedding(WORDS, DIM)
@@ -386,9 +384,7 @@ def test_a_function_that_gives_a_part_of_a_model_is_refused_if_another_rank_has_
     ]
     for layers in tied:
         before = {id(parameter) for parameter in living(nn.Parameter)}
-        with pytest.raises(
-            ConfigError, match="layer 2 has weights that layer 0 has too, and the function that gives la"
-        ):
+        with pytest.raises(ConfigError, match="layer 2 shares weights with layer 0, and the function of la"):
             refuse_parts(layers, {2: layers[2]()}, before, 0)
     made: list[nn.Module] = []
 
@@ -404,7 +400,7 @@ def test_a_function_that_gives_a_part_of_a_model_is_refused_if_another_rank_has_
 
 
 def test_a_weight_that_was_tied_is_tied_for_the_next_trainer_too() -> None:
-    """The first one gave each layer a Parameter of its own; the script's modules still mean one."""
+    """The first Trainer gave each layer its own Parameter, but the script's modules are still tied."""
     modules = [nn.Linear(4, 4, bias=False), nn.Linear(4, 4), nn.Linear(4, 4, bias=False)]
     modules[2].weight = modules[0].weight
     before = find_ties(modules, dict(enumerate(modules)))
@@ -414,7 +410,7 @@ def test_a_weight_that_was_tied_is_tied_for_the_next_trainer_too() -> None:
 
 
 class Seeded(list[nn.Module]):
-    """A script's layers, as each of its processes makes them: `torch.manual_seed(1337 + rank)`."""
+    """Layers that each process builds with its own seed: `torch.manual_seed(1337 + rank)`."""
 
     ranks = 0
 
@@ -442,7 +438,7 @@ def test_the_job_starts_from_the_weights_of_rank_0_however_each_rank_seeded_its_
 
 
 class Annealed(nn.Module):
-    """Counts its calls in training, and says so in the way that modules have for it."""
+    """Counts its training calls, and exposes the count through get_extra_state()."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -460,8 +456,8 @@ class Annealed(nn.Module):
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_what_a_module_keeps_beside_tensors_is_part_of_the_state(lost: int) -> None:
-    """Of the rank that is lost, and of the one that does the broken step again."""
+def test_a_modules_extra_state_is_restored(lost: int) -> None:
+    """Checks both the lost rank and the survivor that repeats the interrupted step."""
     layers = [nn.Embedding(WORDS, DIM), block(), Annealed(), nn.Linear(DIM, WORDS)]
     whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
     whole.train(STEPS)
@@ -472,7 +468,7 @@ def test_what_a_module_keeps_beside_tensors_is_part_of_the_state(lost: int) -> N
 
 
 class Counting(nn.Module):
-    """Counts its calls, and nobody is told. What it shows to others, or learns once, is no such thing."""
+    """Counts its calls in an attribute that no snapshot includes. Its other attributes must not be flagged."""
 
     def __init__(self, where: str) -> None:
         super().__init__()
@@ -487,12 +483,12 @@ class Counting(nn.Module):
         elif self.where == "buffer":
             self.seen += 1
         else:
-            self.seen = self.seen + (self.where == "buffer, put anew")
+            self.seen = self.seen + (self.where == "buffer, replaced")
         return self.linear(x) * 0.9 ** (self.calls + self.seen.item())
 
 
-@pytest.mark.parametrize("where", ["attribute", "buffer", "buffer, put anew", "nowhere"])
-def test_a_recovery_is_not_called_exact_if_a_layer_remembers_what_no_snapshot_keeps(
+@pytest.mark.parametrize("where", ["attribute", "buffer", "buffer, replaced", "nowhere"])
+def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
     where: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     named = {"attribute": "layer 1: calls of 0 (Counting)", "buffer": "layer 1: seen of 0 (Counting)"}.get(
@@ -513,7 +509,7 @@ def test_sparse_gradients_are_refused_in_one_line() -> None:
         crew([nn.Embedding(WORDS, DIM, sparse=True), nn.Linear(DIM, WORDS)], LAYOUTS[0])
 
 
-def test_looking_for_everything_of_a_kind_disturbs_no_other_thread() -> None:
+def test_scanning_for_live_instances_does_not_disturb_other_threads() -> None:
     failed, stop = [], threading.Event()
 
     def build() -> None:

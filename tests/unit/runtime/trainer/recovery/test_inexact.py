@@ -1,4 +1,4 @@
-"""The learning rate of rebuilt layers, and what a rank keeps to go on without a snapshot."""
+"""The learning rate of rebuilt layers, and the state that a rank retains for recovery without a snapshot."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_without_a_rebuilt_layer_the_groups_are_not_touched() -> None:
     seen: list[int] = []
     optimizer.register_step_pre_hook(lambda o, a, k: seen.append(len(o.param_groups)))
     optimizer.step()
-    boosts.since = {0: 4}  # over: 7 - 4 steps
+    boosts.since = {0: 4}  # expired, after 7 - 4 steps
     optimizer.step()
     boosts.since = {0: 5}
     optimizer.step()
@@ -102,7 +102,7 @@ def test_a_step_whose_gradients_are_not_finite_leaves_the_norms_of_the_one_befor
     assert kept.norms == {0: 3.0}
 
 
-def test_an_exact_run_captures_nothing_more_and_an_inexact_one_says_so_when_it_is_loaded() -> None:
+def test_only_an_inexact_run_adds_metadata_and_loading_restores_it() -> None:
     kept, other = lossy(), lossy()
     assert kept.metadata() == {}
     kept.since, kept.boosts.since = 6, {3: 5}
@@ -112,7 +112,7 @@ def test_an_exact_run_captures_nothing_more_and_an_inexact_one_says_so_when_it_i
     assert (other.since, other.boosts.since) == (0, {})
 
 
-def test_groups_are_matched_by_what_no_scheduler_changes() -> None:
+def test_groups_are_matched_by_their_unscheduled_settings() -> None:
     decay, plain = {"weight_decay": 0.1, "names": ["a"]}, {"weight_decay": 0.0, "names": ["b"]}
     theirs = [{**decay, "lr": 0.02, "names": ["x"]}, {**plain, "lr": 0.04, "names": ["y"]}]
     assert match_groups([{**plain, "lr": 0.4}], theirs) == [1]
@@ -120,7 +120,7 @@ def test_groups_are_matched_by_what_no_scheduler_changes() -> None:
     assert match_groups([{"weight_decay": 0.7, "names": []}] * 3, theirs) == [0, 1, 1], "no match: the same place"
 
 
-def test_the_present_comes_from_the_live_rank_and_what_is_ones_own_stays() -> None:
+def test_progress_comes_from_the_live_rank_and_local_state_is_preserved() -> None:
     own = {
         "user": {"mine": 1}, "rng": "mine", "report": None, "scaler": {"scale": 9.0}, "data": 0,
         "origin": {"generation": 1, "hosted": [2]}, "groups": [{"lr": 1.0, "weight_decay": 0, "names": ["2.w"]}],
@@ -138,14 +138,14 @@ def test_the_present_comes_from_the_live_rank_and_what_is_ones_own_stays() -> No
     }  # fmt: skip
 
 
-def test_a_rebuilt_layer_keeps_its_own_decay_and_takes_what_the_optimizer_counts_in_its_groups() -> None:
+def test_a_rebuilt_layer_keeps_its_weight_decay_and_takes_the_optimizers_group_counters() -> None:
     own = {"origin": {}, "groups": [{"weight_decay": 0.0, "eps": 1e-6, "k": 0, "names": ["embedding"]}]}
     theirs = [{"weight_decay": 0.1, "eps": 1e-8, "k": 7, "names": ["block"]}]
     present = {"report": {}, "scaler": {}, "data": 7, "born": 3, "groups": theirs}
     assert compose_present(own, own["groups"], present)["groups"] == [{**own["groups"][0], "k": 7}]
 
 
-def test_a_rebuilt_layer_keeps_its_own_rate_at_the_place_of_the_schedule_where_the_job_is() -> None:
+def test_a_rebuilt_layer_keeps_its_own_rate_scaled_to_the_jobs_position_in_the_schedule() -> None:
     def made(rate: float) -> dict[str, Any]:
         group = {"lr": rate, "initial_lr": rate, "names": [f"{rate}"]}
         return {"origin": {"generation": 1}, "groups": [group], "scheduler": {"last_epoch": 0, "base_lrs": [rate]}}

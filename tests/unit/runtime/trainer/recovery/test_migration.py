@@ -1,4 +1,4 @@
-"""A job whose layers are divided anew while it trains has the bits of one rank that was never disturbed."""
+"""A job that is repartitioned during training gives the bits of an uninterrupted single-rank run."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))
-"""Of two ranks with three layers each, the first takes the fourth layer."""
+"""Starting from two ranks with three layers each, the fourth layer moves to the first rank."""
 
 
 def arguments(**more: Any) -> dict[str, Any]:
-    """A job of six units and eight microbatches."""
+    """Return the arguments of a job with six layers and eight microbatches."""
     layers = [lambda: nn.Embedding(WORDS, DIM), *[Block] * 4]
     return {
         "layers": [*layers, lambda: nn.Linear(DIM, DIM)],
@@ -54,7 +54,7 @@ def arguments(**more: Any) -> dict[str, Any]:
 
 
 def go_over(crew: Crew, now: Partition, before: Partition, rungs: dict[int, str], step: int = 0) -> None:
-    """A new generation in which the job is divided as `now`."""
+    """Start a new generation with the partition `now`."""
     step = step or max(worker.step for worker in crew.workers)
     for rank in crew.present:
         crew.workers[rank].snapshots.fence()
@@ -77,7 +77,7 @@ def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(h
     second = Partition(3, (Stage(2, (0,), (8,)), Stage(2, (1,), (8,)), Stage(2, (2,), (8,))))
     go_over(crew, second, first, {0: "snapshot", 1: "snapshot", 2: "snapshot"})
     crew.train(9)
-    # It comes back.
+    # Rank 3 returns.
     go_over(crew, Partition(4), second, dict.fromkeys(range(4), "snapshot"))
     crew.train(12)
     assert crew.losses == alone.losses
@@ -89,12 +89,12 @@ def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(h
 
 
 class Image(nn.Module):
-    """A weight that does not lie in row-major order, and a table that no snapshot holds."""
+    """A layer with a non-contiguous weight, and a table that snapshots do not include."""
 
     def __init__(self) -> None:
         super().__init__()
         self.conv = nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last)
-        # Not from the process' generator, which the ranks of a crew share.
+        # Avoid the global RNG, which the threads of a Crew share.
         self.register_buffer("table", torch.linspace(0, 1, DIM), persistent=False)
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
@@ -108,7 +108,7 @@ def tied() -> list[Any]:
 
 
 def made_before() -> list[Any]:
-    """Functions that give what the script has made."""
+    """Return layer functions that return existing modules."""
     return [lambda layer=layer: layer for layer in (nn.Embedding(WORDS, DIM), *(Block() for _ in range(5)))]
 
 
@@ -193,7 +193,7 @@ def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) 
     monkeypatch.setattr(migration, "in_background", lambda work, name: start(lambda: (until(), work())[1], name))
 
 
-def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_step_computes_while_optimizer_state_is_in_transit(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
     computed, waited = threading.Event(), list[bool]()
     delay_moments(monkeypatch, lambda: waited.append(computed.wait(30)))
     go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
@@ -202,7 +202,7 @@ def test_the_next_step_computes_while_the_moments_are_on_their_way(two: Crew, mo
     assert waited == [True] * 4
 
 
-def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots(
+def test_a_rank_whose_optimizer_state_never_arrived_is_restored_from_snapshots(
     two: Crew, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def giver_is_dead() -> None:
@@ -221,7 +221,7 @@ def test_a_rank_whose_moments_never_came_has_no_state_and_gets_it_from_snapshots
     assert_ends_as_one_rank(two)
 
 
-def test_a_giver_keeps_its_state_when_the_taker_dies(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sender_keeps_its_state_when_the_receiver_dies(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(shipment: Any) -> None:
         raise PeerLost("the taker is dead")
 
@@ -234,7 +234,7 @@ def test_a_giver_keeps_its_state_when_the_taker_dies(two: Crew, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("back", [0, 1], ids=["from live ranks", "from snapshots"])
-def test_buffers_follow_the_place_of_a_replica(host: Host, back: int) -> None:
+def test_buffers_follow_the_replica_index(host: Host, back: int) -> None:
     """Rank 2 was the second replica, and becomes the first."""
     layers = [lambda: nn.Embedding(WORDS, DIM), lambda: nn.BatchNorm1d(Pairs(words=True)[0][0].numel()), *[Block] * 4]
     crew, plain = (
@@ -248,7 +248,7 @@ def test_buffers_follow_the_place_of_a_replica(host: Host, back: int) -> None:
         assert all(map(torch.equal, found, expected))
 
 
-def test_a_rank_whose_moments_came_before_a_failure_has_its_state(two: Crew) -> None:
+def test_a_rank_whose_optimizer_state_arrived_before_a_failure_has_valid_state(two: Crew) -> None:
     go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
     assert [worker.report().live_step for worker in two.workers] == [3, 3]
     go_over(two, UNEVEN, AT_FIRST, {0: "live", 1: "live"})
@@ -256,7 +256,7 @@ def test_a_rank_whose_moments_came_before_a_failure_has_its_state(two: Crew) -> 
 
 
 @pytest.mark.parametrize("thread", ["Thread", "holdfast-migration"], ids=["weights", "moments"])
-def test_a_bit_that_flips_on_the_way_is_never_trained_with(
+def test_a_bit_flipped_in_transit_is_detected_before_training(
     two: Crew, monkeypatch: pytest.MonkeyPatch, thread: str
 ) -> None:
     isend = PostGroup.isend
@@ -294,7 +294,7 @@ def test_an_optimizer_that_leaves_out_a_parameter_after_a_move_is_refused(host: 
     each = len(list(Block().parameters()))
     crew = Crew(2, "exact", smp=host.smp, **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])))
     crew.train(3)
-    with pytest.raises(ConfigError, match=r"3\..* was trained until layers moved"):
+    with pytest.raises(ConfigError, match=r"3\..* was trained before the repartition"):
         go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
 
 
@@ -322,7 +322,7 @@ def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_
     assert_equal(crew, alone)
 
 
-def test_layers_that_functions_only_hand_out_can_leave_and_come_back(host: Host) -> None:
+def test_layers_whose_functions_return_existing_modules_can_leave_and_return(host: Host) -> None:
     def handing_out() -> list[Any]:
         torch.manual_seed(0)
         return made_before()
@@ -349,7 +349,7 @@ def rates_by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 def set_by_hand(crew: Crew, step: int) -> None:
-    """What the loop of every rank does before that step."""
+    """Apply the overrides that every rank's loop makes before `step`."""
     for engine in crew.engines:
         for group in engine.state.optimizer.param_groups:  # type: ignore[union-attr]
             group["lr"], group["betas"] = group["base"] / step, (0.9 - group["base"] / step, 0.99)
@@ -365,7 +365,7 @@ def set_by_hand(crew: Crew, step: int) -> None:
     ],
     ids=["the others tell", "others had the same settings", "nobody knows"],
 )
-def test_what_the_loop_has_set_for_a_step_moves_with_the_layers_or_is_called_not_exact(
+def test_optimizer_overrides_move_with_their_layers_or_the_step_is_reported_as_not_exact(
     host: Host, stages: tuple[Stage, ...], exact: bool
 ) -> None:
     crew, alone = (
@@ -382,7 +382,7 @@ def test_what_the_loop_has_set_for_a_step_moves_with_the_layers_or_is_called_not
     if exact:
         assert_equal(crew, alone)
     assert notes == (
-        [""] * len(notes) if exact else ["what the loop set in the optimizer for 0.weight in step 4 went with its rank"]
+        [""] * len(notes) if exact else ["the loop's optimizer settings for 0.weight in step 4 were lost with its rank"]
     )
 
 
@@ -417,7 +417,7 @@ def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_s
     ],
     ids=["its own replica", "any live one", "all snapshots", "buffers of its replica", "all parts"],
 )
-def test_who_gives_a_layer(live: set[int], alike: bool, zero: bool, expected: list[int]) -> None:
+def test_the_choice_of_senders_for_a_layer(live: set[int], alike: bool, zero: bool, expected: list[int]) -> None:
     before, after = (
         grid_plan(units=4, stages=2, replicas=2, microbatches=4, split=split) for split in ([2, 2], [3, 1])
     )

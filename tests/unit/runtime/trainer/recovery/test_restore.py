@@ -1,5 +1,7 @@
-"""Jobs whose ranks are threads lose stages: the bits are those of one engine that trains plainly and has done to its
-layers, by hand, what the rung should have done."""
+"""Inexact recovery of lost stages, with threads as ranks.
+
+The reference is a single engine that trains normally, and to whose layers the test applies the expected rebuild.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ def arguments(split: list[int], *, edges: bool = False, plain: bool = False, rep
 
 
 class Trained:
-    """What Plain wants of a trainer."""
+    """The part of the Trainer interface that Plain uses."""
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
@@ -62,7 +64,7 @@ def lose(crew: Crew, *faults: str, until: int = 99) -> Resume:
 
 
 @pytest.mark.parametrize("stages", [4, 6, 12])
-def test_every_stage_in_turn_is_rebuilt_with_fresh_moments_and_a_higher_rate(stages: int) -> None:
+def test_each_stage_in_turn_is_rebuilt_with_fresh_optimizer_state_and_a_higher_rate(stages: int) -> None:
     crew = Crew(stages, "neighbours", **arguments([1] * stages))
     surgery = []
     for turn, stage in enumerate(range(stages)):
@@ -86,7 +88,7 @@ def test_a_stage_lost_at_any_point_of_a_step_leaves_the_others_at_one_step(point
 
 
 @pytest.mark.parametrize("mode", ["neighbours", "exact"])
-def test_ranks_cut_off_at_the_barrier_apply_the_step_with_the_bits_of_an_unbroken_run(mode: Mode) -> None:
+def test_ranks_interrupted_at_the_barrier_apply_the_step_with_the_bits_of_an_uninterrupted_run(mode: Mode) -> None:
     crew = Crew(4, mode, keep_every=1, **arguments([1] * 4))
     crew.deaf = {1: 3, 3: 3}
     crew.train(9)
@@ -120,7 +122,7 @@ class Counted(nn.Module):
 
 
 class Stream:
-    """Microbatches in order, whose place is state."""
+    """An ordered stream of microbatches that saves its position."""
 
     def __init__(self) -> None:
         self.place = 0
@@ -151,7 +153,7 @@ def test_buffers_data_position_and_loss_scale_are_rolled_forward_too() -> None:
     assert [e.scaler.state_dict() for e in crew.engines] == [e.scaler.state_dict() for e in whole.engines]
 
 
-def test_a_replacement_goes_on_with_the_data_and_statistics_of_the_present() -> None:
+def test_a_replacement_resumes_with_the_current_data_position_and_statistics() -> None:
     given = {**arguments([1] * 4), "layers": [Counted for _ in range(4)], "data": Stream()}
     crew = Crew(4, "neighbours", **given)
     lose(crew, "rank=2,step=4,at=forward:0")
@@ -181,9 +183,9 @@ def test_a_rank_cut_off_and_a_stage_lost_in_the_same_step() -> None:
 
 
 @pytest.mark.parametrize("point", ["restore", "optimizer", "applied"])
-def test_a_rank_that_dies_before_or_while_it_applies_what_it_had_ready(point: str) -> None:
+def test_a_rank_may_die_before_or_while_it_applies_a_pending_step(point: str) -> None:
     crew = Crew(4, "neighbours", **arguments([1] * 4))
-    crew.deaf = {1: 3, 2: 3, 3: 3}  # rank 0 alone heard the end of the barrier
+    crew.deaf = {1: 3, 2: 3, 3: 3}  # only rank 0 received the barrier's result
     crew.train(9)
     crew.recover([f"rank=3,step={2 if point == 'restore' else 3},at={point}"])
     assert crew.dead == {3}
@@ -223,7 +225,7 @@ def test_stages_of_different_lengths_are_interpolated_by_depth() -> None:
     assert_equal(crew, by_hand(split, 5, [{"step": decision.step, "stage": 1, "how": "depth", "from": [2, 6]}]))
 
 
-def test_of_a_stage_with_two_replicas_one_comes_back_exactly_and_both_alike() -> None:
+def test_a_lost_replica_is_restored_exactly_and_two_lost_replicas_are_rebuilt_identically() -> None:
     crew = Crew(4, "neighbours", **arguments([1, 1], replicas=2))
     assert lose(crew, "rank=1,step=3,at=forward:0").sources[1].rung == "peer"
     assert [engine.lossy.since for engine in crew.engines] == [0] * 4
@@ -233,7 +235,7 @@ def test_of_a_stage_with_two_replicas_one_comes_back_exactly_and_both_alike() ->
     assert [engine.lossy.since for engine in crew.engines] == [5] * 4
 
 
-def test_an_embedding_that_nobody_else_has_is_an_error_and_an_inner_stage_beside_it_is_not() -> None:
+def test_a_lost_embedding_without_a_copy_is_an_error_but_an_adjacent_inner_stage_is_rebuilt() -> None:
     crew = Crew(4, "neighbours", **arguments([2, 1, 1, 2], edges=True))
     decision = lose(crew, "rank=1,step=3,at=forward:0")
     assert "averaged from" in crew.restored[1].note
@@ -246,7 +248,7 @@ def test_an_embedding_that_nobody_else_has_is_an_error_and_an_inner_stage_beside
     assert failed.why == "stage 0 (rank 0): no live rank has layer 0, nor a layer of the same kind"
 
 
-def test_a_stage_alone_goes_back_to_its_older_copy_with_its_moments_also_that_of_the_embedding() -> None:
+def test_a_single_stage_returns_to_its_older_snapshot_with_optimizer_state_even_for_the_embedding() -> None:
     split = [2, 1, 1, 2]
     crew = Crew(4, "stale", keep_every=3, **arguments(split, edges=True))
     assert lose(crew, "rank=0,step=6,at=backward:0").sources[0].step == 3
@@ -263,7 +265,7 @@ def test_auto_takes_the_older_copy_of_one_lost_stage_and_the_neighbours_of_anoth
     crew = Crew(4, "auto", keep_every=2, **arguments([1] * 4))
     crew.train(3)
     for rank in (0, 2, 3):
-        crew.kept[rank].clear()  # else everybody would go back to step 2, exactly
+        crew.kept[rank].clear()  # otherwise all ranks would roll back exactly to step 2
     decision = lose(crew, "rank=1,step=4,at=backward:0", until=4)
     assert [source.rung for _, source in sorted(decision.sources.items())] == ["live", "stale", "live", "live"]
     crew.kept, crew.keep_every = {rank: {} for rank in range(4)}, 0
@@ -276,7 +278,7 @@ def test_auto_takes_the_older_copy_of_one_lost_stage_and_the_neighbours_of_anoth
 def test_a_healthy_step_sends_not_a_byte_more_than_one_of_an_exact_job() -> None:
     crews = [Crew(4, mode, **arguments([1] * 4)) for mode in ("exact", "neighbours")]
     for crew in crews:
-        crew.train(1)  # shapes are told in the first
+        crew.train(1)  # the first step also exchanges shapes
     before = [[group.sent for group in crew.groups.values()] for crew in crews]
     for crew in crews:
         crew.train(4)
@@ -288,7 +290,7 @@ def test_a_healthy_step_sends_not_a_byte_more_than_one_of_an_exact_job() -> None
     assert min(sent[0]) > 0
 
 
-def test_a_rebuilt_rank_says_how_and_all_carry_since_when_the_run_is_not_exact() -> None:
+def test_a_rebuilt_rank_reports_its_method_and_all_ranks_record_the_first_inexact_step() -> None:
     crew = Crew(4, "neighbours", **arguments([1] * 4))
     lose(crew, "rank=2,step=3,at=forward:0")
     assert crew.formation.told == "stage 2 rebuilt from its neighbours"

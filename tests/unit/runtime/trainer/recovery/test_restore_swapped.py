@@ -1,5 +1,8 @@
-"""CheckFree+ in jobs whose ranks are threads: edges and their moments stay exact whoever is lost, the rest is as one
-engine that trains plainly in the swapped order and has done to its blocks, by hand, what the rung should have done."""
+"""CheckFree+ recovery, with threads as ranks.
+
+The edge layers and their optimizer state stay exact whichever rank is lost. For the blocks, the reference is a single
+engine that trains in the swapped order, and to which the test applies the expected rebuild.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ MICROBATCHES = 4
 
 
 def arguments(stages: int, *, plain: bool = False, **more: Any) -> dict[str, Any]:
-    """One block a stage between an embedding and a head."""
+    """Return Trainer arguments with one block per stage, between an embedding and a head."""
     return {
         "layers": [lambda: nn.Embedding(WORDS, DIM), *[Block] * stages, lambda: nn.Linear(DIM, DIM, bias=False)],
         "loss": nn.functional.mse_loss,
@@ -36,7 +39,7 @@ def arguments(stages: int, *, plain: bool = False, **more: Any) -> dict[str, Any
 
 
 class Trained:
-    """What Plain wants of a trainer."""
+    """The part of the Trainer interface that Plain uses."""
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
@@ -59,7 +62,7 @@ def lose(crew: Crew, *faults: str) -> Resume:
 
 
 @pytest.mark.parametrize("stages", [4, 5, 6, 12])
-def test_every_rank_in_turn_is_replaced_and_the_edges_do_not_notice(stages: int) -> None:
+def test_each_rank_in_turn_is_replaced_and_the_edge_layers_stay_exact(stages: int) -> None:
     crew = Crew(stages, "neighbours+", **arguments(stages))
     copies = {0: 1, 1: 0, stages - 2: stages - 1, stages - 1: stages - 2}
     surgery = []
@@ -74,7 +77,7 @@ def test_every_rank_in_turn_is_replaced_and_the_edges_do_not_notice(stages: int)
 
 
 @pytest.mark.parametrize("point", ["user", "commit", "optimizer", "applied"])
-def test_the_first_stage_lost_at_the_boundary_of_a_step_takes_no_step_of_the_embedding_with_it(point: str) -> None:
+def test_losing_the_first_stage_between_steps_loses_no_update_of_the_embedding(point: str) -> None:
     crew = Crew(4, "neighbours+", **arguments(4))
     decision = lose(crew, f"rank=0,step=4,at={point}")
     assert decision.step in (3, 4)
@@ -121,7 +124,7 @@ def test_swapped_stages_train_as_one_engine_in_the_same_order_and_not_as_a_chain
     assert [e.report.grad_norm for e in crew.engines] == [alone.engines[0].report.grad_norm] * len(crew.engines)  # type: ignore[union-attr]
 
 
-def test_shadows_of_units_whose_moments_are_cut_over_replicas_keep_them_whole() -> None:
+def test_shadows_of_zero1_sharded_layers_have_the_complete_optimizer_state() -> None:
     crew = Crew(8, "exact", **arguments(4, swap=True, shadows=True, replicas=2, zero=1))
     alone = Crew(1, "exact", **arguments(4, swap=True))
     for one in (crew, alone):
@@ -141,7 +144,7 @@ def test_a_healthy_step_sends_one_gradient_of_each_edge_more_than_the_same_order
     crews = [Crew(4, "exact", **arguments(4, swap=True)), Crew(4, "neighbours+", **arguments(4))]
     sent = []
     for crew in crews:
-        crew.train(1)  # shapes are told in the first
+        crew.train(1)  # the first step also exchanges shapes
         before = [group.sent for group in crew.groups.values()]
         crew.train(4)
         sent.append([group.sent - was for group, was in zip(crew.groups.values(), before, strict=True)])
