@@ -14,18 +14,21 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Final, Literal, Never
 
 import torch
+from torch import nn
 
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
+from holdfast.proto.recovery.neighbours import NeighbourOptions
 
+from ..layers.state import NamedParameters
 from ..model.saving import copied_state, save_pretrained
 from ..model.split import Collected
 from ..rank.session import Session
@@ -33,6 +36,16 @@ from ..state.owner import Entry
 from .config import TrainerConfig
 from .gather_weights import WeightGatherer
 from .worker import Worker
+
+
+class _Required:
+    """The default of a required argument, so that omitting it raises ConfigError instead of TypeError."""
+
+    def __repr__(self) -> str:
+        return "<required>"
+
+
+_REQUIRED: Final[Any] = _Required()
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,29 +207,67 @@ class Trainer:
             Modify them only inside layers, the loss or the dataset, not between steps. A DataLoader's workers see only
             copies of them.
         device: "cpu" or "cuda". Defaults to a GPU if the host has one.
-        neighbours: Parameters of `holdfast run --recovery neighbours`. Defaults to `NeighbourOptions()`. See
-            docs/design/recovery-modes.md.
+        neighbours: Parameters of `holdfast run --recovery neighbours`. See docs/design/recovery-modes.md.
         **unknown: Always an error. It is accepted only to report a misspelt argument as a ConfigError.
 
     Raises:
         ConfigError: An argument is missing, unknown or invalid, or the model cannot be trained in this layout. Under
-            `holdfast run`, every ConfigError of this class is printed as one line and the job exits with code 2.
+            `holdfast run`, the Trainer prints any ConfigError as one line, and the job exits with code 2.
     """
 
-    def __init__(self, **arguments: Any) -> None:
+    def __init__(
+        self,
+        *,
+        model: nn.Module | None = None,
+        layers: Iterable[nn.Module | Callable[[], nn.Module]] | None = None,
+        optimizer: Callable[[NamedParameters], torch.optim.Optimizer] = _REQUIRED,
+        data: Any = _REQUIRED,
+        microbatch_size: int = _REQUIRED,
+        microbatches: int | None = None,
+        batch_size: int | None = None,
+        loss: Callable[[Any, Any], Any] | None = None,
+        metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None,
+        scheduler: Callable[[torch.optim.Optimizer], Any] | None = None,
+        split_at: str | type[nn.Module] | Sequence[str | type[nn.Module]] | None = None,
+        dtype: torch.dtype | None = None,
+        validation: Any = None,
+        validate_every: int = 0,
+        validation_microbatches: int | None = None,
+        stages: int | None = None,
+        replicas: int | None = None,
+        split: Sequence[int] | None = None,
+        interleave: int = 1,
+        schedule: Literal["1f1b", "gpipe"] = "1f1b",
+        swap: bool = False,
+        shadows: bool = False,
+        blocks: tuple[int, int] | None = None,
+        clip_norm: float | None = None,
+        autocast: torch.dtype | None = None,
+        loss_scale: float | Literal["dynamic"] | None = None,
+        skip_nonfinite: bool = False,
+        checkpoint_activations: bool = False,
+        accumulate: int = 1,
+        exact: bool = True,
+        zero: int | None = None,
+        snapshot_every: int = 1,
+        seed: int = 0,
+        shuffle: bool = True,
+        state: Mapping[str, Any] = {},
+        device: str | None = None,
+        neighbours: NeighbourOptions = NeighbourOptions(),  # noqa: B008 (frozen)
+        **unknown: Never,
+    ) -> None:
+        arguments = {name: value for name, value in locals().items() if name not in ("self", "unknown")}
         self._session = Session.from_environment()
         self._over = NO_STEP
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         try:
-            try:
-                config = TrainerConfig(**arguments)
-            except TypeError as error:
-                raise ConfigError(f"Trainer: {_argument_error(error)}") from None
+            config = _make_config(arguments | unknown)
             self._session.check_faults()
             self._worker = Worker(config, self._session)
-            if (model := self._worker.engine.model) is not None:
-                model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))
+            if (split_model := self._worker.engine.model) is not None:
+                split_model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))
         except ConfigError as error:
             self._session.refuse(error)
 
@@ -335,7 +386,7 @@ class Trainer:
                 save_pretrained(model, path, options)
 
     @contextmanager
-    def _complete_model(self, caller: str) -> Iterator[torch.nn.Module | None]:
+    def _complete_model(self, caller: str) -> Iterator[nn.Module | None]:
         worker, model = self._worker, self._worker.engine.model
         try:
             if model is None or worker.gatherer is None:
@@ -455,6 +506,10 @@ def _label(entry: Entry) -> str:
     return entry.name if entry.state in ("weight", "buffer") else f"{entry.name}@{entry.state}{part}"
 
 
-def _argument_error(error: TypeError) -> str:
-    text = str(error)
-    return text.partition("__init__() ")[2] or text
+def _make_config(arguments: Mapping[str, Any]) -> TrainerConfig:
+    """Validate the arguments of Trainer. Raises ConfigError, also for missing and unknown ones."""
+    try:
+        return TrainerConfig(**{name: value for name, value in arguments.items() if value is not _REQUIRED})
+    except TypeError as error:
+        text = str(error)
+        raise ConfigError(f"Trainer: {text.partition('__init__() ')[2] or text}") from None
