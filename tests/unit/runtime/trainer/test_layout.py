@@ -78,8 +78,8 @@ def test_explicit_blocks_skip_detection() -> None:
 @pytest.mark.parametrize(
     ("wrong", "world_size", "sentence"),
     [
-        ({"swap": True, "blocks": (3, 10)}, 4, "got 3 and 10 of 10 layers"),
-        ({"swap": True, "blocks": (3, 3)}, 4, "got 3 and 3 of 10 layers"),
+        ({"swap": True, "blocks": (3, 10)}, 4, "got 3 and 10 for 10 layers"),
+        ({"swap": True, "blocks": (3, 3)}, 4, "got 3 and 3 for 10 layers"),
         ({"swap": True, "interleave": 2}, 4, "swapped stages and interleave cannot be combined"),
         ({"shadows": True}, 4, "also pass swap=True"),
         ({"swap": True}, 3, "4 stages are needed"),
