@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -17,8 +17,7 @@ from holdfast.proto.errors import ConfigError
 from ..comm.activations import Tensors
 from ..layers.state import is_out_of_memory, one_line
 from ..state.peft_config import adapter_config_json
-from ..trainer.config import TrainerConfig
-from .blocks import find_blocks
+from .blocks import SplitAt, find_blocks
 from .layers import make_layers
 from .loss import Objective, Scored, weighted
 from .partial_model_guard import install_guard, remove_hooks, take_over
@@ -28,6 +27,34 @@ from .tracing import trace_model
 from .weight_residency import Weights, is_absent
 
 Batch = tuple[Any, Any]
+
+
+class ModelOptions(Protocol):
+    """The arguments of Trainer that affect how a model is split."""
+
+    @property
+    def model(self) -> nn.Module | None: ...
+
+    @property
+    def split_at(self) -> SplitAt | None: ...
+
+    @property
+    def dtype(self) -> torch.dtype | None: ...
+
+    @property
+    def autocast(self) -> torch.dtype | None: ...
+
+    @property
+    def seed(self) -> int: ...
+
+    @property
+    def loss(self) -> Callable[[Any, Any], Any] | None: ...
+
+    @property
+    def metrics(self) -> Callable[[Any, Any], Any] | None: ...
+
+    @property
+    def validation(self) -> Any: ...
 
 
 @dataclass(slots=True)
@@ -41,7 +68,7 @@ class Collected:
 class SplitModel:
     """The script's model on one rank. Its parameters are placeholders until host() is called."""
 
-    def __init__(self, config: TrainerConfig, device: torch.device, sample: Batch) -> None:
+    def __init__(self, config: ModelOptions, device: torch.device, sample: Batch) -> None:
         """Trace the model on `sample`, its first microbatch. Raises ConfigError if it cannot be split."""
         assert config.model is not None
         self.module = model = config.model
@@ -66,7 +93,7 @@ class SplitModel:
         """Metadata that lets a checkpoint be exported under the model's own tensor names."""
         self.guard = install_guard(self.parts, self.layers)
 
-    def _trace(self, config: TrainerConfig, sample: Batch, train: bool) -> Trace:
+    def _trace(self, config: ModelOptions, sample: Batch, train: bool) -> Trace:
         self.set_mode(train=train)
         cast = torch.autocast(self._device.type, dtype=config.autocast, enabled=config.autocast is not None)
         forward = self._objective.prepare(sample, self._device)

@@ -62,7 +62,7 @@ def test_blocks_that_are_compiled_give_the_same_bits_in_every_layout():
             block.compile(backend="eager")
         return part, config
 
-    with mock.patch("staging.split", compiled):
+    with mock.patch("support.staging.split", compiled):
         found = staged(Net(chain), SAMPLE, BATCH)
     torch.testing.assert_close(found, staged(Net(chain), SAMPLE, BATCH, [0]), rtol=0, atol=0)
 
