@@ -1,4 +1,4 @@
-"""Questions to one coordinator: the client of whoever is no part of its job, or waits for it to listen."""
+"""A client for single requests to a coordinator, from outside the job or while waiting for it to listen."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast.proto.gen import control_pb2_grpc
 
 
 class ControlClient:
-    """Questions to one coordinator. Each call raises PeerLost with the reason if it does not answer in time."""
+    """A connection to one coordinator. Each call raises PeerLost, with the reason, if it fails or times out."""
 
     def __init__(self, address: str, token: str) -> None:
         self.address = address
@@ -24,17 +24,17 @@ class ControlClient:
         self._metadata = [(TOKEN_HEADER, token)]
 
     def status(self, timeout_s: float, *, wait: bool = False) -> dict[str, Any]:
-        """What it knows of the job. `wait`: for one that is about to listen."""
+        """Return the job's status. With `wait`, allow for a coordinator that is not listening yet."""
         return state_of(self._call(self._stub.Status, pb.StatusRequest(), timeout_s, wait))
 
     def inject(self, rank: int, kind: str, number: int, timeout_s: float) -> bool:
-        """Order a fault. Whether it was accepted."""
+        """Order a fault. Returns whether the order was accepted."""
         return bool(
             self._call(self._stub.Inject, pb.InjectRequest(rank=rank, kind=kind, id=str(number)), timeout_s).accepted
         )
 
     def drain(self, target: str, timeout_s: float, *, undo: bool) -> tuple[str, str]:
-        """Have a rank or a host leave the job, or come back. Why it cannot be, or ""; what happens."""
+        """Drain a rank or a host, or undo that. Returns a refusal (empty if accepted) and a description."""
         request = pb.DrainRequest(target=target, undo=undo)
         reply = self._call(self._stub.Drain, request, timeout_s)
         return reply.refused, reply.told
@@ -46,7 +46,7 @@ class ControlClient:
             raise PeerLost(str(error.details())) from None
 
     def close(self) -> None:
-        """Give the connection back."""
+        """Close the connection."""
         self._channel.close()
 
     def __enter__(self) -> ControlClient:
@@ -57,7 +57,7 @@ class ControlClient:
 
 
 def state_of(reply: pb.StatusReply) -> dict[str, Any]:
-    """What a coordinator answered, as plain values in the order of the schema; of one that stands by only that."""
+    """Convert a status reply to plain values, in schema order. A follower reports only its job and role."""
     if reply.standby:
         return {"job": reply.job, "standby": True}
     found: dict[str, Any] = _plain(reply)

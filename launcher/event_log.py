@@ -1,4 +1,4 @@
-"""The event record: JSON lines, appended by the coordinator, which is also its log to restart from."""
+"""The event log: JSON lines that the coordinator appends, and reads back when it is restarted."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from .processes import tell
 
 
 class EventLog:
-    """Append-only JSON lines; each line is written whole and flushed, so a killed coordinator loses none."""
+    """Append-only JSON lines. Each line is one unbuffered write, so a killed coordinator loses none."""
 
     def __init__(self, path: Path | None) -> None:
-        """A record that cannot be opened is told of and left out: it must not cost a job its last checkpoint."""
+        """If the file cannot be opened, warn and continue without it: that must not cost a job its last checkpoint."""
         self._file: io.FileIO | None = None
         self._torn = False
         try:
             if path is not None:
-                path.parent.mkdir(parents=True, exist_ok=True)  # somebody may have removed it since the job began
+                path.parent.mkdir(parents=True, exist_ok=True)  # the folder may have been removed since the job began
                 self._file = path.open("ab", buffering=0)
         except OSError as error:
             self._failed(error)
@@ -34,7 +34,7 @@ class EventLog:
         stamped = {"time": round(time.time(), 6), "monotonic_ns": time.monotonic_ns(), **event}
         line = json.dumps(stamped, separators=(",", ":")).encode() + b"\n"
         try:
-            # A line that could not be written whole is ended first, so that only itself is lost.
+            # Terminate a partially written line first, so that only that line is lost.
             written = self._file.write(b"\n" + line if self._torn else line)
             self._torn = written is None or written < len(line)
         except OSError as error:
@@ -42,15 +42,15 @@ class EventLog:
 
     def _failed(self, error: OSError) -> None:
         if not self._torn:
-            tell(f"the event record cannot be written: {error}")
+            tell(f"cannot write the event log: {error}")
         self._torn = True
 
 
 def last_generation(lines: Iterable[str]) -> tuple[int, dict[int, int]]:
-    """Generation number and members of the last generation in a log; (0, {}) for an empty one.
+    """Return the number and the members of the last generation in a log, or (0, {}) if there is none.
 
-    A torn last line (the coordinator was killed while writing) is skipped. A fence after the last formed
-    generation means that nothing stands: members are empty then.
+    A partial last line, left by a coordinator that was killed while writing, is skipped. If a fence follows the last
+    formed generation, there are no members.
     """
     generation, members = 0, dict[int, int]()
     for event in _parsed(lines):
@@ -74,16 +74,16 @@ def _parsed(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
 
 
 def records_folder(events: Path) -> Path:
-    """The folder with the steps and host states that belong to an event record: events.d, events.1.d."""
+    """The folder of steps and host states that belongs to an event log, such as events.d or events.1.d."""
     return events.with_name(events.name.replace(".jsonl", "") + ".d")
 
 
 def claim(path: Path, job: str, *, anew: bool) -> None:
-    """Make `path` the record of `job`: one of another job, or with `anew` any, is kept under another name."""
+    """Make `path` the event log of `job`. A log of another job, or with `anew` any log, is renamed and kept."""
     beside = records_folder(path)
     if not beside.exists() and (not path.exists() or not path.stat().st_size):
         return
-    with path.open("a+b") as file:  # a host that was never in charge has steps, but no events
+    with path.open("a+b") as file:  # a host that never led has steps, but no events
         file.seek(0)
         first = next((line for line in file if b'"job":' in line), b"")  # the saver may write before the coordinator
     try:
@@ -91,7 +91,7 @@ def claim(path: Path, job: str, *, anew: bool) -> None:
     except (ValueError, AttributeError):
         ours = False
     if ours and not anew:
-        return  # hosts with a common file system write one record
+        return  # hosts on a shared file system write to one log
     number = 1
     while (older := path.with_name(f"{path.name}.{number}")).exists() or records_folder(older).exists():
         number += 1

@@ -1,11 +1,11 @@
-"""Expected goodput and survival of a job, for each redundancy, snapshot interval and checkpoint interval. Pure.
+"""Models a job's goodput and survival for each redundancy, snapshot interval and checkpoint interval. No I/O.
 
     Workload, UnitCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Forecast ──▶ best_of()
                         └─▶ repartition(): speed while hosts are away ─┘
 
 Failures are independent Poisson processes. Work that is saved every W seconds, under failures at rate r that cost R
-seconds each, proceeds at rW / (exp(rW) - 1) * exp(-rR): Daly's model of checkpoint and restart. It is applied twice,
-to snapshots and to checkpoints on disk. Not here: stragglers, silent corruption, outages of a whole site.
+seconds each, proceeds at rW / (exp(rW) - 1) * exp(-rR). This is Daly's model of checkpoint and restart, applied once to
+snapshots and once to checkpoints on disk. The model ignores stragglers, silent corruption and site-wide outages.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SNAPSHOT_INTERVALS: Final = (1, 2, 4, 8, 16, 32, 64)
 CHECKPOINT_INTERVALS: Final = (10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
 PLACED_RACKS: Final = 32
 PLACED_HOSTS: Final = 256
-"""Stripes stay inside groups, so a cluster with more racks and hosts than these repeats the placement of a part."""
+"""Stripes stay within groups, so a larger cluster repeats the placement of a part with this many racks and hosts."""
 PLANNED_RANKS: Final = 512
 EQUAL_GOODPUT: Final = 0.002
 EQUAL_SURVIVAL: Final = 0.01
@@ -40,7 +40,7 @@ EQUAL_SURVIVAL: Final = 0.01
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """A job and its cluster. Failures are counted over the whole job, in 30 days."""
+    """A job and its cluster. Failure counts are for the entire job, per 30 days."""
 
     hosts: int
     state: int
@@ -52,14 +52,14 @@ class Workload:
     host_failures: float = 0.0
     rack_failures: float = 0.0
     repair_s: float = 0.0
-    """Until a lost host is replaced, while the job goes on without it; 0: there is always a spare."""
+    """Time until a lost host is replaced, while the job continues without it. 0 means that a spare is always ready."""
     stages: int = 1
     layers: int = 32
     days: float = 30.0
 
     @property
     def ranks(self) -> int:
-        """Of all hosts."""
+        """Total number of ranks."""
         return self.hosts * self.ranks_per_host
 
     @property
@@ -70,8 +70,10 @@ class Workload:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitCosts:
-    """Rates in GB/s, times in seconds. The defaults are of two cores: docs/guides/capacity-planning.md names the
-    script of each."""
+    """Rates in GB/s and times in seconds.
+
+    The defaults were measured on two cores; docs/guides/capacity-planning.md names the benchmark for each.
+    """
 
     copy_rate: float = 6.2
     encode_rate: float = 9.9
@@ -79,40 +81,40 @@ class UnitCosts:
     disk_rate: float = 0.35
     rank_recovery_s: float = 0.11
     host_recovery_s: float = 0.29
-    """Recoveries without the steps that are redone, and without what grows with state and ranks."""
+    """Recovery times, excluding redone steps and the parts that grow with the state and the number of ranks."""
     coordinator_s: float = 0.000385
-    """For each rank of the job, in every recovery."""
+    """Coordinator time per rank of the job, in every recovery."""
     overlap: float = 0.0
-    """Part of the time of copying and encoding that training does not feel."""
+    """Fraction of the copying and encoding time that is hidden behind training."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """What one choice gives."""
+    """The predicted outcome of one configuration."""
 
     redundancy: str
     snapshot_every: int
     checkpoint_every: int
     goodput: float
-    """Steps that count, times the step time without snapshots, over wall time."""
+    """Useful steps times the step time without snapshots, divided by wall time."""
     survival: float
-    """Probability of the whole run without a return to a checkpoint on disk."""
+    """Probability that the run completes without falling back to a checkpoint on disk."""
     disk_restores: float
-    """Expected in the whole run."""
+    """Expected number of such fallbacks in the run."""
     memory: int
     """Bytes of snapshots and parity on a host."""
     lost: Mapping[str, float]
-    """Part of the time that each cause takes; goodput is the product of 1 minus each."""
+    """Fraction of time lost to each cause. Goodput is the product of 1 minus each fraction."""
 
 
 def codes_for(hosts: int) -> list[Redundancy]:
-    """The usual redundancies, fitted to so many hosts."""
+    """The usual redundancies, fitted to this number of hosts."""
     return list(dict.fromkeys([NONE, *(Redundancy(k, m).fitted(hosts) for k, m in CODES)]))
 
 
 @cache
 def _placed(work: Workload, code: Redundancy) -> tuple[Counter[int], float, float]:
-    """Hosts by the size of their group; the part of the racks whose loss loses state; parity bytes a byte of state."""
+    """Return host counts by group size, the fraction of racks whose loss is fatal, and parity bytes per state byte."""
     if code == NONE:
         return Counter({1: 1}), 1.0, 0.0
     size, share = work.rack_size, -(-work.state // work.hosts)
@@ -128,7 +130,7 @@ def _placed(work: Workload, code: Redundancy) -> tuple[Counter[int], float, floa
 
 @cache
 def _elastic_speed(work: Workload) -> float:
-    """Mean speed with the hosts that are away for repair, as the planner divides equal layers over the others."""
+    """Mean relative speed while hosts are under repair, with equal layers repartitioned over the others."""
     away = work.away
     if not away:
         return 1.0
@@ -140,7 +142,7 @@ def _elastic_speed(work: Workload) -> float:
     @cache
     def speed(lost: int) -> float:
         stages = repartition(full, range(max(0, ranks - lost)), costs, room=room)
-        # A cut with fewer bubbles than the full job's would have been as good before the loss: it is no gain.
+        # A partition with fewer bubbles than the full job's was just as possible before the loss, so it is no gain.
         return min(1 - lost / ranks, step_seconds(full, costs) / step_seconds(stages, costs)) if stages else 0.0
 
     def without(hosts: int) -> float:
@@ -152,26 +154,26 @@ def _elastic_speed(work: Workload) -> float:
 
 
 def _at_least(m: int, n: int, p: float) -> float:
-    """Probability of m or more out of n."""
-    if n > 1000:  # one group of a whole large cluster, whose binomial coefficients no float holds
+    """Probability of at least `m` events in `n` trials with probability `p`."""
+    if n > 1000:  # a large cluster as one group, whose binomial coefficients overflow a float
         return max(0.0, 1 - sum(math.comb(n, i) * p**i * (1 - p) ** (n - i) for i in range(m)))
     return min(1.0, sum(math.comb(n, i) * p**i * (1 - p) ** (n - i) for i in range(m, n + 1)))
 
 
 def _kept(failures: float) -> float:
-    """Part of the work that is not redone, when so many failures are expected between two saves."""
+    """Fraction of the work that is not redone, when `failures` failures are expected between two saves."""
     return failures * math.exp(-failures) / -math.expm1(-failures) if failures else 1.0
 
 
 def _growing_s(work: Workload, costs: UnitCosts, k: int) -> float:
-    """What a recovery takes for the job's size; `k` shards are read for each one that is lost."""
+    """The part of a recovery's time that grows with the job's size. `k` shards are read for each lost one."""
     share_gb = work.state / work.hosts / 1e9
     restore_s = share_gb / work.ranks_per_host / costs.copy_rate
     return work.ranks * costs.coordinator_s + restore_s + k * share_gb / costs.network_rate
 
 
 def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, checkpoint_every: int) -> Forecast:
-    """The outcome of one choice. An interval shorter than its copy, parity or write takes counts as that long."""
+    """Predict one configuration. An interval is stretched if its copy, parity or write takes longer."""
     groups, fatal_racks, parity = _placed(work, code)
     share_gb = work.state / work.hosts / 1e9
     copy_s, disk_s = share_gb / work.ranks_per_host / costs.copy_rate, share_gb / costs.disk_rate
@@ -184,9 +186,10 @@ def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, che
 
     rank_s = costs.rank_recovery_s + _growing_s(work, costs, 0) + copy_s
     host_s = costs.host_recovery_s + _growing_s(work, costs, code.k) + copy_s + protect_s
-    from_disk_s = costs.host_recovery_s + _growing_s(work, costs, 0) + 2 * disk_s  # as old as its write; then read
+    # one write time of extra age, and one to read it
+    from_disk_s = costs.host_recovery_s + _growing_s(work, costs, 0) + 2 * disk_s
     ranks, hosts, racks = (count / MONTH_S for count in (work.rank_failures, work.host_failures, work.rack_failures))
-    # State is lost when m more hosts of the group fail before the first is rebuilt and parity is whole again.
+    # State is lost when m more hosts of the group fail before the first is rebuilt and parity is complete again.
     another = -math.expm1(-hosts / work.hosts * (host_s + step_s))
     fatal_hosts = sum(count * _at_least(code.m, size - 1, another) for size, count in groups.items()) / groups.total()
     fatal = hosts * fatal_hosts + racks * fatal_racks
@@ -211,7 +214,7 @@ def estimates(
     snapshots: Sequence[int] = SNAPSHOT_INTERVALS,
     checkpoints: Sequence[int] = CHECKPOINT_INTERVALS,
 ) -> list[Forecast]:
-    """For each redundancy and snapshot interval, with the checkpoint interval that is best for them."""
+    """One forecast per redundancy and snapshot interval, each with its best checkpoint interval."""
     return [
         max((estimate(work, costs, code, every, disk) for disk in checkpoints), key=lambda one: one.goodput)
         for code in codes
@@ -220,7 +223,7 @@ def estimates(
 
 
 def best_of(found: Sequence[Forecast]) -> Forecast:
-    """The best goodput; of those that about equal it the best survival; of those the least memory."""
+    """Choose by goodput, break near ties by survival, and then by the least memory."""
     goodput = max(one.goodput for one in found)
     fast = [one for one in found if one.goodput >= goodput - EQUAL_GOODPUT]
     survival = max(one.survival for one in fast)
@@ -230,7 +233,11 @@ def best_of(found: Sequence[Forecast]) -> Forecast:
 
 
 def calibrated(costs: UnitCosts, work: Workload, events: Sequence[Mapping[str, Any]]) -> UnitCosts:
-    """`costs` with the mean recoveries and checkpoint writes in this job's record. Raises ConfigError without any."""
+    """Update `costs` with the mean recovery times and checkpoint write rate in a job's event log.
+
+    Raises:
+        ConfigError: The log contains neither a recovery nor a checkpoint.
+    """
     seen: dict[str, list[float]] = {"rank_recovery_s": [], "host_recovery_s": [], "disk_rate": []}
     k = 0
     for event in events:
@@ -240,9 +247,9 @@ def calibrated(costs: UnitCosts, work: Workload, events: Sequence[Mapping[str, A
             seen["disk_rate"].append(event["bytes"] / work.hosts / event["seconds"] / 1e9)
         elif event["event"] == "recovery" and event["first_step"] is not None and "disk" not in event["sources"]:
             host = any("host" in cause for cause in event["causes"])
-            # Detection is counted from the last sign of progress: up to a step of it is before the failure.
+            # Detection is measured from the last sign of progress, which may be up to a step before the failure.
             seconds = event["total_ms"] / 1e3 - work.step_s + max(0.0, event["detect_ms"] / 1e3 - work.step_s)
             seen["host_recovery_s" if host else "rank_recovery_s"].append(seconds - _growing_s(work, costs, k * host))
     if not any(seen.values()):
-        raise ConfigError("it has no recovery and no checkpoint: make one with holdfast chaos")
+        raise ConfigError("the event log has no recovery and no checkpoint; record some with holdfast chaos")
     return replace(costs, **{name: max(0.0, fmean(values)) for name, values in seen.items() if values})

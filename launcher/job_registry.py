@@ -1,9 +1,9 @@
-"""Which jobs run on this machine: one small private file per job, for `holdfast status` and `holdfast chaos`.
+"""The jobs that run on this machine: one small private file per job, for `holdfast status` and `holdfast chaos`.
 
     ${XDG_RUNTIME_DIR:-tmp}/holdfast-<uid>/<job>.json   mode 0600, in a directory of mode 0700
 
-The file holds the job's token, so both modes are checked, not assumed. A file whose agent is gone (by pid and
-start time) is stale and is removed by whoever lists.
+The file holds the job's token, so the permissions are enforced, not assumed. A file whose agent is gone (identified by
+pid and start time) is stale, and is removed when the jobs are listed.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ def directory() -> Path:
     except OSError as error:
         raise ConfigError(f"cannot create {path}: {error.strerror}; set XDG_RUNTIME_DIR") from None
     if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o077:
-        raise ConfigError(f"{path} must be a directory of yours with mode 0700; remove it or set XDG_RUNTIME_DIR")
+        raise ConfigError(f"{path} must be a directory you own with mode 0700; remove it or set XDG_RUNTIME_DIR")
     return path
 
 
 def path_of(job: str) -> Path:
-    """Where a job's entry lies."""
+    """The path of a job's entry."""
     return directory() / f"{job}.json"
 
 
 def publish(name: str, coordinator: str, token: str, events: Path | None) -> None:
-    """Write or update the entry of a job whose agent is this process; readers see the old or the new one, whole."""
+    """Atomically write or update the entry of a job whose agent is this process."""
     path, pid = path_of(name), os.getpid()
     job = JobEntry(name, coordinator, token, pid, start_ticks(pid), time.time(), str(events or ""))
     handle, temporary = tempfile.mkstemp(prefix=".", dir=path.parent)  # mkstemp makes it 0600
@@ -70,7 +70,7 @@ def publish(name: str, coordinator: str, token: str, events: Path | None) -> Non
 
 
 def read(path: Path) -> JobEntry | None:
-    """The entry in a file, or None if it is none."""
+    """The entry in a file, or None if the file is unreadable or invalid."""
     try:
         return JobEntry(**json.loads(path.read_text()))
     except (OSError, ValueError, TypeError):
@@ -95,20 +95,20 @@ def list_jobs() -> list[JobEntry]:
 
 
 def find(job: str | None) -> JobEntry:
-    """The running job of that name, or the only one. Raises ConfigError that names the choices."""
+    """Return the running job with that name, or the only one. Raises a ConfigError that lists the choices."""
     jobs = list_jobs()
     chosen = [one for one in jobs if job in (None, one.job)]
     if len(chosen) == 1:
         return chosen[0]
     names = ", ".join(one.job for one in jobs)
     if not jobs:
-        raise ConfigError("no job runs on this machine")
+        raise ConfigError("no job is running on this machine")
     if job is None:
-        raise ConfigError(f"several jobs run: {names}; choose one with --job")
-    raise ConfigError(f"no job {job!r} runs on this machine; running: {names}")
+        raise ConfigError(f"several jobs are running: {names}; choose one with --job")
+    raise ConfigError(f"no job {job!r} is running on this machine; running: {names}")
 
 
 def remove(job: str) -> None:
-    """Take an entry away; harmless if it is gone."""
+    """Remove a job's entry, if it exists."""
     with contextlib.suppress(OSError, ConfigError):
         path_of(job).unlink()

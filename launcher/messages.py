@@ -1,4 +1,4 @@
-"""What agents and coordinators tell each other that knows of hosts; all the rest is in proto/messages.py. Pure."""
+"""The messages between agents and coordinators that describe hosts. All others are in proto/messages.py. No I/O."""
 
 from __future__ import annotations
 
@@ -39,18 +39,19 @@ from holdfast.proto.messages import (
 from holdfast.proto.plan import Partition
 
 BEAT_NS = 250_000_000
-"""How often agent and coordinator say that they are there."""
+"""Interval of the heartbeats between agent and coordinator."""
 SILENT_NS = 4 * BEAT_NS
-"""A host that said nothing for so long is asked."""
+"""A host that has been silent for this long is probed."""
 LEASE_NS: Final = 6_000_000_000
-"""Of a host that is perhaps only cut off, unless --host-lease says otherwise."""
+"""The default of --host-lease: how long a host that may only be cut off keeps its ranks."""
 
 FIRST: Final = Term()
-"""Of the first coordinator."""
+"""The term of the first coordinator."""
 
 Notice = Literal["", "heard", "draining", "released", "refused"]
-"""How far a host is with its stop notice. "released": the job needs nothing of it any more. "refused": too few hosts
-would stay, so it stops as a host of a fixed-size job does."""
+"""The progress of a host's stop notice. "released" means that the job no longer needs the host. "refused" means that
+too few hosts would remain, so it stops like a host of a fixed-size job.
+"""
 
 
 @dataclass(slots=True)
@@ -68,57 +69,57 @@ class Host:
     connected: bool = local(False, compare=False)
     heard_ns: int = local(0, compare=False)
     asked_ns: int = local(0, compare=False)
-    drained: int = 0  # places that are not to be used: their device is gone, or is wanted elsewhere
-    lost: str = ""  # why it was given up
-    proven: bool = False  # its agent's death is certain
-    held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it: without ranks nobody reports them
+    drained: int = 0  # number of unusable places: their device is gone, or is needed elsewhere
+    lost: str = ""  # why it was declared lost; empty if it was not
+    proven: bool = False  # its agent is proven dead
+    held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it; only ranks report them otherwise
     notice: Notice = ""
     drained_ranks: frozenset[int] = frozenset()  # ranks that had the drained places; they may run elsewhere by now
 
     @property
     def answers(self) -> bool:
-        """Whether it is connected, and has not been silent for so long that its liveness port was tried."""
+        """Whether it is connected, and has sent a message since its liveness port was last probed."""
         return self.connected and self.asked_ns <= self.heard_ns
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """What every agent knows, so that any of them can start the next coordinator."""
+    """The state that every agent stores, so that any of them can hand it to the next leader."""
 
     number: int = 0
     generation: int = 0
     step: int = -1
     members: Mapping[int, int] = field(default_factory=dict)  # rank -> host
     incarnations: Mapping[int, int] = field(default_factory=dict)
-    holders: Mapping[int, int] = field(default_factory=dict)  # rank -> host that has it, or was given it
+    holders: Mapping[int, int] = field(default_factory=dict)  # rank -> host that runs it, or was assigned it
     hosts: tuple[Host, ...] = ()
     placements: tuple[pb.Placement, ...] = ()  # oldest first
     before: tuple[Mapping[int, int], ...] = ()  # rank -> host: memberships that may be in force instead of `members`
-    term: Term = FIRST  # of the coordinator that tells it
-    together: bool = False  # the ranks are of a script with a loop of its own: if one is lost, all start anew
-    partitions: tuple[Partition, ...] = ()  # under which there may be snapshots
+    term: Term = FIRST  # the term of the coordinator that sent it
+    together: bool = False  # the script uses protect(), so all ranks restart when one is lost
+    partitions: tuple[Partition, ...] = ()  # partitions under which snapshots may exist
 
 
 GONE: Final = -1
-"""In a change: that rank is not listed any more."""
+"""Marks a rank in a ClusterChange that is no longer listed."""
 _BY_RANK: Final = ("members", "incarnations", "holders")
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterChange:
-    """To an agent that was told another cluster state on the same stream: what is new since then."""
+    """The difference from the previous cluster state that was sent on the same stream."""
 
     since: int
-    """Number of that one."""
+    """Number of the previous state."""
     news: ClusterState
-    """As it is now, but of ranks and hosts only those of which something else is true."""
+    """The new state, with only the ranks and hosts that have changed."""
     placements: bool = False
-    """Whether they are in it: else they are the same. So for `before`."""
+    """Whether `news` contains the placements; otherwise they are unchanged. The same holds for `before`."""
     before: bool = False
 
     @staticmethod
     def of(old: ClusterState, new: ClusterState) -> ClusterChange:
-        """What makes the new one of the old one."""
+        """The change that turns `old` into `new`."""
         parts: dict[str, Any] = {name: _differing(getattr(old, name), getattr(new, name)) for name in _BY_RANK}
         known = {host.index: host for host in old.hosts}
         parts["hosts"] = tuple(host for host in new.hosts if known.get(host.index) != host)
@@ -127,7 +128,7 @@ class ClusterChange:
         return ClusterChange(old.number, replace(new, **parts), not same["placements"], not same["before"])
 
     def after(self, old: ClusterState) -> ClusterState:
-        """What was told, to whom the old one was told."""
+        """Apply this change to `old`."""
         parts: dict[str, Any] = {}
         for name in _BY_RANK:
             entries = {**getattr(old, name), **getattr(self.news, name)}
@@ -144,13 +145,13 @@ def _differing(old: Mapping[int, int], new: Mapping[int, int]) -> dict[int, int]
 
 
 def newest(clusters: Iterable[ClusterState]) -> ClusterState:
-    """The one that counts: of the latest coordinator, and of that one's the last."""
+    """The most recent state of the latest term."""
     return max(clusters, key=lambda cluster: (cluster.term, cluster.generation, cluster.number), default=ClusterState())
 
 
 @dataclass(frozen=True, slots=True)
 class AgentHello:
-    """First message of an agent's stream: who it is, which processes hold a rank there now, and what it was told."""
+    """First message of an agent's stream: its host, the ranks that it runs, and the last cluster state that it got."""
 
     host: Host
     ranks: tuple[RankStarted, ...]
@@ -161,12 +162,12 @@ class AgentHello:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """For all protectors: who is where, and who keeps whose parity."""
+    """For the parity services: their addresses, and which host stores which parity."""
 
     number: int
     protectors: Mapping[int, str]  # host -> HOST:PORT
     placement: pb.Placement | None = None
-    me: int = local(-1)  # the host that it came to
+    me: int = local(-1)  # the receiving host
 
 
 AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving | Retired
@@ -190,7 +191,7 @@ AgentOrder = (
 
 
 def placement_message(placement: Placement) -> pb.Placement:
-    """As the control plane carries it: chunks by index, which is a third of the length of their ranges."""
+    """Encode a placement. Chunks are sent by index, which takes a third of the space of their byte ranges."""
     return pb.Placement(
         number=placement.number,
         k=placement.k,
@@ -210,7 +211,7 @@ def placement_message(placement: Placement) -> pb.Placement:
 
 
 def placement_of(message: pb.Placement) -> Placement:
-    """The placement that a coordinator made."""
+    """Inverse of `placement_message`."""
     slots = tuple(of_proto(SlotInfo, slot) for slot in message.slots)
     known, sets = {slot.slot: slot for slot in slots}, replica_sets(slots)
     stripes = tuple(

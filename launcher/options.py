@@ -1,4 +1,4 @@
-"""What was asked of a job beside torchrun's own options, as agents and coordinators know it. Pure.
+"""The options that Holdfast adds to torchrun's, in the form that agents and coordinators use. No I/O.
 
 cli/arguments.py ──▶ JobOptions ──▶ the agent, ranks
                          └── encoded(): JSON ──▶ the host's coordinator
@@ -29,35 +29,35 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovering:
-    """How lost state is made up for, as ranks find it in their environment (proto/recovery/fallback.py)."""
+    """How lost state is recovered (proto/recovery/fallback.py). Ranks read this from their environment."""
 
     mode: str = "exact"
     snapshots: bool = True
     every: int = 0
-    """Steps between snapshots; 0: as the script says."""
+    """Steps between snapshots; 0 leaves the choice to the script."""
 
     def environment(self) -> dict[str, str]:
-        """Variables of every rank."""
+        """The environment variables that pass these settings to every rank."""
         found = {env.RECOVERY: self.mode, env.SNAPSHOTS: "on" if self.snapshots else "off"}
         return found | ({env.SNAPSHOT_EVERY: str(self.every)} if self.every else {})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobOptions:
-    """What was asked for beside torchrun's own options. Not here: checkpoints (agent/saving.py)."""
+    """A job's options beyond torchrun's own. Checkpoint options are in agent/services/checkpoint_options.py."""
 
     job: str = ""
     bind: str = ""
-    """Where the first coordinator listens; empty: anywhere."""
+    """The address on which the first coordinator listens; empty means any."""
     endpoint: str = ""
-    """Of the rendezvous."""
+    """The rendezvous endpoint."""
     local_address: str = ""
     domain: str = ""
     redundancy: str = "auto"
     lost_host: str = "spread"
     host_wait_s: float = 600.0
     min_ranks: int = 0
-    """The job goes on with so many ranks if nobody takes the place of those that are lost; 0: only with all."""
+    """The fewest ranks that the job continues with when lost ranks cannot be replaced; 0 means that it needs all."""
     max_hosts: int = 0
     """MAX of --nnodes MIN:MAX, if the job is elastic."""
     preemption_file: str = ""
@@ -72,12 +72,12 @@ class JobOptions:
     recovering: Recovering = field(default_factory=Recovering)
 
     def encoded(self) -> str:
-        """As JSON."""
+        """Serialize the options as JSON."""
         return json.dumps(asdict(self))
 
     @staticmethod
     def decoded(text: str) -> JobOptions:
-        """From JSON."""
+        """Inverse of `encoded`."""
         plain = json.loads(text)
         made = {"limits": Limits(**plain["limits"]), "recovering": Recovering(**plain["recovering"])}
         return JobOptions(**{**plain, **made, "preload": tuple(plain["preload"])})

@@ -1,14 +1,13 @@
-"""Processes as the kernel shows them: /proc, pidfd, sessions, orphans, and ranks forked by others.
+"""Process handling on Linux: /proc, pidfd, sessions, orphans, and ranks that another process forked.
 
-    subreaper    a process whose parent died becomes our child: standbys (forked twice by the zygote) on
-                 purpose, leftovers of dead ranks by accident; both can then be waited for
-    ProcStat     one pread of /proc/PID/stat tells a death 1-2 ms after the kill, long before pidfd and EOF,
-                 which come only after the memory is torn down (82 ms per GiB, measured)
-    RankHandler  what torch's SubprocessContext keeps per rank, over a Popen or an adopted process
+    subreaper    A process whose parent has died becomes a child of this one, which can then wait for it. That applies
+                 to standbys, which the fork server forks twice on purpose, and to the leftovers of dead ranks.
+    ProcStat     One pread of /proc/PID/stat shows a death 1-2 ms after the kill. pidfd and EOF show it only after the
+                 memory is torn down (measured: 82 ms per GiB).
+    RankHandler  The per-rank object of torch's SubprocessContext, wrapping a Popen or an adopted process.
 
-Not here: who dies and who is replaced. Invariants: an exit status is collected by one place only per
-process (`poll` of its handle); orphans are reaped only from foreign sessions, so a library's own Popen is
-never robbed.
+Invariants: each process's exit status is collected in one place only, the `poll` of its handle. Orphans are reaped only
+from other sessions, so a library's own Popen never loses its exit status.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ from holdfast.proto.inputs.terminal import printable
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
-_LOST_STATUS: Final = 255  # exit code when somebody else collected it
+_LOST_STATUS: Final = 255  # the exit code that is reported if other code has collected the real one
 
 
 def become_subreaper() -> None:
-    """Orphans among our descendants become our children from now on."""
+    """Make orphaned descendants children of this process from now on."""
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")
 
 
 def has_descriptors(count: int = 16) -> bool:
-    """Whether this process can open so many more; the default is enough to start a process and watch it.
+    """Whether this process can open `count` more file descriptors. The default suffices to start and watch a process.
 
-    Training needs no new descriptors, so an agent that has none left puts off what does, and the job goes on.
+    Training needs no new descriptors, so an agent that has none left postpones other work and the job continues.
     """
     with contextlib.ExitStack() as stack:
         try:
@@ -86,7 +85,7 @@ def parse_stat(data: bytes) -> ProcStat:
 
 
 def is_running(stat: bytes) -> bool:
-    """Whether /proc/PID/stat is of a process that neither is stopped nor ends. Cheaper than parse_stat()."""
+    """Whether /proc/PID/stat shows a process that is neither stopped nor exiting. Cheaper than parse_stat()."""
     fields = stat.rpartition(b")")[2].split(maxsplit=7)
     return bool(fields) and fields[0] != b"T" and not int(fields[6]) & _PF_EXITING
 
@@ -100,15 +99,15 @@ def read_stat(pid: int) -> ProcStat | None:
 
 
 def start_ticks(pid: int) -> int:
-    """When the process started, in ticks; tells it from a later one with its pid. 0: there is none."""
+    """The start time of a process in ticks, which distinguishes it from later ones with its pid; 0 if it is gone."""
     stat = read_stat(pid)
     return stat.started if stat is not None else 0
 
 
 def children(of: int | str = "self") -> list[int]:
-    """Our children, or those of another process; adopted ones too, zombies too."""
+    """The children of this or another process, including adopted ones and zombies."""
     found: set[int] = set()
-    with contextlib.suppress(OSError):  # it may end while we look
+    with contextlib.suppress(OSError):  # the process may exit meanwhile
         for path in Path(f"/proc/{of}/task").iterdir():
             with contextlib.suppress(OSError):
                 found.update(int(pid) for pid in (path / "children").read_text().split())
@@ -116,10 +115,10 @@ def children(of: int | str = "self") -> list[int]:
 
 
 def reap_orphans(known: Iterable[int]) -> int:
-    """Collect dead children that nobody waits for: leftovers of dead ranks. Returns how many.
+    """Reap the leftovers of dead ranks, for which no other code waits. Returns how many were reaped.
 
-    Only those in a session other than ours: what a library started with Popen lives in ours, and so does a
-    process between fork and setsid.
+    Only children in other sessions are reaped. This session contains what a library started with Popen, and any process
+    between fork and setsid.
     """
     spared, own, reaped = set(known), os.getsid(0), 0
     for pid in children():
@@ -133,16 +132,16 @@ def reap_orphans(known: Iterable[int]) -> int:
 
 
 def kill_group(pid: int) -> None:
-    """SIGKILL the process group that `pid` leads. Only for a leader that was not waited for yet.
+    """SIGKILL the process group that `pid` leads.
 
-    Until then its number cannot be given to another group.
+    The leader must not have been reaped yet, because its number could then belong to another group.
     """
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
 
 
 def kill_leaders(spared: Iterable[int]) -> None:
-    """SIGKILL and collect every child of ours that leads a session: ranks of a start that was broken off."""
+    """SIGKILL and reap every child that leads a session, except `spared`. These are the ranks of an aborted start."""
     keep = set(spared)
     for pid in children():
         stat = read_stat(pid)
@@ -153,7 +152,7 @@ def kill_leaders(spared: Iterable[int]) -> None:
 
 
 def kill_sessions(sessions: Iterable[int]) -> list[int]:
-    """SIGKILL every child of ours that lives in one of `sessions`; returns their pids."""
+    """SIGKILL every child in one of `sessions`, and return their pids."""
     wanted, killed = set(sessions), []
     for pid in children():
         stat = read_stat(pid)
@@ -165,7 +164,7 @@ def kill_sessions(sessions: Iterable[int]) -> list[int]:
 
 
 class AdoptedProcess:
-    """The part of Popen's interface that torch uses, over a process that was re-parented to us."""
+    """The part of Popen's interface that torch uses, for a process that was re-parented to this one."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -187,7 +186,7 @@ class AdoptedProcess:
             return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end; raises subprocess.TimeoutExpired like Popen."""
+        """Wait for the process to exit. Raises subprocess.TimeoutExpired, like Popen."""
         code = self.poll()
         if code is not None:
             return code
@@ -205,12 +204,12 @@ class AdoptedProcess:
 
 
 class RankHandler:
-    """Stands in torch's `SubprocessContext.subprocess_handlers` for a replaced rank."""
+    """The entry in torch's `SubprocessContext.subprocess_handlers` for a replaced rank."""
 
     def __init__(self, local_rank: int, proc: subprocess.Popen[bytes] | AdoptedProcess) -> None:
         self.local_rank_id = local_rank
         self.proc = proc
-        # torch closes these at the end; ours are closed once the child has them.
+        # torch closes these at the end. Holdfast closes its log files as soon as the child has them.
         self._stdout: IO[Any] | None = None
         self._stderr: IO[Any] | None = None
 
@@ -222,9 +221,9 @@ class RankHandler:
 
 @contextlib.contextmanager
 def append_logs(stdout: str, stderr: str) -> Iterator[tuple[int | None, ...]]:
-    """Open a rank's log files for appending ("" means: inherited). Yields two descriptors or None each."""
+    """Open a rank's log files for appending. Yields a descriptor for each, or None for "", which means inherit."""
     with contextlib.ExitStack() as stack:
-        # torch's own handler truncates, which would lose the earlier incarnation and break its tail.
+        # torch's own handler truncates the files, which would lose the earlier incarnation's output and break tailing.
         for path in filter(None, (stdout, stderr)):  # torch has made no folder for an adopted rank
             os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
         files = [stack.enter_context(open(path, "ab")) if path else None for path in (stdout, stderr)]
@@ -234,14 +233,14 @@ def append_logs(stdout: str, stderr: str) -> Iterator[tuple[int | None, ...]]:
 def spawn_rank(
     local_rank: int, command: Sequence[str], environment: Mapping[str, str], *, stdout: str, stderr: str
 ) -> RankHandler:
-    """Start a fresh process for a rank, in its own session, its logs appended."""
+    """Start a fresh process for a rank in its own session, appending to its logs."""
     with append_logs(stdout, stderr) as (out, err):
         proc = subprocess.Popen(list(command), env=dict(environment), stdout=out, stderr=err, start_new_session=True)
     return RankHandler(local_rank, proc)
 
 
 def as_typed(path: Path | str) -> str:
-    """The path from the working directory; the whole one if somebody has removed that."""
+    """The path relative to the working directory, or unchanged if that directory has been removed."""
     try:
         return os.path.relpath(path)
     except OSError:
@@ -249,8 +248,8 @@ def as_typed(path: Path | str) -> str:
 
 
 def tell(line: str) -> None:
-    """One line for the operator. Whoever closed our stderr wants none, and must not end the job by it."""
+    """Print one line for the operator on stderr. A closed stderr is ignored, because it must not end the job."""
     text = printable(line, keep="\n\t")
     with contextlib.suppress(OSError, ValueError):
-        sys.stderr.write(f"[holdfast] {text}\n")  # one write: ranks print to the same place
+        sys.stderr.write(f"[holdfast] {text}\n")  # a single write, because ranks print to the same stream
         sys.stderr.flush()

@@ -1,9 +1,9 @@
-"""What a cluster's scheduler says in the environment, as defaults for options of `holdfast run`. Pure.
+"""Derives defaults for `holdfast run` from the environment variables of a cluster scheduler. No I/O.
 
     command line  >  PET_* (torchrun's parser reads them)  >  MASTER_ADDR, MASTER_PORT  >  SLURM_*  >  torchrun's own
 
-The variables are those of sbatch(1) and srun(1), "OUTPUT ENVIRONMENT VARIABLES". Invariant: a command that says how
-its hosts meet, or that it has one host, keeps that meaning inside any allocation.
+The variables are listed in sbatch(1) and srun(1) under "OUTPUT ENVIRONMENT VARIABLES". Invariant: a command that
+specifies its rendezvous, or a single host, keeps that meaning inside any allocation.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError
 
 OPTIONS: Final = ("nnodes", "node_rank", "master_addr", "master_port", "rdzv_id", "signals_to_handle", "failure_domain")
-"""What `defaults` may have a value for, by argparse's names."""
-MASTER_PORT: Final = 29500  # torchrun's
+"""The argparse names of the options for which `defaults` may return a value."""
+MASTER_PORT: Final = 29500  # torchrun's default
 JOB_PORTS: Final = range(20000, 30000)
-"""Jobs that share a node need different ports, below those that the kernel gives to connections."""
+"""Jobs that share a node need different ports. These are below the kernel's ephemeral range."""
 
 
 def defaults(environment: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Values for OPTIONS, where the environment has one. `given`: the parsed options, None where nothing was said.
+    """Return the defaults that the environment provides for OPTIONS.
 
-    Raises ConfigError for a variable that should be a number and is not.
+    `given` holds the parsed options, with None for those that were not specified. Raises ConfigError if a numeric
+    variable is not a number.
     """
     found: dict[str, Any] = {}
     job = _number(environment, "SLURM_JOB_ID")
@@ -62,17 +63,17 @@ def _hosts(environment: Mapping[str, str], given: Mapping[str, Any], job: int) -
 
 
 def first_host(nodelist: str) -> str:
-    """The first name of a Slurm host list: "gpu007" of "gpu[007-009,012],login1"."""
+    """The first name in a Slurm host list, such as "gpu007" for "gpu[007-009,012],login1"."""
     return re.sub(r"\[(\d+)[^\]]*\]", r"\1", nodelist).partition(",")[0]
 
 
 def end_time(environment: Mapping[str, str]) -> float:
-    """When the allocation ends, in seconds since 1970; infinite if nobody says. Raises ConfigError."""
+    """When the allocation ends, in seconds since the epoch; infinite if unknown. Raises ConfigError."""
     return _number(environment, "SLURM_JOB_END_TIME") or float("inf")
 
 
 def names_come_late(environment: Mapping[str, str]) -> bool:
-    """Whether a name that does not resolve is worth waiting for: a pod has one only once it runs."""
+    """Whether to wait for a host name that does not resolve. A Kubernetes pod has its name only once it runs."""
     return "KUBERNETES_SERVICE_HOST" in environment
 
 

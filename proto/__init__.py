@@ -1,7 +1,7 @@
-"""What Holdfast processes must agree on: messages, the plan, decisions over them, errors, the lease page.
+"""Definitions that all Holdfast processes share: messages, the plan, recovery decisions, errors and the lease page.
 
-No I/O, no torch, no clock; imports nothing of ours. Everything here may be imported by any process,
-including the snapshot manager and the coordinator, which must start in milliseconds.
+This package imports neither torch nor any other Holdfast package, and only `inputs` does I/O. Any process may import
+it, including the snapshot manager and the coordinator, which must start in milliseconds.
 """
 
 if __name__ != "holdfast.proto":

@@ -1,6 +1,6 @@
-"""HOST:PORT as text: the one place that reads and writes it. An IPv6 host stands in brackets: [::1]:29400.
+"""Parses and formats HOST:PORT. An IPv6 host is written in brackets, as in [::1]:29400.
 
-Inside the program a host has no brackets: sockets want none. Not here: sockets (holdfast.ckpt.ipc.sockets).
+A host on its own has no brackets, because the socket API does not accept them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ PORT_MAX = 65535
 
 
 def split(text: str, default_port: int | None = None) -> tuple[str, int]:
-    """("::1", 29400) of "[::1]:29400". Raises ValueError; a port may be left out if there is a default."""
+    """Parse "[::1]:29400" into ("::1", 29400). The port is optional if there is a default. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     if default_port is not None and (not colon or text.endswith("]")):
         host, port = text, str(default_port)
@@ -26,5 +26,5 @@ def join(host: str, port: int) -> str:
 
 
 def bare_host(host: str) -> str:
-    """Without the brackets of an IPv6 address."""
+    """Remove the brackets of an IPv6 address."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host

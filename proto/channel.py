@@ -1,9 +1,9 @@
-"""What every gRPC channel that we open has in common: its options, and how a stream is fed.
+"""Options and helpers that all of Holdfast's gRPC channels share.
 
-* No retries: a call that the library retries by itself, because the server went before it had seen it (GOAWAY), never
-  ends if the server cannot be reached any more, and cancelling it does nothing (grpcio 1.85, tests/unit/
-  test_channel.py). Whoever opens a stream here opens the next one itself.
-* No proxy: coordinators, agents and ranks are each other's neighbours, whatever http_proxy says of the world outside.
+* Retries are off. If gRPC retries a call because the server went away before seeing it (GOAWAY), and the server stays
+unreachable, the call never ends and cannot be cancelled (grpcio 1.85; see test_channel.py). Callers reopen their
+streams themselves.
+* Proxies are off. Coordinators, agents and ranks connect directly, whatever http_proxy is set to.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ CHANNEL: Final[tuple[tuple[str, int], ...]] = (
 TOKEN_HEADER: Final = "holdfast-token"
 """Metadata of every call: the job's token."""
 LEADER_HEADER: Final = "holdfast-leader"
-"""Metadata of a rank's session with the coordinator of its own host: the one in charge, if that is another."""
+"""Metadata of a rank's session with its host's coordinator: the leader's address, if that is another coordinator."""
 VIA: Final = ">"
-"""HOST:PORT>HOST:PORT: the second is in charge, and reached by way of the first."""
+"""Separator in HOST:PORT>HOST:PORT. The second address is the leader, which is reached through the first."""
 
 
 class Outbox:
-    """Messages for one stream, put by any thread: iterating takes them until the stream ends."""
+    """A thread-safe queue of messages for one stream. Iterating takes messages until the stream ends."""
 
     def __init__(self, messages: Iterable[Any] = ()) -> None:
         self._queue: SimpleQueue[Any] = SimpleQueue()
@@ -38,14 +38,14 @@ class Outbox:
         return iter(self._queue.get, None)
 
     def end(self) -> None:
-        """The stream is over: whoever takes messages for it stops."""
+        """End the stream, which stops the iteration."""
         self._queue.put(None)
 
     def unsent(self) -> list[Any]:
-        """What the stream did not take, once it is over."""
+        """Return the messages that the stream did not take. Call this after the stream is over."""
         left: list[Any] = []
         with contextlib.suppress(Empty):
             while True:
                 left.append(self._queue.get_nowait())
-        self.end()  # it may not have stopped yet
+        self.end()  # the consumer may still be waiting
         return [message for message in left if message is not None]

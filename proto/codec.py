@@ -1,9 +1,9 @@
-"""Values as protobuf messages, and back.
+"""Converts dataclasses to protobuf messages and back.
 
     Join(...) ── envelope(pb.RankMessage, join) ══ gRPC ══ body_of(RankMessage, message) ──▶ Join(...)
 
-Takes any dataclass that has the name and the fields of a message in control.proto, wherever it is defined. Invariant:
-what is read is equal to what was written, but for fields that are `local` (messages.py).
+Any dataclass works that has the name and the fields of a message in control.proto. Invariant: a decoded value equals
+the encoded one, except for fields that are marked `local` (messages.py).
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from .plan import Partition
 
 Value = TypeVar("Value")
 RECENT: Final = 64
-"""Messages of one kind whose values are kept: more than one Join has different ones."""
+"""How many decoded values are cached per message type. This exceeds the number of distinct ones in one Join."""
 
 
 def envelope(kind: Any, value: Any) -> Any:
-    """A message of a stream, pb.RankMessage say, with `value` as its body."""
+    """Wrap `value` as the body of a stream message of type `kind`, such as pb.RankMessage."""
     places = {one.message_type.name: one.name for one in kind.DESCRIPTOR.oneofs_by_name["body"].fields}
     return kind(**{places[type(value).__name__]: to_proto(value)})
 
 
 def body_of(kinds: Any, message: Any) -> Any:
-    """The value in a message of a stream, one of the union `kinds`; None if there is nothing in it."""
+    """Decode the body of a stream message into a member of the union `kinds`, or None if it has no body."""
     name = message.WhichOneof("body")
     if name is None:
         return None
@@ -43,7 +43,7 @@ def _by_name(kinds: Any) -> dict[str, Any]:
 
 
 def to_proto(value: Any) -> Any:
-    """The message that says the same."""
+    """Encode a dataclass as the message of the same name."""
     kind: Any = type(value)
     message = getattr(pb, kind.__name__)
     types = message.DESCRIPTOR.fields_by_name
@@ -51,10 +51,10 @@ def to_proto(value: Any) -> Any:
 
 
 def of_proto(kind: type[Value], message: Any) -> Value:
-    """The value that says the same. What is not there is as the value has it by default."""
+    """Decode a message into a dataclass. Optional fields that are absent keep the dataclass's defaults."""
     zeros, readers = _reading(kind)  # type: ignore[arg-type]
     values = zeros.copy()
-    for descriptor, item in message.ListFields():  # only those that are set: most of a Join's are not
+    for descriptor, item in message.ListFields():  # only the fields that are set, which are few in a Join
         name, read = readers[descriptor]
         values[name] = item if read is _plain else read(item)
     return kind(**values)
@@ -62,7 +62,7 @@ def of_proto(kind: type[Value], message: Any) -> Value:
 
 @cache
 def _reading(kind: Any) -> tuple[dict[str, Any], dict[Any, tuple[str, Callable[[Any], Any]]]]:
-    """The fields of an empty message, which all values share; and name and reader by descriptor."""
+    """Return the shared field values of an empty message, and each field's name and reader by descriptor."""
     empty = getattr(pb, kind.__name__)()
     zeros = {name: read(getattr(empty, name)) for name, read, optional in _sent(kind) if not optional}
     return zeros, {empty.DESCRIPTOR.fields_by_name[name]: (name, read) for name, read, _ in _sent(kind)}
@@ -70,7 +70,7 @@ def _reading(kind: Any) -> tuple[dict[str, Any], dict[Any, tuple[str, Callable[[
 
 @cache
 def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
-    """Name of each field that is sent, what reads it, and whether its message can be left out; of `X | None` the X."""
+    """For each field that is sent: its name, its reader, and whether it is optional. `X | None` is read as X."""
     types = getattr(pb, kind.__name__).DESCRIPTOR.fields_by_name
     hints = {
         name: get_args(hint)[0] if NoneType in get_args(hint) else hint for name, hint in get_type_hints(kind).items()
@@ -80,12 +80,12 @@ def _sent(kind: Any) -> list[tuple[str, Callable[[Any], Any], bool]]:
 
 
 def _field(descriptor: Any, item: Any) -> Any:
-    """A collection in a field that is not repeated is wrapped, like one inside another."""
+    """Encode a field. A collection in a field that is not repeated is wrapped, like a nested collection."""
     return (_write if descriptor.is_repeated else _element)(descriptor.message_type, item)
 
 
 def _write(kind: Any, item: Any) -> Any:
-    """As protobuf takes it. `kind` describes its message, or that of its elements; None for plain ones."""
+    """Convert an item for protobuf. `kind` describes its message type or that of its elements; None for scalars."""
     if kind is None:
         return list(item) if isinstance(item, frozenset) else item
     if is_dataclass(item):
@@ -99,7 +99,7 @@ def _write(kind: Any, item: Any) -> Any:
 
 
 def _element(kind: Any, item: Any) -> Any:
-    """Protobuf knows no collections of collections: the inner one is a message with one field."""
+    """Wrap a nested collection in a message with one field, because protobuf has no collections of collections."""
     if isinstance(item, (Mapping, tuple, frozenset)):
         (only,) = kind.fields
         return getattr(pb, kind.name)(**{only.name: _write(only.message_type, item)})
@@ -112,7 +112,7 @@ def _plain(item: Any) -> Any:
 
 @cache
 def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
-    """Makes of a field what a value has in it that is of type `hint`. `inner`: it is wrapped; see _element."""
+    """Return a function that decodes a field into type `hint`. With `inner`, a collection is wrapped (`_element`)."""
     if hint is Partition:
         return _once(partial(of_proto, hint))
     if is_dataclass(hint):
@@ -136,7 +136,7 @@ def _only_field(read: Callable[[Any], Any], message: Any) -> Any:
 
 
 def _once(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Reads what equals something recent only once: ranks report the same steps, parity and partitions."""
+    """Cache recent results of `read`, because many ranks report the same steps, parity and partitions."""
     recent: dict[bytes, Any] = {}
 
     def reader(message: Any) -> Any:

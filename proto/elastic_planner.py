@@ -1,25 +1,27 @@
-"""The elastic planner: who trains which layers when ranks are lost for good, or come. Pure.
+"""Plans which rank trains which layers after ranks are permanently lost, or join. No I/O.
 
-    stages, and who is left ──▶ reroute:     the same cut; the microbatches of the lost go to the others of their stage
-                            ──▶ repartition: layers cut anew over all; the fewest bytes move of what is about as fast
-    stages, costs           ──▶ step_seconds, moved_bytes: what a plan is worth, and what it takes to get there
+    stages, remaining ranks ──▶ reroute:     the same cut; a lost rank's microbatches go to the others of its stage
+                            ──▶ repartition: a new cut over all ranks; among the fastest, the one that moves least
+    stages, costs           ──▶ step_seconds, moved_bytes: a plan's step time, and the cost of switching to it
 
     PP=2 x DP=2, 16 layers:  0 1 | 2 3     rank 1 is lost:   reroute       0 | 2 3      0.53 of the throughput
                              8   | 8                         repartition   5 | 11       0.77
 
-A step takes one microbatch's way through all stages, and then the others of the most loaded rank:
+A *cut* divides the layers (`units` in the code) into stages. A step takes the time of one microbatch through all
+stages, plus the remaining microbatches of the busiest rank:
 
-    seconds = sum of all units + max over ranks of (microbatches - 1) x its units          (1F1B; a rank of speed 1)
+    seconds = sum of all layers + max over ranks of (microbatches - 1) x its layers          (1F1B; ranks of speed 1)
 
-The sum is the same in every cut, so that the second part alone is searched: for a bound on it, who can take how many
-microbatches of which units is known, and a cut is a way from the first unit and rank to the last ones. Ranks stand in
-line for that as their units do, so that neighbours take over from neighbours and who is far from a loss keeps what it
-has. Stages are kept alike (SMALLEST): for such the formula is mostly within 7 % of the makespan of the schedule.
+The sum is the same for every cut, so the search minimizes only the second term. A bound on that term determines how
+many microbatches of which layers each rank can take, and a cut is then a path from the first layer and rank to the last
+ones. The ranks form a *line* in the order of their layers, so that neighbours take over from each other and ranks far
+from a loss keep their layers. Stages are kept similar in size (SMALLEST); for such stages, the formula is mostly within
+7 % of the schedule's makespan.
 
-It measures nothing and moves nothing. Invariants:
+Invariants:
 
-* the result depends on the arguments alone;
-* every rank of a plan is a member, is in one stage, and has at least one microbatch.
+* The result depends only on the arguments.
+* Every rank of a plan is a member, is in one stage, and has at least one microbatch.
 """
 
 from __future__ import annotations
@@ -39,41 +41,42 @@ from .plan import Stage
 from .planner import to_ticks
 
 WORTH_MOVING: Final = 1.02
-"""A plan that moves fewer bytes is taken if its step is at most this much longer than the shortest."""
+"""A plan that moves fewer bytes is preferred if its step takes at most this multiple of the shortest."""
 WORTH_MOVING_FEW: Final = 1.006
-"""The same for FEW ranks, of which not many can be disturbed: their plan is within 1 % of the best."""
+"""The same limit for at most FEW ranks, where few can be disturbed. Their plan is within 1 % of the best."""
 PRECISION: Final = 1.003
-"""The shortest step is searched to this."""
+"""Relative precision of the search for the shortest step."""
 SMALLEST: Final = 4
-"""A stage has at least this part of the work of the largest. A rank of a small one would feed many of a large one:
-each waits for its turn, and the schedule holds many microbatches in flight."""
+"""A stage has at least 1/SMALLEST of the largest stage's work. Otherwise one rank of a small stage would feed many
+ranks of a large one: each would wait for its turn, and many microbatches would be in flight.
+"""
 FEW: Final = 8
-"""So many ranks may be divided in any way: nobody can feed many."""
+"""Up to this many ranks may be divided in any way, because no rank can then feed many others."""
 EQUAL: Final[Mapping[int, float]] = MappingProxyType({})
-"""Speeds of ranks that are all alike."""
+"""The speeds when all ranks are equally fast."""
 UNLIMITED: Final[Mapping[int, int]] = MappingProxyType({})
 
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 Kind = TypeVar("Kind", tuple[int, int], tuple[float, float])
 Cut = list[tuple[int, slice]]
-"""Of each stage: how many units, and its ranks in the line."""
+"""For each stage, its number of layers and its slice of the line of ranks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """What the units of a model cost."""
+    """The costs of a model's layers."""
 
     seconds: tuple[float, ...]
-    """Of each unit: forward and backward of one microbatch on a rank of speed 1."""
+    """Per layer, the time for the forward and backward pass of one microbatch on a rank of speed 1."""
     nbytes: tuple[int, ...]
-    """Of each unit: its state (weights, moments)."""
+    """Per layer, the size of its weights and optimizer state."""
 
 
 def reroute(
     stages: Sequence[Stage], members: Collection[int], *, speeds: Mapping[int, float] = EQUAL
 ) -> tuple[Stage, ...] | None:
-    """The same cut without the ranks that are no members; nothing moves. None if a stage cannot go on like that."""
+    """Keep the cut but drop the ranks that are not members, so no state moves. None if a stage cannot continue."""
     there, found = set(members), []
     for stage in stages:
         left = tuple(rank for rank in stage.ranks if rank in there)
@@ -92,9 +95,9 @@ def repartition(
     speeds: Mapping[int, float] = EQUAL,
     room: Mapping[int, int] = UNLIMITED,
 ) -> tuple[Stage, ...] | None:
-    """Layers cut anew over the members: the shortest step, or nearly so and fewer bytes to move.
+    """Repartition the layers over the members for the shortest step, or nearly that with fewer bytes to move.
 
-    A rank with nothing to do is left out. `room` is what a rank can hold, in bytes; None if no cut fits into it.
+    A rank without work is left out. `room` limits the bytes that each rank can hold; the result is None if no cut fits.
     """
     if not members:
         return None
@@ -104,13 +107,13 @@ def repartition(
     if shortest == math.inf:
         return None
     worth = WORTH_MOVING if len(members) > FEW else WORTH_MOVING_FEW
-    # Both times: where the shorter one moves no more bytes, it is the better.
+    # Try both time limits, because the faster cut is better if it moves no more bytes.
     cuts = chain(search.cuts(shortest * worth), search.cuts(shortest))
     plans = [_staffed(stages, cut, line, costs, speeds) for cut in cuts]
     stayed = reroute(stages, members, speeds=speeds)
     if stayed and _ranks(stayed) == set(line) and _has_room(stayed, costs, room):
         plans.append(stayed)
-    # Measured again: with speeds that differ, or stages that do, a plan may be better or worse than it was found.
+    # Evaluate the plans again: with unequal speeds or stages, the search's estimate may be off in either direction.
     steps = [step_seconds(plan, costs, speeds=speeds) for plan in plans]
     good = [(_moved(stages, plan, costs), step, plan) for plan, step in zip(plans, steps, strict=True)]
     return min((plan for plan in good if plan[1] <= worth * min(steps)), key=lambda plan: plan[:2])[2]
@@ -130,7 +133,7 @@ def step_seconds(stages: Sequence[Stage], costs: Costs, *, speeds: Mapping[int, 
 
 
 def moved_bytes(before: Sequence[Stage], after: Sequence[Stage], costs: Costs) -> dict[int, int]:
-    """Bytes of state that each rank must get; ranks that need none are not named."""
+    """Rank -> bytes of state that it must receive. Ranks that need none are left out."""
     until = [0, *accumulate(costs.nbytes)]
     had = _had(before)
     moved = {}
@@ -157,19 +160,19 @@ def _has_room(stages: Sequence[Stage], costs: Costs, room: Mapping[int, int]) ->
 
 
 def _spans(stages: Sequence[Stage]) -> list[tuple[int, int]]:
-    """Units [begin, end) of each stage."""
+    """Layers [begin, end) of each stage."""
     return list(pairwise(accumulate((stage.units for stage in stages), initial=0)))
 
 
 def _had(stages: Sequence[Stage]) -> dict[int, tuple[int, int]]:
-    """Units [begin, end) of each rank."""
+    """Layers [begin, end) of each rank."""
     return {rank: span for stage, span in zip(stages, _spans(stages), strict=True) for rank in stage.ranks}
 
 
 def _deal(microbatches: int, ranks: Sequence[int], speeds: Mapping[int, float], *, least: int) -> tuple[int, ...]:
-    """How many microbatches each rank takes, so that the last one is done as early as can be."""
+    """How many microbatches each rank takes, so that the last rank finishes as early as possible."""
     speed = [speeds.get(rank, 1.0) for rank in ranks]
-    # Whoever gets the next one is who would be done with it first; below the mean that is a division.
+    # Each microbatch goes to the rank that would finish it first. Up to the mean, a division gives the same result.
     total = sum(speed)
     counts = [max(least, math.floor(microbatches * mine / total)) for mine in speed]
     if sum(counts) > microbatches:
@@ -186,7 +189,7 @@ def _deal(microbatches: int, ranks: Sequence[int], speeds: Mapping[int, float], 
 def _staffed(
     before: Sequence[Stage], cut: Cut, line: tuple[int, ...], costs: Costs, speeds: Mapping[int, float]
 ) -> tuple[Stage, ...]:
-    """The stages of a cut, without ranks that have nothing to do: of equal ones those that would have to get most."""
+    """The stages of a cut, without idle ranks. Among equal ranks, those that would receive the most state stay idle."""
     microbatches = sum(before[0].microbatches)
     groups = [line[ranks] for _, ranks in cut]
     need = moved_bytes(before, [Stage(units, group, ()) for (units, _), group in zip(cut, groups, strict=True)], costs)
@@ -202,7 +205,7 @@ def _staffed(
 def _line_up(
     stages: Sequence[Stage], members: Collection[int], costs: Costs, speeds: Mapping[int, float]
 ) -> tuple[int, ...]:
-    """Members in the order of their units. Who has none stands where most is to be done for each."""
+    """Order the members by their layers. A rank without layers joins the stage with the most work per rank."""
     there = set(members)
     groups = [[rank for rank in stage.ranks if rank in there] for stage in stages]
     work = [sum(costs.seconds[begin:end]) for begin, end in _spans(stages)]
@@ -216,14 +219,14 @@ def _line_up(
 
 @dataclass(frozen=True, slots=True)
 class _Window:
-    """Least and most work of a stage."""
+    """Lower and upper bound on the work of a stage."""
 
     least: float
     most: float
 
 
 class _Search:
-    """Cuts of the units over ranks that stand in line. Time is in ticks of a rank of mean speed."""
+    """Searches for cuts of the layers over a line of ranks. Time is in ticks on a rank of mean speed."""
 
     def __init__(
         self,
@@ -245,7 +248,8 @@ class _Search:
         spans, self._of_span = _tally([had.get(rank, (0, 0)) for rank in line])
         work = np.array([0, *accumulate(to_ticks(costs.seconds))], float)
         state = np.array([0, *accumulate(costs.nbytes)], float)
-        # By first unit and unit after the last: work, state, and what of it who had such a span must get.
+        # Indexed by [begin, end) of the layers: their work, their state, and the bytes that a rank with each previous
+        # span would have to receive.
         self._work, self._state = work - work[:, None], state - state[:, None]
         kept = [
             np.maximum(0, np.minimum(state, state[last]) - np.maximum(state, state[first])[:, None])
@@ -259,10 +263,10 @@ class _Search:
             self._windows = [_Window(each / SMALLEST, each) for each in most]
 
     def shortest(self) -> float:
-        """Time of the shortest step; infinite if the state has no room."""
+        """The time of the shortest step; infinite if the state does not fit."""
         found = self._shortest()
         if found == math.inf and self._ranks > FEW:
-            # Units too uneven, or too little room, for stages that are alike.
+            # The layers are too uneven, or there is too little room, for stages of similar size.
             self._windows = [_Window(0, self._total)]
             found = self._shortest()
         return found
@@ -282,14 +286,14 @@ class _Search:
         return found
 
     def cuts(self, time: float) -> Iterator[Cut]:
-        """Those that move the fewest bytes for a step of this time, one of each kind of stages."""
+        """For each window of stage sizes, the cut that achieves this step time and moves the fewest bytes."""
         return (self._cheapest(time, window) for window in self._windows if self._fits(time, window))
 
     def _takes(self, time: float, window: _Window) -> Floats:
-        """How many microbatches a rank can take, by first unit, unit after the last, and kind of rank."""
+        """How many microbatches a rank can take, indexed by [begin, end) of its layers and by kind of rank."""
         rest = max(1.0, time - self._total)
         work = self._work[..., None]
-        # (n - 1) x work / speed is at most the rest: the first one is in the sum that all cuts have.
+        # (n - 1) x work / speed must not exceed `rest`; the first microbatch is in the sum that all cuts share.
         counts = np.floor(rest * self._speed / np.maximum(work, 1e-9) + self._speed + 1e-9)
         inside = (self._work >= window.least * (1 - 1e-9)) & (self._work <= window.most * (1 + 1e-9))
         allowed = inside[..., None] & (self._state[..., None] <= self._room)
@@ -298,10 +302,10 @@ class _Search:
     def _fits(self, time: float, window: _Window) -> bool:
         """Whether a step can be that short."""
         takes = self._takes(time, window)
-        # By units: how many ranks of the line the first of them need.
+        # needed[n] is the number of ranks from the line that the first n layers need.
         needed = np.full(len(takes), self._ranks + 1)
         needed[0] = 0
-        if len(self._speed) == 1:  # as a rule; then it does not matter where in the line a stage begins
+        if len(self._speed) == 1:  # the usual case, in which a stage's position in the line does not matter
             need = np.ceil(self._microbatches / np.maximum(takes[..., 0], 1e-9))
             for end in range(1, len(takes)):
                 needed[end] = min(needed[end], (needed[:end] + need[:end, end]).min())
@@ -315,11 +319,11 @@ class _Search:
         return bool(needed[-1] <= self._ranks)
 
     def _cheapest(self, time: float, window: _Window) -> Cut:
-        """The cut that moves the fewest bytes; there is one."""
+        """The cut that moves the fewest bytes. The caller has checked that one exists."""
         takes = self._takes(time, window)
         ranks = np.arange(self._ranks + 1)
-        # By units and ranks: the fewest bytes for the first of both, the last stage's first unit, and the most
-        # ranks that can be left to the stages before it.
+        # Indexed by the numbers of leading layers and ranks: the fewest bytes moved, the first layer of the last stage,
+        # and the most ranks that can be left to the stages before it.
         fewest = np.full((len(takes), len(ranks)), np.inf)
         fewest[0, 0] = 0
         first, left = np.zeros(fewest.shape, int), np.zeros(fewest.shape, int)
@@ -343,12 +347,12 @@ class _Search:
         return cut[::-1]
 
     def _most_left(self, takes: Floats) -> Integers:
-        """By row and ranks: how many of these the rest of them can do without. Negative: all are too few."""
+        """Per row and number of leading ranks, how many of them the last stage can spare. Negative if too few."""
         if len(self._speed) == 1:
             need = np.ceil(self._microbatches / takes)
             return (np.arange(self._ranks + 1) - need).astype(int)
         total = takes @ self._of_kind
-        # One search for all rows: each is lifted above those before it.
+        # Offset each row above the previous ones, so that one search covers all rows.
         rows = np.arange(len(total))[:, None]
         lifted = total + rows * (total.max() + self._microbatches + 1)
         found = np.searchsorted(lifted.ravel(), (lifted - self._microbatches).ravel(), side="right") - 1
@@ -357,7 +361,7 @@ class _Search:
 
 
 def _tally(kinds: Sequence[Kind]) -> tuple[list[Kind], Floats]:
-    """The kinds that there are, and how many of each are among the first 0, 1, 2, ..."""
+    """Return the distinct kinds, and how often each occurs among the first 0, 1, 2, ... items."""
     listed = sorted(set(kinds))
     counts = np.zeros((len(listed), len(kinds) + 1))
     counts[:, 1:] = np.cumsum([[kind == own for own in kinds] for kind in listed], axis=1)

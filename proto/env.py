@@ -3,27 +3,27 @@
 from typing import Final
 
 JOB: Final = "HOLDFAST_JOB"  # job id; names the abstract sockets
-TOKEN: Final = "HOLDFAST_TOKEN"  # every gRPC call carries it
+TOKEN: Final = "HOLDFAST_TOKEN"  # the job's token, which every gRPC call carries
 AGENT: Final = "HOLDFAST_AGENT"  # abstract unix socket of the host's agent, without the leading NUL
 SMP: Final = "HOLDFAST_SMP"  # abstract unix socket of the host's snapshot manager, without the NUL
-COORDINATOR: Final = "HOLDFAST_COORDINATOR"  # host:port at the time of the spawn; the agent tells of changes
+COORDINATOR: Final = "HOLDFAST_COORDINATOR"  # host:port when the rank started; the agent reports changes
 INCARNATION: Final = "HOLDFAST_INCARNATION"
 FAULTS: Final = "HOLDFAST_FAULTS"  # scripted faults, see proto/faults.py
-PRELOADED: Final = "HOLDFAST_PRELOADED"  # so many modules were loaded before the script began; unset: none of note
-RUN_DIR: Final = "HOLDFAST_RUN_DIR"  # where the event record lies
-ADDRESS: Final = "HOLDFAST_ADDRESS"  # where ranks of other hosts reach this host
+PRELOADED: Final = "HOLDFAST_PRELOADED"  # number of modules preloaded before the script; unset: none of note
+RUN_DIR: Final = "HOLDFAST_RUN_DIR"  # folder of the event log
+ADDRESS: Final = "HOLDFAST_ADDRESS"  # address at which ranks of other hosts reach this host
 HOST: Final = "HOLDFAST_HOST"  # number of the host in the job
 MIN_RANKS: Final = "HOLDFAST_MIN_RANKS"  # ranks that the job may shrink to; unset: it is not elastic
 MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset: it does not grow
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
-PROTECTOR: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's protector; unset: none
-ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: optimizer state sharded over replicas; unset: as the script says
-RECOVERY: Final = "HOLDFAST_RECOVERY"  # how lost state is made up for, see proto/recovery/fallback.py; unset: exact
-SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: as the script says
+PROTECTOR: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
+ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: shard optimizer state over replicas; unset: the script decides
+RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
+SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: the script decides
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "off": a script's recoveries are not verified by recomputing
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
-TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks write a trace there, and end after STEPS
+TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS

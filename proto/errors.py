@@ -1,14 +1,14 @@
-"""The error tree: who acts on it, and did anything happen.
+"""Holdfast's exceptions, with the component that handles each and whether the failed operation had an effect.
 
-    HoldfastError                 every error prints its fields: message [generation=7 rank=3]
-    ├─ ConfigError                operator; nothing has started                   effect none     exit 2
+    HoldfastError                 prints its fields: message [generation=7 rank=3]
+    ├─ ConfigError                operator: nothing has started                     effect none      exit 2
     ├─ PeerLost                   rank: abort communication, join a new generation  effect unknown
     ├─ SnapshotError
-    │  ├─ SnapshotIncomplete      ckpt: names the missing pieces                  effect none
-    │  └─ SnapshotCorrupt         ckpt: digest differs; treated as missing        effect none
-    ├─ ProtocolViolation          a peer broke the contract: end that session     effect unknown
-    ├─ TryAgain                   scheduler: start this host again                effect none     exit 75
-    └─ JobFailed                  operator: the job ended, this says why          effect unknown   exit 1
+    │  ├─ SnapshotIncomplete      ckpt: lists the missing pieces                    effect none
+    │  └─ SnapshotCorrupt         ckpt: checksum mismatch, treated as missing       effect none
+    ├─ ProtocolViolation          a peer broke the protocol: end that session       effect unknown
+    ├─ TryAgain                   scheduler: start this host again                  effect none      exit 75
+    └─ JobFailed                  operator: the job has ended                       effect unknown   exit 1
     Fenced(BaseException)         not an error: this rank must leave the step and join `generation`
 
 `Fenced` derives from BaseException so that a user's `except Exception` around a layer cannot swallow it.
@@ -25,7 +25,12 @@ Effect = Literal["none", "unknown"]
 
 
 class HoldfastError(Exception):
-    """Base of all errors of ours. Fields are printed after the message, in the order given."""
+    """Base class of all Holdfast errors.
+
+    Args:
+        message: What failed, why, and what to do.
+        **fields: Context, printed after the message in the order given, as in `[generation=7 rank=3]`.
+    """
 
     effect: ClassVar[Effect] = "unknown"
     handled_by: ClassVar[str] = "operator"
@@ -44,63 +49,68 @@ class HoldfastError(Exception):
 
 
 class ConfigError(HoldfastError):
-    """What the operator asked for cannot be done; nothing has started."""
+    """An argument, option or input is invalid or unsupported. Nothing has started. Commands exit with code 2."""
 
     effect: ClassVar[Effect] = "none"
     exit_code: ClassVar[int] = exits.USAGE
 
 
 class PeerLost(HoldfastError):
-    """Communication with a peer broke. Says nothing about who is to blame: the agent knows."""
+    """Communication with a peer has failed. This does not show which side failed; the agent determines that."""
 
     handled_by: ClassVar[str] = "rank"
 
 
 class StaleGeneration(HoldfastError):
-    """Deprecated and never raised: a message of an older generation is dropped. Handlers may still name it."""
+    """Deprecated and never raised, because messages from older generations are dropped. Handlers may still name it."""
 
     effect: ClassVar[Effect] = "none"
     handled_by: ClassVar[str] = "rank"
 
 
 class SnapshotError(HoldfastError):
-    """Something about kept state."""
+    """A snapshot cannot be made or read."""
 
     effect: ClassVar[Effect] = "none"
     handled_by: ClassVar[str] = "ckpt"
 
 
 class SnapshotIncomplete(SnapshotError):
-    """Pieces are missing; names them."""
+    """Pieces of a snapshot are missing. The message lists them."""
 
 
 class SnapshotCorrupt(SnapshotError):
-    """A digest differs from what was sealed; the piece counts as missing."""
+    """A piece does not match the checksum that it was sealed with, and counts as missing."""
 
 
 class SnapshotLost(SnapshotError):
-    """Deprecated and never raised: a job whose state is lost ends with JobFailed. Handlers may still name it."""
+    """Deprecated and never raised; a job whose state is lost ends with JobFailed. Handlers may still name it."""
 
     handled_by: ClassVar[str] = "operator"
 
 
 class ProtocolViolation(HoldfastError):
-    """A peer sent what the protocol does not allow."""
+    """A peer sent a message that the protocol does not allow."""
 
 
 class TryAgain(HoldfastError):
-    """This host cannot take part now, and has lost nothing."""
+    """This host cannot take part now, but has lost nothing. Commands exit with code 75."""
 
     effect: ClassVar[Effect] = "none"
     exit_code: ClassVar[int] = exits.AGAIN
 
 
 class JobFailed(HoldfastError):
-    """The job cannot go on; the message says why."""
+    """The job cannot continue. The message gives the reason."""
 
 
 class Fenced(BaseException):
-    """This rank's generation is over: leave the step at once and join `generation`."""
+    """This rank's generation has ended, so it must leave the step at once and join the next one.
+
+    Args:
+        generation: The generation to join.
+        reason: Why the previous generation ended.
+    """
 
     def __init__(self, generation: int, reason: str) -> None:
         super().__init__(f"fenced by generation {generation}: {reason}")
@@ -108,5 +118,5 @@ class Fenced(BaseException):
         self.reason = reason
 
     def again(self) -> Fenced:
-        """A copy to raise: one shared instance would keep the frames, and the tensors, of whoever raised it."""
+        """Return a copy to raise. A shared instance would keep the frames and tensors of its traceback alive."""
         return Fenced(self.generation, self.reason)

@@ -1,14 +1,22 @@
-"""Faults that can be injected, and the small language in which a scripted fault is written.
+"""The faults that can be injected, and the syntax of scripted faults.
 
-    rank=2,step=5,at=backward:3,kind=kill          fires once, when rank 2 in step 5 comes to backward of
-                                                   microbatch 3; several are separated by ';'
+    rank=2,step=5,at=backward:3,kind=kill     fires once, when rank 2 reaches the backward pass of microbatch 3
+                                              in step 5; separate several faults with ';'
 
-Points (`at=`): forward:M and backward:M (before microbatch M), exchange (gradient exchange), commit (before the
-barrier), optimizer (gradients final everywhere, update about to run), applied (updated, snapshot not begun), gather
-(ZeRO-1: the updated weights of a layer are here, of another one not), snapshot (first half of the state copied), user
-(between steps); move (layers have moved, their moments not yet); in a recovery: join, build, restore (there `step` is
-the step of the rank's live state, so that a survivor can be hit: 0 for a replacement). A script with a loop of its own
-may name loading (of a batch) and evaluation.
+Points (`at=`):
+
+    forward:M, backward:M   before that pass of microbatch M
+    exchange                during the gradient exchange
+    commit                  before the step's barrier
+    optimizer               gradients are final on all ranks, and the update is about to run
+    applied                 after the update, before the snapshot starts
+    gather                  ZeRO-1: the updated weights of one layer have arrived, but not those of another
+    snapshot                the first half of the state has been copied
+    user                    between steps
+    move                    layers have moved, but their optimizer state has not
+    join, build, restore    during a recovery; `step` is the step of the rank's live state, so that a survivor can
+                            be hit, and 0 for a replacement
+    loading, evaluation     only with protect(): while a batch is loaded, and during an evaluation
 """
 
 from __future__ import annotations
@@ -44,10 +52,10 @@ class FaultKind(IntEnum):
     EXIT = 2  # os._exit(13)
     RAISE = 3  # uncaught exception in user code
     SEGV = 4  # a real segmentation fault
-    HANG = 5  # C call that holds the GIL for ever
+    HANG = 5  # C call that holds the GIL forever
     LOOP = 6  # infinite Python loop
-    OOM = 7  # a tensor that there is no memory for
-    GONE = 8  # exit code 69: the device is gone, and no process on this host can take the place
+    OOM = 7  # allocate a tensor that does not fit in memory
+    GONE = 8  # exit code 69: the device is gone, so no process on this host can replace the rank
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +76,7 @@ class ScriptedFault:
 def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
     """Parse 'rank=..,step=..,at=..,kind=..;...'. At most 64 faults (one bit each in the lease page).
 
-    Raises ValueError with what is wrong and what would be right.
+    Raises ValueError with the mistake and the valid choices.
     """
     faults = []
     for part in filter(None, (piece.strip() for piece in text.split(";"))):
@@ -83,11 +91,11 @@ def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
             fields[key] = value.strip().lower()
         point, _, microbatch = fields.get("at", "user").partition(":")
         if point not in POINTS:
-            raise ValueError(f"fault {part!r}: no point {point!r}; one of {', '.join(POINTS)}")
+            raise ValueError(f"fault {part!r}: unknown point {point!r}; use one of {', '.join(POINTS)}")
         kind = fields.get("kind", "kill").upper()
         if kind not in FaultKind.__members__:
             known = ", ".join(member.lower() for member in FaultKind.__members__)
-            raise ValueError(f"fault {part!r}: no kind {kind.lower()!r}; one of {known}")
+            raise ValueError(f"fault {part!r}: unknown kind {kind.lower()!r}; use one of {known}")
         try:
             faults.append(
                 ScriptedFault(
@@ -99,7 +107,7 @@ def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
                 )
             )
         except ValueError:
-            raise ValueError(f"fault {part!r}: rank, step and the microbatch are integers") from None
+            raise ValueError(f"fault {part!r}: rank, step and the microbatch must be integers") from None
     if len(faults) > 64:
         raise ValueError(f"{len(faults)} scripted faults; at most 64 fit in the lease page")
     return tuple(faults)

@@ -1,4 +1,4 @@
-"""The parts of a step's fingerprint, and what a difference in them suggests. Pure.
+"""The parts of a step's fingerprint, and what a difference in them suggests. No I/O.
 
 Ranks take fingerprints (runtime/protect/fingerprints.py) and the coordinator compares them (verification.py).
 """
@@ -15,14 +15,14 @@ OPTIMIZER_STATE: Final = "optimizer state"
 OPTIMIZER_SETTINGS: Final = "optimizer settings"
 GENERATORS: Final = "random generators"
 COMPARED_STEPS: Final = 4
-"""So many updates after each snapshot get a fingerprint, and a recovery is reported after at most so many."""
+"""Number of updates after each snapshot that get a fingerprint. A recovery is reported after at most this many."""
 
 _CAUSES: Final = {
-    BATCH: "the loader gave other data, so its position or one of its random generators is not protected",
+    BATCH: "the loader returned different data, so its position or one of its random generators is not protected",
     OPTIMIZER_SETTINGS: "a scheduler, or a counter that sets the learning rate, is not protected",
-    GENERATORS: "the step drew other random numbers, for example to refill a buffer that is not protected",
+    GENERATORS: "the step drew different random numbers, for example to refill a buffer that is not protected",
 }
-"""From the start of a step to its end: an earlier difference explains the later ones."""
+"""Ordered from the start of a step to its end, because an earlier difference explains the later ones."""
 
 
 def likely_cause(parts: Collection[str]) -> str:

@@ -1,6 +1,6 @@
-"""Numbers that stand for something else."""
+"""Sentinel values."""
 
 from typing import Final
 
 NO_STEP: Final = -1
-"""Of a process without any training state. Step 0 is the initial state, step s the state after s updates."""
+"""The step of a process without training state. Step 0 is the initial state, and step s the state after s updates."""

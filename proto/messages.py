@@ -1,7 +1,7 @@
-"""What a rank and its coordinator tell each other: one frozen value for each message.
+"""The control messages between ranks, agents and the coordinator, as frozen dataclasses.
 
-A value has the name of its message in control.proto, and the same fields: a new field is one line there and one here.
-Not here: how values become messages (codec.py), what follows from a message.
+Each class has the name and the fields of its message in control.proto, so a new field is one line there and one here.
+codec.py converts between the two. In identifiers, a `unit` is a layer and a `rung` is a recovery source.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "
 
 
 def local(default: Any, *, compare: bool = True) -> Any:
-    """A field that stays behind: to whom a message goes, say."""
+    """Declare a field that is not sent, such as the recipients of a message."""
     return field(default=default, compare=compare, metadata={"sent": False})
 
 
@@ -26,7 +26,7 @@ def local(default: Any, *, compare: bool = True) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First message of a stream. A rank that lost its stream says again where it is."""
+    """First message of a rank's stream. A rank that reconnects sends it again with its current state."""
 
     rank: int
     incarnation: int
@@ -37,109 +37,111 @@ class Hello:
     generation: int = 0
     live_step: int = NO_STEP
     inexact_since: int = 0
-    """First step of its state that was not exact; 0: all were."""
+    """First inexact step in the history of its state; 0 if there is none."""
     trainer: int = 1
-    """Number of the trainer whose generation it is in, as the script makes them."""
+    """Position in the script of the trainer that its generation belongs to."""
     together: bool = False
-    """The script has a loop of its own, and communication that no rank can leave and join again: if one rank is lost,
-    all start anew."""
+    """Whether the script uses `protect()`. Ranks cannot leave and rejoin its process groups, so all of them restart
+    when one is lost.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HeldParity:
-    """One parity chunk: `index` of stripe `stripe` under placement `placement`, whole for these steps."""
+    """Parity chunk `index` of stripe `stripe` under placement `placement`, which is complete for `steps`."""
 
     placement: int
     stripe: int
     index: int
     steps: frozenset[int]
     partition: int = 0
-    """Under which the snapshots were made that it is of."""
+    """The partition under which the protected snapshots were made."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeldBefore:
-    """Snapshots that were made under one partition, in a report mostly an earlier one."""
+    """Snapshots that were made under one partition, usually an earlier one than the current."""
 
     partition: int
     held: Mapping[int, frozenset[int]]
-    """Slot -> steps wholly copied."""
+    """Slot -> steps that are completely copied."""
 
 
 @dataclass(frozen=True, slots=True)
 class UnitCost:
-    """What a unit takes."""
+    """The cost of one layer."""
 
     seconds: float
-    """Forward and backward of one microbatch; 0: not known."""
+    """Time for the forward and backward pass of one microbatch; 0 if unknown."""
     nbytes: int
-    """Its state: weights, buffers, moments."""
+    """Size of its weights, buffers and optimizer state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """The rank left its old generation and can be part of `generation`; and what its next state can come from."""
+    """A rank has left its previous generation, asks to join `generation`, and lists the state that it can reach."""
 
     rank: int
     live_step: int
     """Step of the state in its memory; NO_STEP for none."""
     peers: tuple[int, ...]
-    """Ranks that host the same units, itself included."""
+    """The ranks that host the same layers, including this one."""
     held: Mapping[int, frozenset[int]]
-    """Slot -> steps wholly copied there, of the snapshot manager of its host."""
+    """Slot -> steps that are completely copied to its host's snapshot manager."""
     disk: frozenset[int] = frozenset()
     """Steps of the job's checkpoints that it can read."""
     ready_step: int = NO_STEP
-    """The step whose gradients it has final but could not commit: it was cut off at the step's barrier."""
+    """A step whose gradients are final but that it could not commit, because it was interrupted at the barrier."""
     told_step: int = NO_STEP
-    """The step of which it knows what the barrier told, and can tell others."""
+    """The step whose barrier result it has and can pass on to other ranks."""
     units: Mapping[int, str] = field(default_factory=dict)
-    """Units hosted -> their kind (plan.py); empty in jobs that recover exactly or not at all."""
+    """Hosted layer -> its kind (plan.py). Empty in jobs that allow only exact recovery."""
     generation: int = 0
     incarnation: int = 0
     plan: str = ""
     """Digest of the plan that it computed."""
     compute: str = ""
-    """What exactness depends on: threads, instruction set, version of torch."""
+    """The settings that exactness depends on: threads, instruction set and torch version."""
     until: int = 0
     """Last step of the job; 0 if not known."""
     image_bytes: int = 0
-    """Size of its snapshot's image, which parity is computed over; 0: none."""
+    """Size of its snapshot image, over which parity is computed; 0 if it has none."""
     parity: tuple[HeldParity, ...] = ()
-    """What its host holds of the erasure code."""
+    """The parity chunks that its host stores."""
     recovery: str = "exact"
-    """How the job makes up for lost state: a mode of recovery/ladder.py."""
+    """The job's recovery mode (recovery/fallback.py)."""
     trainer: int = 1
-    """Number of the script's trainer that it is in."""
+    """Position in the script of the trainer that it is in."""
     inexact_since: int = 0
-    """First step of its state that was not exact; 0: all were."""
+    """First inexact step in the history of its state; 0 if there is none."""
     partitions: tuple[Partition, ...] = (AT_FIRST,)
-    """Those under which its host may hold snapshots, the one by which it trained last."""
+    """The partitions under which its host may hold snapshots. The last is the one that it trained with."""
     held_under: int = 0
     """Number of the partition under which the snapshots in `held` were made."""
     before: tuple[HeldBefore, ...] = ()
     stages: tuple[Stage, ...] = ()
-    """From rank 0: those that the script's arguments give; empty if layers cannot be divided anew."""
+    """From rank 0 only: the stages from the script's arguments. Empty if the layers cannot be repartitioned."""
     costs: Mapping[int, UnitCost] = field(default_factory=dict)
-    """Of the units that it works on, where layers can be divided anew."""
+    """The costs of the layers that it works on, if the layers can be repartitioned."""
     address: bytes = b""
-    """Where others reach it in that generation."""
+    """The address at which other ranks reach it in that generation."""
     links: tuple[int, ...] = ()
-    """Ranks that it talked to, whose addresses it keeps."""
+    """The ranks that it has communicated with, whose addresses it retains."""
     replicates: bool = False
-    """Ranks with the same layers have the same state: no buffers of their own, no ZeRO-1."""
+    """Whether ranks with the same layers have the same state: no per-rank buffers and no ZeRO-1."""
     address_since: int = 0
-    """Generation of the first Form that it got with this address; 0: none yet."""
+    """Generation of the first Form that it received with this address; 0 if there was none yet."""
     last_form: int = 0
-    """Generation of the last Form that it got with this address: what it knows of `links` is of then."""
+    """Generation of the last Form that it received with this address. Its addresses of `links` date from then."""
     by_hand: str = ""
-    """What its loop has lately set in the optimizer's groups (runtime/trainer/lr_overrides.py), for the others if it
-    leaves."""
+    """Recent changes that its loop made to the optimizer's groups (runtime/trainer/lr_overrides.py). They are passed to
+    the other ranks if it leaves.
+    """
     snapshot_every: int = 0
-    """Steps between the snapshots of a script with a loop of its own."""
+    """Steps between the snapshots of a `protect()` script."""
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
-        """Slot -> steps wholly copied under that partition."""
+        """Slot -> steps that are completely copied under that partition."""
         if partition == self.held_under:
             return self.held
         return next((one.held for one in self.before if one.partition == partition), {})
@@ -147,7 +149,7 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where others reach it in this generation, for a coordinator that has not heard its Join."""
+    """A rank's address in this generation, for a coordinator that did not receive its Join."""
 
     generation: int
     value: bytes
@@ -155,7 +157,7 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class WhereAre:
-    """It has something to say to these ranks, and was not told their addresses: all that it lacks now."""
+    """A request for all the addresses that a rank currently needs and has not been sent."""
 
     generation: int
     who: tuple[int, ...]
@@ -163,7 +165,7 @@ class WhereAre:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """State that a rank took from one rung: how much, in how many tensors."""
+    """The bytes and the number of tensors that a rank loaded from one recovery source."""
 
     rung: str
     nbytes: int = 0
@@ -172,15 +174,15 @@ class Fetched:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The state after `step` is in place."""
+    """A rank has loaded the state after `step`."""
 
     generation: int
     step: int
     sources: tuple[Fetched, ...] = ()
     note: str = ""
-    """How it was made, if it is not exact."""
+    """How the state was produced, if it is not exact."""
     inexact_since: int = 0
-    """First step of it that was not exact; 0: all were."""
+    """First inexact step in the history of the state; 0 if there is none."""
     restored_ns: int = 0
     doubt: str = ""
     """Why the following steps may not be exact. It counts as a note unless a recomputed step is verified."""
@@ -188,18 +190,18 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A step was committed: the first after a resume, and from time to time for the display."""
+    """A step was committed. Sent for the first step after a resume, and periodically to show progress."""
 
     generation: int
     step: int
     loss: float
     first: bool
     protected_placement: int = 0
-    """0: none."""
+    """The placement under which `protected_step` is protected; 0 if there is none."""
     protected_step: int = NO_STEP
     """Newest step that every host has protected under that placement."""
     replica_mismatch: str = ""
-    """What this rank's host found different between replicas, since it last said so."""
+    """A difference between replicas that this rank's host has found since the last report."""
     committed_ns: int = 0
     sealed_step: int = NO_STEP
     """Newest step of which every rank has a complete snapshot."""
@@ -213,14 +215,14 @@ class Pace:
 
     generation: int
     seconds: Mapping[int, float]
-    """Unit -> forward and backward of one microbatch."""
+    """Layer -> time for the forward and backward pass of one microbatch."""
     busy: float
-    """Part of the step that it spent in its units."""
+    """Fraction of the step that it spent in its layers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """Communication broke; the coordinator finds out who is to blame."""
+    """Communication with a peer has failed. The coordinator determines which rank is at fault."""
 
     generation: int
     what: str
@@ -228,25 +230,25 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The rank has come to where it trains, and waits for a generation."""
+    """The rank has finished its setup and is waiting for a generation."""
 
     generation: int = 0
-    """The last one that it was in."""
+    """The last generation that it was a member of."""
 
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """All state after `step` is kept; this rank takes part no more."""
+    """The state after `step` is snapshotted on all ranks, and this rank has finished."""
 
     generation: int
     step: int
     ledger: int = 0
-    """Tells the data of all steps up to there (StepResult.ledger)."""
+    """Running hash of the data of all steps so far (StepResult.ledger)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What a rank of a script computed in a step. For a step that is snapshotted it travels in Holds."""
+    """Digests of what a rank of a `protect()` script computed in a step. For a snapshotted step it is sent in Holds."""
 
     generation: int
     step: int
@@ -258,24 +260,25 @@ class Fingerprint:
 
 @dataclass(frozen=True, slots=True)
 class Holds:
-    """What a rank whose steps have no barrier of ours holds, each time that it has kept a step or left it out."""
+    """The snapshots of a rank of a `protect()` script. Sent each time that it snapshots or skips a step."""
 
     generation: int
     step: int
-    """The newest that it is past."""
+    """The newest step that it has snapshotted or skipped."""
     steps: frozenset[int]
-    """Those that it holds whole."""
+    """The steps of which it has complete snapshots."""
     placement: int = 0
     parity: int = NO_STEP
     """Newest step whose parity its host has, under that placement."""
     due: int = NO_STEP
-    """From which step on a checkpoint is wanted."""
+    """The first step at which a checkpoint is due."""
     protected: int = NO_STEP
-    """Newest step that it knows to be protected on all hosts, under that placement."""
+    """Newest step that is confirmed to be protected on all hosts under that placement."""
     last: bool = False
-    """All steps are done: it says this again after every Keep, until one is decided on the last of them."""
+    """Whether all steps are done. The rank then repeats this message after every Keep until its last step is decided.
+    """
     fingerprint: Fingerprint | None = None
-    """Of the step after `step`, which has just been committed."""
+    """The fingerprint of the step after `step`, which has just been committed."""
 
 
 RankMessage = (
@@ -288,7 +291,7 @@ RankMessage = (
 
 @dataclass(frozen=True, slots=True)
 class Fence:
-    """Leave what is older than `generation`, and join it."""
+    """An order to leave any older generation and join `generation`."""
 
     generation: int
     reason: str
@@ -297,10 +300,17 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Where a rank gets its state: its own memory, its host's snapshot manager, the memory of rank `peer`, what its
-    host rebuilds from snapshots and parity on other hosts ("parity"), or a checkpoint ("disk"). Without checkpoints
-    (recovery/ladder.py) also: the step that it has ready ("ready"), a snapshot of older `step` ("stale"), or other
-    stages."""
+    """Where a rank gets its state.
+
+    live         its own memory
+    snapshot     its host's snapshot manager
+    peer         the memory of rank `peer`
+    parity       rebuilt by its host from snapshots and parity on other hosts
+    disk         a checkpoint
+    ready        its own memory, after applying gradients that are already final (recovery/fallback.py)
+    stale        a snapshot of the older `step`
+    neighbours   approximated from other stages
+    """
 
     rung: Rung
     peer: int = -1
@@ -312,7 +322,7 @@ LIVE: Final = Source("live")
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A rank in a generation: which process, on which host, and what its state comes from."""
+    """A member of a generation: its process, its host, and the source of its state."""
 
     rank: int
     incarnation: int
@@ -327,39 +337,39 @@ class _Sources(dict[int, Source]):
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """To every rank that joined: the generation stands."""
+    """The generation has been formed. Sent to every rank that joined it."""
 
     generation: int
     members: tuple[Participant, ...]
     resume_step: int
     fresh: bool = False
-    """Nobody has state: start from the initial one."""
+    """No rank has any state, so training starts from the initial state."""
     solo: bool = False
-    """Every step is done and some rank has left: restore, form no group."""
+    """All steps are done and some rank has left, so the members restore their state without forming a group."""
     placement: int = 0
     """Number of the placement of parity; 0: none."""
     inexact: str = ""
-    """What is not exact about it, in words; empty: nothing is new."""
+    """What is inexact about this generation, for the operator; empty if it adds nothing inexact."""
     inexact_since: int = 0
-    """First step of the run that was not exact; 0: all were."""
+    """First inexact step of the run; 0 if there is none."""
     overtaken: bool = False
-    """`solo`, and the others have trained with a later trainer of the script."""
+    """With `solo`: the other ranks have already trained with a later trainer of the script."""
     partition: Partition = AT_FIRST
-    """By which its members train."""
+    """The partition that the members train with."""
     kept: Partition = AT_FIRST
-    """By which they did when the snapshots were made that they resume from."""
+    """The partition under which the snapshots that they resume from were made."""
     spans: tuple[int, ...] = ()
-    """First and last rank of each run of those that are in it, as a rank is told; empty: `members` lists them all."""
+    """First and last rank of each run of consecutive members, as sent to ranks. Empty if `members` lists them all."""
     addresses: Mapping[int, bytes] = field(default_factory=dict)
-    """Of those that the rank which is told talks to, as far as they are new to it."""
+    """The addresses of the recipient's peers that are new to it."""
     links: Mapping[int, frozenset[int]] | None = local(None)
-    """Rank -> whose addresses it is told, if any."""
+    """Rank -> the ranks whose addresses it is sent, if any."""
     by_hand: tuple[str, ...] = ()
-    """Of ranks that have just left: see Join."""
+    """`Join.by_hand` of the ranks that have just left."""
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """Who is in it, and is told."""
+        """The ranks of the generation, which are also the recipients."""
         if self.spans:
             runs = zip(self.spans[::2], self.spans[1::2], strict=True)
             return tuple(rank for first, last in runs for rank in range(first, last + 1))
@@ -367,13 +377,13 @@ class Form:
 
     @property
     def sources(self) -> dict[int, Source]:
-        """Rank -> where its state comes from; of one that is not listed, from its own memory."""
+        """Rank -> the source of its state. A rank that is not listed uses its live state."""
         return _Sources({member.rank: member.source for member in self.members})
 
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """Where some ranks are reached in this generation."""
+    """The addresses of some ranks in this generation."""
 
     generation: int
     values: Mapping[int, bytes]
@@ -382,22 +392,22 @@ class Addresses:
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """What follows from what all ranks hold: of the steps up to `decided` only `steps` are needed any more."""
+    """The retention decision for a `protect()` script: of the steps up to `decided`, only `steps` are still needed."""
 
     generation: int = 0
     decided: int = NO_STEP
     steps: frozenset[int] = frozenset()
     sealed: int = NO_STEP
-    """Newest step that all hold whole."""
+    """Newest step of which every rank has a complete snapshot."""
     protected: int = NO_STEP
     """Newest step of which every host has parity, under that placement."""
     placement: int = 0
     due: int = NO_STEP
-    """The first of `steps` from this one on is the saver's."""
+    """The first of `steps` at or after this one is reserved for the checkpoint saver."""
     inexact_since: int = 0
-    """First step of the run that was not exact; 0: none is known."""
+    """First inexact step of the run; 0 if none is known."""
     replicas_differ: bool = False
-    """Ranks that share their snapshots have different states: each must keep all of its own."""
+    """Ranks that share their snapshots have different states, so each must snapshot all of its own state."""
     ranks: tuple[int, ...] = local(())
 
 
@@ -409,7 +419,7 @@ RankOrder = Fence | Form | Addresses | Keep
 
 @dataclass(frozen=True, slots=True, order=True)
 class Term:
-    """One coordinator's time in charge. Later ones are larger; the first coordinator's is the smallest."""
+    """One coordinator's period as the leader. Later terms compare greater; the first coordinator's is the smallest."""
 
     number: int = 0
     leader: str = ""
@@ -418,14 +428,14 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """The latest term that this agent promised: it follows no coordinator of an older one."""
+    """The latest term that this agent has promised. It follows no coordinator of an older term."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class Learnt:
-    """This agent has that cluster state, and will bring it to the next coordinator."""
+    """An agent acknowledges a cluster state, which it will pass to the next coordinator."""
 
     term: Term
     number: int
@@ -433,42 +443,42 @@ class Learnt:
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """Either side is there. `alone`: the coordinator hears too few hosts, so this renews no lease."""
+    """A heartbeat in either direction. With `alone`, the coordinator hears too few hosts, so it renews no lease."""
 
     alone: bool = False
     managed: bool = False
-    """Some rank of the job has connected, so every agent supervises its ranks, also those that have not yet."""
+    """Some rank of the job has connected, so every agent supervises its ranks, even those that have not connected."""
     together: bool = False
     """These ranks restart together (holdfast.protect)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """This host got a stop notice. Repeated with every beat; the answer is `Host.notice` in the cluster state."""
+    """This host has a stop notice. Repeated with every heartbeat; the answer is `Host.notice` in the cluster state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retired:
-    """A rank of a script was ended on order. It joins no generation first, so its agent reports the snapshots."""
+    """A rank of a `protect()` script was retired. It does not join first, so its agent reports the snapshots."""
 
     held: tuple[HeldBefore, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class AgentFailed:
-    """This host cannot go on, and the job with it. `waits`: it ends when it is told to, as all the others are."""
+    """This host cannot continue, which ends the job. With `waits`, it waits for the stop order like all others."""
 
     reason: str
     waits: bool = False
     rank: int = -1
-    """The host can, but not with this rank."""
+    """If not negative, the host can continue, but without this rank."""
     held: tuple[HeldBefore, ...] = ()
-    """What its snapshot manager holds then: without ranks it has nobody to tell that."""
+    """The snapshots that the host then holds. If it has no rank left, no Join would report them."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankStarted:
-    """A process holds a rank now. `source`: "fresh" or "standby"; empty: it held it before."""
+    """A process now runs a rank. `source` is "fresh" or "standby", or empty if the process already ran it."""
 
     rank: int
     incarnation: int
@@ -480,7 +490,7 @@ class RankStarted:
 
 @dataclass(frozen=True, slots=True)
 class RankExited:
-    """A rank's process ended, or must."""
+    """A rank's process has exited, or is being killed."""
 
     rank: int
     incarnation: int
@@ -489,17 +499,17 @@ class RankExited:
     detected_ns: int = 0
     last_progress_ns: int = 0
     finished: bool = False
-    """With exit code 0."""
+    """Whether it exited with code 0."""
     phase: str = ""
     proof: str = ""
-    """Why a process that was ended could not go on; empty: it ended itself."""
+    """The evidence that a killed process could not continue; empty if it exited by itself."""
     stack: str = ""
-    """Where it was then, if it could tell."""
+    """Its stack at that time, if it could report one."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentWelcome:
-    """The coordinator is in charge and knows this host as `index`. `fenced`: it was given up; its ranks must end."""
+    """The leader has registered this host as `index`. With `fenced`, the host is lost and must terminate its ranks."""
 
     index: int
     fenced: bool = False
@@ -508,26 +518,26 @@ class AgentWelcome:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """From a coordinator that is not in charge, which a quorum asks: promise to follow none of an older term."""
+    """A follower that a quorum has called asks each agent to promise not to follow an older term."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Start a process for a rank of a lost host on this one."""
+    """An order to start a process for a rank on this host, for example for a rank of a lost host."""
 
     host: int
     rank: int
     incarnation: int
     together: bool = False
-    """All ranks start anew: whatever process holds this one now ends first."""
+    """All ranks restart, so any process that currently runs this rank is terminated first."""
     store: str = ""
-    """Where they find each other; empty: this host is to open a store for them."""
+    """Address of the store through which they find each other. If empty, this host must open one."""
     on_hosts: tuple[int, ...] = ()
-    """How many of them start on this host, which of the hosts with ranks this is, and how many these are."""
+    """The number of ranks on this host, its position among the hosts with ranks, and the number of those hosts."""
     world_size: int = 0
-    """How many start in all."""
+    """The total number of ranks that start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,7 +549,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class InjectOrder:
-    """Hurt a rank on purpose."""
+    """An order to inject a fault into a rank."""
 
     rank: int
     kind: str
@@ -547,19 +557,19 @@ class InjectOrder:
 
 @dataclass(frozen=True, slots=True)
 class StopJob:
-    """To all agents: the job cannot go on."""
+    """To all agents: the job cannot continue."""
 
     exit_code: int
     reason: str
     but: int = local(-1)
-    """The host that said it, and knows."""
+    """The host that reported the failure, which is not sent the order."""
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retire:
-    """End a rank's process, and give it no other one until an Adopt comes."""
+    """An order to terminate a rank's process, and not to replace it until an Adopt arrives."""
 
     host: int
     rank: int

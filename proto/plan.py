@@ -1,23 +1,24 @@
-"""The plan: which rank hosts which units, and which path each microbatch takes. Pure values.
+"""The plan: which rank hosts which layers, and which path each microbatch takes. No I/O.
 
-    units        0 1 2 3 4 5 6 7          a unit is one layer of the user's ordered list
+    layers       0 1 2 3 4 5 6 7          in identifiers, a `unit` is one layer of the user's ordered list
     rank 0..3   [0 1|2 3|4 5|6 7]         replica 0: path of microbatches 0..M/2-1
     rank 4..7   [0 1|2 3|4 5|6 7]         replica 1: path of microbatches M/2..M-1
 
-A Partition says the same in a few numbers, where units are cut alike for all microbatches: the coordinator makes one
-when ranks are lost and nobody takes their place, or when they come back (elastic.py).
+A Partition is a compact form of a plan in which all microbatches have the same stages. The coordinator makes one when
+ranks are lost and not replaced, or when they return (elastic_planner.py).
 
-A rank hosts the units that it works on, which are those its paths visit, and those that it shadows: a shadow runs no
-microbatch of its unit, gets the finished gradient each step and applies the same update, so it has the same bits.
+A rank hosts the layers that it works on, which are those that its paths visit, and the layers that it shadows. A shadow
+runs no microbatch. It receives the layer's final gradient each step and applies the same update, so it stays
+bit-identical.
 
-A plan is the same on every rank and is compared by hash. Nothing else in the system knows the layout:
-1F1B, GPipe, interleaving, swapped orders, rerouting and uneven replicas are all just paths. Invariants,
-checked at construction (an invalid plan cannot exist):
+A plan is the same on every rank and is compared by hash. It is the only description of the layout: 1F1B, GPipe,
+interleaving, swapped orders, rerouting and uneven replicas are all just paths. These invariants are checked at
+construction:
 
-* every path visits units 0..units-1, each once, in the order the model is trained in that path;
-* every microbatch 0..M-1 has exactly one path;
-* a rank named in a path or by a shadow lies in 0..world_size-1;
-* nobody shadows a unit that it works on, nor one that nobody works on.
+* Every path visits each of the layers 0..units-1 once, in the order in which that path trains the model.
+* Every microbatch 0..M-1 has exactly one path.
+* Every rank in a path or shadow is in 0..world_size-1.
+* No rank shadows a layer that it works on, or one that no rank works on.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from typing import Final, Literal
 
 ScheduleKind = Literal["1f1b", "gpipe"]
 NO_STATE: Final = ""
-"""Kind of a unit without parameters and buffers. It is no block, and ends no run of them."""
+"""The kind of a layer without parameters or buffers. It is not a block, and does not interrupt a run of blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ class Path:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Shadow:
-    """`rank` keeps `unit` without running it."""
+    """`rank` holds a copy of layer `unit` without running it."""
 
     unit: int
     rank: int
@@ -76,11 +77,11 @@ class Plan:
                 if not 0 <= hop.rank < self.world_size:
                     raise ValueError(f"path of microbatch {microbatch} names rank {hop.rank} of {self.world_size}")
         if len(set(self.shadows)) < len(self.shadows):
-            raise ValueError(f"a shadow is named twice: {self.shadows}")
+            raise ValueError(f"a shadow is listed twice: {self.shadows}")
         for shadow in self.shadows:
             workers = self.workers(shadow.unit)
             if not 0 <= shadow.rank < self.world_size or not workers or shadow.rank in workers:
-                raise ValueError(f"{shadow} cannot be: {self.world_size} ranks, of which {workers} work on the unit")
+                raise ValueError(f"invalid {shadow}: of {self.world_size} ranks, {workers} work on that layer")
 
     @property
     def microbatches(self) -> int:
@@ -88,20 +89,20 @@ class Plan:
         return len(self.paths)
 
     def worked(self, rank: int) -> tuple[int, ...]:
-        """Units that `rank` runs microbatches of, ascending."""
+        """The layers that `rank` runs microbatches through, in ascending order."""
         return tuple(sorted({u for path in self.paths for hop in path.hops if hop.rank == rank for u in hop.units}))
 
     def hosted(self, rank: int) -> tuple[int, ...]:
-        """Units whose state `rank` has, ascending: those it works on and those it shadows."""
+        """The layers whose state `rank` has, in ascending order: those that it works on or shadows."""
         shadowed = {shadow.unit for shadow in self.shadows if shadow.rank == rank}
         return tuple(sorted(shadowed.union(self.worked(rank)))) if shadowed else self.worked(rank)
 
     def workers(self, unit: int) -> tuple[int, ...]:
-        """Ranks that compute gradients of `unit`, ascending: they exchange them."""
+        """The ranks that compute and exchange the gradients of `unit`, in ascending order."""
         return tuple(sorted({hop.rank for path in self.paths for hop in path.hops if unit in hop.units}))
 
     def holders(self, unit: int) -> tuple[int, ...]:
-        """Ranks that have the state of `unit`, ascending, all the same: its workers and its shadows."""
+        """The ranks with identical copies of the state of `unit`, in ascending order: its workers and its shadows."""
         return tuple(sorted({*self.workers(unit), *(shadow.rank for shadow in self.shadows if shadow.unit == unit)}))
 
     def microbatches_at(self, rank: int, unit: int) -> tuple[int, ...]:
@@ -124,31 +125,31 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """Units that follow each other, and the ranks that each have all of them."""
+    """Consecutive layers, and the ranks that each host all of them."""
 
     units: int
-    """How many; they begin where those of the stage before end."""
+    """Number of layers. They begin where those of the previous stage end."""
     ranks: tuple[int, ...]
     microbatches: tuple[int, ...]
-    """How many of a step's each of these ranks takes: the first ones the first rank, and so on."""
+    """How many of a step's microbatches each rank takes. The first rank takes the first ones, and so on."""
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """How layers and microbatches are divided over the ranks that there are."""
+    """How layers and microbatches are divided over the available ranks."""
 
     number: int = 0
-    """The generation that it began with, by which snapshots tell whose they are; 0: the job's first."""
+    """The generation in which it began, which snapshots use to identify it; 0 for the job's first partition."""
     stages: tuple[Stage, ...] = ()
-    """Empty: as the script's arguments say."""
+    """Empty for the stages that follow from the script's arguments."""
 
 
 AT_FIRST: Final = Partition()
-"""With which every job begins."""
+"""The partition that every job begins with."""
 
 
 def staged_plan(world_size: int, stages: Sequence[Stage], schedule: ScheduleKind = "1f1b") -> Plan:
-    """The plan of such stages. ValueError if they are none: a rank without microbatches, other numbers of them."""
+    """The plan for these stages. Raises ValueError if a rank has no microbatch, or the stages' totals differ."""
     edges = [0, *accumulate(stage.units for stage in stages)]
     blocks = [
         [rank for rank, n in zip(stage.ranks, stage.microbatches, strict=True) for _ in range(n)] for stage in stages
@@ -166,7 +167,7 @@ def staged_plan(world_size: int, stages: Sequence[Stage], schedule: ScheduleKind
 
 
 def stages_of(plan: Plan) -> tuple[Stage, ...]:
-    """The stages of a plan; empty if it has none: orders that differ, shadows."""
+    """The stages of a plan; empty if it cannot be expressed as stages, as with differing layer orders or shadows."""
     cuts = {tuple(hop.units for hop in path.hops) for path in dict.fromkeys(plan.paths)}
     if len(cuts) != 1 or plan.shadows:
         return ()
@@ -180,11 +181,10 @@ def stages_of(plan: Plan) -> tuple[Stage, ...]:
 
 
 def longest_run(kinds: Sequence[str]) -> tuple[int, ...]:
-    """The blocks of a model: units of the longest run of one kind, the first of several; empty if no two that follow
-    each other are alike.
+    """The *blocks* of a model: the first longest run of layers of one kind. Empty if no two adjacent layers match.
 
-    A kind says what names, shapes and types of tensors a unit has. Blocks can take each other's place: in an order of
-    visits, in an average, as a copy. The edges, which are before and after them, cannot.
+    A kind identifies the names, shapes and dtypes of a layer's tensors. Blocks are interchangeable: they can be
+    reordered, averaged or copied. The layers before and after them, the *edges*, are not.
     """
     listed = [unit for unit, kind in enumerate(kinds) if kind != NO_STATE]
     runs = [tuple(run) for _, run in groupby(listed, key=lambda unit: kinds[unit])]

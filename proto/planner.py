@@ -1,16 +1,15 @@
-"""The planner: from "so many ranks, layers and microbatches" to a plan. Pure.
+"""Makes the plan for a regular grid of stages and replicas from the numbers of ranks, layers and microbatches.
 
     costs   3 1 1 1 2 2 2          partition(costs, 3) ──▶ [0,2) [2,5) [5,7)      largest part: 4
     8 microbatches, 3 replicas     share(8, 3)         ──▶ 0..2  3..5  6..7
     7 layers, 3 stages x 2 replicas, 8 microbatches    grid_plan(...)             rank = replica * 3 + stage
 
-It decides who hosts what and which microbatch goes where, for a regular grid. It does not decide when
-(schedule.py does), measures nothing, and knows nothing of failures: a rerouted or re-split layout is just
-another plan. Invariants:
+The planner decides which rank hosts which layers and microbatches. The order of execution is decided in
+runtime/pipeline/schedule.py, and layouts after failures in elastic_planner.py. No I/O. Invariants:
 
-* the result depends on the arguments alone, so every rank computes the same plan;
-* every stage gets at least one layer and every replica at least one microbatch;
-* no partition has a smaller largest part; among the best, counts are as even as possible.
+* The result depends only on the arguments, so every rank computes the same plan.
+* Every stage gets at least one layer, and every replica at least one microbatch.
+* No partition has a smaller largest part. Among the best ones, layer counts are as even as possible.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ TICKS = 1 << 32
 
 
 def to_ticks(costs: Sequence[float]) -> list[int]:
-    """Costs as integers relative to the largest. Sums of floats depend on their order; these do not."""
+    """Convert costs to integers relative to the largest, so that their sums do not depend on the order."""
     for index, cost in enumerate(costs):
         if not (math.isfinite(cost) and cost >= 0):
             raise ConfigError("a cost must be a finite number, at least 0", index=index, cost=cost)
-    _, exponent = math.frexp(max(costs, default=0.0))  # a power of two rounds no whole number: 2 + 2 + 2 stays 4 + 2
+    _, exponent = math.frexp(max(costs, default=0.0))  # scaling by a power of two is exact: 2 + 2 + 2 stays 4 + 2
     return [round(math.ldexp(cost, -exponent) * TICKS) for cost in costs]
 
 
@@ -51,7 +50,7 @@ def partition(costs: Sequence[float], stages: int) -> tuple[tuple[int, int], ...
 
 
 def _least_bottleneck(before: Sequence[int], stages: int) -> int:
-    """Cost of the dearest stage in the best cut; before[i] is the cost of the first i layers."""
+    """Cost of the most expensive stage in the best cut. `before[i]` is the cost of the first i layers."""
     layers = len(before) - 1
     best = list(before)
     for stage in range(2, stages + 1):
@@ -68,7 +67,7 @@ def _least_bottleneck(before: Sequence[int], stages: int) -> int:
 
 
 def _evenest(before: Sequence[int], stages: int, bound: int) -> tuple[tuple[int, int], ...]:
-    """Of all cuts with no stage above `bound`: least sum of squared counts, then longer runs first."""
+    """Among the cuts with no stage above `bound`, choose the least sum of squared counts, then longer runs first."""
     layers = len(before) - 1
     # unevenness[begin] of the best cut of layers begin.. into the number of stages handled so far.
     unevenness: dict[int, int] = {layers: 0}
@@ -92,9 +91,9 @@ def _evenest(before: Sequence[int], stages: int, bound: int) -> tuple[tuple[int,
 
 
 def share(microbatches: int, replicas: int) -> tuple[range, ...]:
-    """Deal microbatches to replicas in contiguous blocks as equal as possible, larger ones first.
+    """Distribute microbatches to replicas in contiguous blocks that are as equal as possible, larger ones first.
 
-    Contiguous, because an aligned block sums to few nodes of the gradient tree: less to exchange.
+    An aligned contiguous block sums to few nodes of the gradient tree, which leaves less to exchange.
     """
     _at_least_one("replicas", replicas)
     if replicas > microbatches:
@@ -105,7 +104,7 @@ def share(microbatches: int, replicas: int) -> tuple[range, ...]:
 
 
 def choose_grid(world_size: int, stages: int | None, replicas: int | None) -> tuple[int, int]:
-    """(stages, replicas) that use every rank; what is left open follows. Nothing given: one long pipeline."""
+    """Return (stages, replicas) that use every rank, deriving missing values. The default is one long pipeline."""
     _at_least_one("ranks", world_size)
     for name, value in (("stages", stages), ("replicas", replicas)):
         if value is not None:
@@ -140,14 +139,14 @@ def grid_plan(
     """Plan of `replicas` equal pipelines: rank = replica * stages + stage.
 
     With interleave v every rank hosts v chunks that are `stages` apart, so hop i is at stage i % stages.
-    Units are cut by `split` (their number in each chunk), else by `costs` (one each), else evenly.
+    Layers are cut by `split` (their number in each chunk), else by `costs` (one each), else evenly.
     """
     for name, value in (("stages", stages), ("replicas", replicas), ("interleave", interleave)):
         _at_least_one(name, value)
     if schedule not in ("1f1b", "gpipe"):
-        raise ConfigError(f"there is no schedule {schedule!r}: use '1f1b' or 'gpipe'")
+        raise ConfigError(f"unknown schedule {schedule!r}: use '1f1b' or 'gpipe'")
     if interleave > 1 and stages == 1:
-        raise ConfigError("interleave needs at least 2 stages: one stage has nobody to alternate with")
+        raise ConfigError("interleave needs at least 2 stages; add stages or set interleave=1")
     chunks = _chunks(units, stages * interleave, costs, split)
     paths: list[Path] = []
     for replica, block in enumerate(share(microbatches, replicas)):
@@ -161,15 +160,15 @@ def grid_plan(
 def _chunks(
     units: int, chunks: int, costs: Sequence[float] | None, split: Sequence[int] | None
 ) -> tuple[tuple[int, int], ...]:
-    """Cut `units` as asked for; every way to ask wrongly has its own sentence."""
+    """Cut the layers as requested, with a specific error for each kind of invalid request."""
     if split is not None and costs is not None:
-        raise ConfigError("costs and split both say how to cut the layers: give one of them")
+        raise ConfigError("costs and split both specify how to cut the layers: pass only one of them")
     if costs is not None and len(costs) != units:
-        raise ConfigError(f"{len(costs)} costs for {units} layers: one each is needed")
+        raise ConfigError(f"{len(costs)} costs for {units} layers: pass one cost per layer")
     if split is None:
         return partition(costs if costs is not None else [1.0] * units, chunks)
     if len(split) != chunks:
-        raise ConfigError(f"split names {len(split)} parts, the plan has {chunks}", split=tuple(split))
+        raise ConfigError(f"split has {len(split)} parts, but the plan has {chunks}", split=tuple(split))
     if min(split) < 1:
         raise ConfigError("split leaves a part without layers", split=tuple(split))
     if sum(split) != units:

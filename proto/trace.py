@@ -1,6 +1,6 @@
-"""The trace that ranks write and `holdfast check` compares: a file for each process, a JSON line for each record.
+"""The trace that ranks write and `holdfast check` compares: one file per process, and one JSON line per record.
 
-The format is private to one version of Holdfast, and is never stored.
+The format is private to one version of Holdfast, and traces are not kept.
 """
 
 from __future__ import annotations

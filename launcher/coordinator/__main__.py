@@ -1,14 +1,16 @@
-"""The coordinator process: one on every host, of which one is in charge.
+"""Entry point of the coordinator process. Every host runs one, and one of them is the leader.
 
     python -m holdfast.launcher.coordinator --bind 127.0.0.1:0 --job ID --options JSON --world-size N --events FILE
                                           --token-env VARIABLE [--hosts N] [--max-ranks N] [--standby]
 
-The first host's leads from the start. If it is restarted in a job of one host, its event record is its log: it
-reads the last generation and its members from it, ranks and agents connect again and say where they are, and
-training never waits for any of it. In a job of several hosts a restarted coordinator stands by like the others,
-until enough agents ask it to go on from the cluster state that they were told (protocol.py); before the first
-generation has formed there are no voters, so it leads again. Not here: detection (agents do it), decisions (job.py),
-bulk data. Ends when its standard input closes: the agent holds it.
+The first host's coordinator is the initial leader. If it is restarted in a single-host job, it reads the last
+generation and its members from the event log, and ranks and agents reconnect and report their state. Training does not
+wait for any of this.
+
+In a multi-host job, a restarted coordinator is a follower until enough agents elect it (protocol.py). Before the first
+generation is formed there are no voters, so it leads again.
+
+The process exits when its standard input, which the agent holds open, is closed.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from holdfast.ckpt.ipc import daemon as process
+from holdfast.ckpt.ipc import daemon
 from holdfast.proto.address import join, split
 from holdfast.proto.channel import TOKEN_HEADER
 from holdfast.proto.gen import control_pb2_grpc
@@ -40,8 +42,8 @@ from .server import Control
 
 SERVER: Final = (
     ("grpc.so_reuseport", 0),
-    # Calls are taken one by one, and all hosts come at once. By default gRPC begins to cancel those that wait when they
-    # are 1,000, or after 30 s.
+    # Calls are accepted one by one, and all hosts connect at once. By default, gRPC starts to cancel pending calls when
+    # there are 1,000 of them, or after 30 s.
     ("grpc.server.max_pending_requests", 20_000),
     ("grpc.server.max_pending_requests_hard_limit", 20_000),
     ("grpc.server_max_unrequested_time_in_server", 300),
@@ -88,7 +90,7 @@ async def _until_stdin_closes() -> None:
 
 
 async def serve(arguments: argparse.Namespace, token: str) -> int:
-    """Listen, say where, and serve until the agent closes our standard input. Returns the exit code."""
+    """Listen, report the address to the agent, and serve until standard input closes. Returns the exit code."""
     path, asked = Path(arguments.events), JobOptions.decoded(arguments.options)
     lines = path.read_text().splitlines() if path.exists() and not arguments.standby else []
     generation, members = last_generation(lines)
@@ -122,7 +124,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     if not arguments.standby:
         event = "coordinator_restarted" if generation else "coordinator_started"
         log.write({"event": event, "job": arguments.job, "address": protocol.address, "pid": os.getpid()})
-    process.tell(arguments, {"address": protocol.address})
+    daemon.tell(arguments, {"address": protocol.address})
     await _until_stdin_closes()
     control.end_sessions()
     await server.stop(grace=0.2)
@@ -130,20 +132,21 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
 
 
 def main() -> int:
-    """Entry point; see the module's docstring."""
-    parser = process.parser("holdfast.launcher.coordinator")
-    parser.add_argument("--bind", required=True, help="host:port to listen on; port 0 takes a free one")
-    parser.add_argument("--options", required=True, help="of the job, as JSON (options.py)")
+    """Parse the arguments and run the coordinator."""
+    parser = daemon.parser("holdfast.launcher.coordinator")
+    parser.add_argument("--bind", required=True, help="host:port to listen on; port 0 picks a free port")
+    parser.add_argument("--options", required=True, help="the job's options, as JSON")
     parser.add_argument("--world-size", type=int, required=True)
-    parser.add_argument("--events", required=True, help="event record, JSON lines; also the log to restart from")
-    parser.add_argument("--standby", action="store_true", help="do not lead until agents ask for it")
-    parser.add_argument("--hosts", type=int, default=1, help="hosts that the job starts with")
-    parser.add_argument("--max-ranks", type=int, default=0, help="ranks that the job may grow to")
+    parser.add_argument("--events", required=True, help="event log (JSON lines), also read after a restart")
+    parser.add_argument("--standby", action="store_true", help="start as a follower, and lead only if elected")
+    parser.add_argument("--hosts", type=int, default=1, help="number of hosts that the job starts with")
+    parser.add_argument("--max-ranks", type=int, default=0, help="number of ranks that the job may grow to")
     arguments = parser.parse_args()
-    # The reports of a thousand ranks live until the Form: by default they set off collections that free nothing.
+    # The reports of a thousand ranks stay alive until the Form. With the default threshold, they trigger garbage
+    # collections that free nothing.
     gc.freeze()
     gc.set_threshold(100_000)
-    return asyncio.run(serve(arguments, process.begin(arguments, "coordinator")))
+    return asyncio.run(serve(arguments, daemon.begin(arguments, "coordinator")))
 
 
 if __name__ == "__main__":

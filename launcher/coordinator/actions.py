@@ -1,4 +1,4 @@
-"""What the coordinator decides, besides messages of its own (proto/messages.py): values for protocol.py."""
+"""Actions that `Job` returns and protocol.py carries out, in addition to messages from proto/messages.py."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from ..messages import ClusterState, Topology
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One line of the event record; also the coordinator's log."""
+    """Append a line to the event log, from which the coordinator also restarts."""
 
     event: dict[str, object]
 
 
 @dataclass(frozen=True, slots=True)
 class WelcomeAgent:
-    """To one agent: the number of its host; `fenced`: it was given up, and its ranks must end."""
+    """Send an agent its host number. With `fenced`, the host was declared lost and must terminate its ranks."""
 
     host: int
     fenced: bool = False
@@ -26,7 +26,7 @@ class WelcomeAgent:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Try the liveness port of a host."""
+    """Try to connect to the liveness port of a host."""
 
     host: int
     liveness_port: str
@@ -34,7 +34,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """To all agents: the newest cluster state; to those of `hosts`, for their protectors: who keeps whose parity."""
+    """Send the newest cluster state to all agents, and the parity topology to the agents of `hosts`."""
 
     cluster: ClusterState
     topology: Topology
@@ -43,7 +43,7 @@ class Tell:
 
 @dataclass(frozen=True, slots=True)
 class StepDown:
-    """This coordinator has no quorum any more: it is in charge of nothing."""
+    """Stop leading, because this coordinator has lost its quorum."""
 
     reason: str
 

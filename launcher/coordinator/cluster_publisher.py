@@ -50,8 +50,8 @@ class ClusterPublisher:
     def take_over(self, term: Term, cluster: ClusterState) -> None:
         """Continue from the previous coordinator's cluster state."""
         self.term, self.number = term, max(cluster.number, term.number << TERM_BITS)
-        if len(self.quorum.standing) > 1:  # it is unknown whether ranks already act on the newest membership
-            self.quorum.propose(self.quorum.standing[-1], self.number + 1)
+        if len(self.quorum.committed) > 1:  # it is unknown whether ranks already act on the newest membership
+            self.quorum.propose(self.quorum.committed[-1], self.number + 1)
         self._committed = self._parity.current
 
     def awaits_founders(self) -> bool:
@@ -86,7 +86,7 @@ class ClusterPublisher:
     def propose(self, form: Form) -> list[Action]:
         """Publish a generation's members. Its Form is sent at once only if hosts and placement are unchanged."""
         voters = {member.rank: member.host for member in form.members}
-        unchanged = self.quorum.standing == (voters,) and self._parity.current == self._committed
+        unchanged = self.quorum.committed == (voters,) and self._parity.current == self._committed
         self.quorum.propose(voters, self.number + 1)
         if unchanged or len(self._book.all) < 2:
             self._commit()
@@ -118,7 +118,7 @@ class ClusterPublisher:
         return [self.publish(), *([form] if form is not None else [])]
 
     def _commit(self) -> None:
-        self.quorum.settle()
+        self.quorum.commit()
         self._committed = self._parity.current
 
     def _message(self, placement: Placement) -> Any:

@@ -52,17 +52,17 @@ class Drains:
         without = {*assignment.absent(), *ranks}
         left, fewest = self._membership.world_size - len(without), assignment.min_ranks
         if not ranks:
-            return [], f"there is no rank and no host {target!r} that trains", ""
+            return [], f"{target!r} is not an active rank or host; see holdfast status", ""
         if not assignment.can_continue_without(without):
-            least = f"--min-ranks {fewest}" if fewest else "it was started without --min-ranks"
-            return [], f"the job cannot go on with {left} ranks: {least}", ""
+            least = f"it needs --min-ranks {fewest}" if fewest else "it was started without --min-ranks"
+            return [], f"the job cannot continue with {left} ranks: {least}", ""
         for host in named:
             own = {rank for rank in ranks if records[rank].host == host.index}
             host.drained += len(own)
             host.drained_ranks |= own
         assignment.leaving.update(ranks)
-        self._planned.reason = f"rank {', '.join(map(str, ranks))} of {named[0].name} leaves"
-        description = f"{self._planned.reason}; {left} ranks go on"
+        self._planned.reason = f"rank {', '.join(map(str, ranks))} on {named[0].name} is leaving"
+        description = f"{self._planned.reason}; {left} ranks continue"
         return self._starter.begin_planned(now_ns), "", description
 
     def _undo(self, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
@@ -74,13 +74,13 @@ class Drains:
         if target.isdecimal() and int(target) in records:
             named = [host for host in hosts if int(target) in host.drained_ranks] or named
         elif target and not named:
-            return [], f"there is no rank and no host {target!r} in the job; see holdfast status", ""
+            return [], f"{target!r} is not a rank or host of this job; see holdfast status", ""
         back = [host for host in named or hosts if host.drained and not host.notice]
         for host in back:
             host.drained, host.drained_ranks = 0, frozenset()
         leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
         names = ", ".join(host.name for host in back)
-        description = f"{names} is used again" if back else "nothing is drained there"
+        description = f"{names} is available again" if back else "nothing is drained there"
         return [*self._starter.place_waiting(now_ns), self._publisher.publish()], "", description
 
     def on_leaving(self, now_ns: int, index: int) -> list[Action]:
@@ -113,5 +113,5 @@ class Drains:
     def _answer(self, host: Host, notice: Notice) -> list[Action]:
         host.notice = notice
         event = Record({"event": "stop_notice", "host": host.index, "name": host.name, "state": notice})
-        lines = [Announce(f"host {host.name} has handed over and leaves")] if notice == "released" else []
+        lines = [Announce(f"host {host.name} has handed over its ranks and is leaving")] if notice == "released" else []
         return [event, *lines, self._publisher.publish()]

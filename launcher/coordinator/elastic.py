@@ -50,8 +50,8 @@ class ElasticPolicy:
         """Plan the work that a recovery postponed: placing parity, and a better partition of the layers."""
         if self._partitioner.home:
             if parity_deferred:
-                self._planned.reason = "parity is placed anew"
-            self._rebalance("layers are divided anew")
+                self._planned.reason = "placing parity on the current hosts"
+            self._rebalance("repartitioning the layers")
 
     def on_committed(self, now_ns: int, rank: int, generation: int, step: int, *, first: bool) -> list[Action]:
         """Grow the job if a host has room, and begin a planned change that has become due."""
@@ -60,7 +60,7 @@ class ElasticPolicy:
             self._planned.on_committed(step, first=first)
             actions += self._grow(now_ns) if assignment.extra and rank == 0 else []
         if self._membership.together and (assignment.coming or assignment.leaving) and not self._planned.reason:
-            self._planned.reason = "all ranks start anew on the hosts that the job has now"
+            self._planned.reason = "restarting all ranks on the current hosts"
         return [*actions, *self._starter.begin_planned(now_ns)]
 
     def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:

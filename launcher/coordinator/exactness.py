@@ -1,11 +1,11 @@
-"""Whether a run is still what an unbroken one would be, and what is said where it is not. Pure.
+"""Tracks whether a run still equals an uninterrupted one, and describes how it differs. No I/O.
 
-    a Form with rungs "stale" or "neighbours" ─▶ since: the first step made from such a state
-                                              ─▶ event record, status, last line of the run
+    a Form with sources "stale" or "neighbours" ─▶ since: the first step computed from such a state
+                                                ─▶ event log, status, last line of the run
 
-Ranks carry `since` with their state and say it whenever they join or connect: so it outlives a coordinator, and a
-checkpoint from which another run goes on. Invariant: it is never taken back while the job lives, unless all ranks go
-back to a state from before.
+Ranks store `since` with their state and report it whenever they join or connect, so it survives a change of coordinator
+and carries over to a run that resumes from a checkpoint. Invariant: `since` is reset only if all ranks go back to a
+state from before it.
 """
 
 from __future__ import annotations
@@ -19,68 +19,69 @@ from holdfast.proto.recovery.fallback import INEXACT, announce
 from holdfast.proto.recovery.resume_step import Resume
 
 WHAT_HELPS: Final = (
-    "What helps: snapshots (--recovery auto), --recovery neighbours+ for the first and last layers, --checkpoint-dir"
+    "To survive such a loss, use snapshots (--recovery auto), --recovery neighbours+ for the first and last layers, "
+    "or --checkpoint-dir"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class InexactRank:
-    """One rank whose state is not exact: in words, and for the record."""
+    """A rank whose state is not exact: a description for the operator, and facts for the event log."""
 
     told: str
     facts: Mapping[str, object]
-    """Rung, stage; for a stale one the step it went back to, and how many steps that is."""
+    """The recovery source and the stage; for a stale snapshot also its step and its age in steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Formation:
-    """What is not exact about one generation."""
+    """The inexact parts of one generation."""
 
     ranks: Mapping[int, InexactRank] = field(default_factory=dict)
     since: int = 0
-    """First step of the run that was not exact; 0: all were."""
+    """First inexact step of the run; 0 if there is none."""
 
     @property
     def told(self) -> str:
-        """In words; empty if nothing is new."""
+        """A description for the operator; empty if this generation adds nothing inexact."""
         ordered = sorted(self.ranks.values(), key=lambda lossy: str(lossy.facts["stage"]).zfill(6))
         return "; ".join(dict.fromkeys(lossy.told for lossy in ordered))
 
 
 @dataclass(slots=True)
 class Exactness:
-    """Of one job."""
+    """The exactness of one job."""
 
     since: int = 0
-    """First step that was not exact; 0: all were."""
+    """First inexact step; 0 if there is none."""
     count: int = 0
-    """Recoveries that were not exact, as far as this coordinator saw them."""
+    """Number of inexact recoveries that this coordinator has seen."""
     last: str = ""
-    """What the last of them did."""
+    """Description of the last of them."""
     earlier: bool = False
-    """An earlier trainer of the script was not exact."""
+    """Whether an earlier trainer of the script was inexact."""
     differed: bool = False
-    """A recomputed step differed. Going back does not undo that: the state that was lost is in no snapshot."""
+    """Whether a recomputed step differed. Going back cannot undo that, because the lost state is in no snapshot."""
     outcomes: Counter[str] = field(default_factory=Counter)
     """How many recoveries had each outcome."""
 
     def heard(self, since: int) -> None:
-        """A rank says what its state carries."""
+        """Record the first inexact step that a rank reports for its state."""
         if since:
             self.since = min(self.since or since, since)
 
     def formed(
         self, decision: Resume, carried: Mapping[int, int], stages: Mapping[int, int], before: Formation | None = None
     ) -> Formation:
-        """A generation goes on like this.
+        """Account for a new generation, and return its inexact parts.
 
-        `carried`: what each rank's state, before it is restored, says of itself; `before`: the generation that this
-        one follows in the same recovery. A rank that was rebuilt in that one is live now, and no more exact for it.
+        `carried` holds each rank's first inexact step before it restores. `before` is the previous generation of the
+        same recovery: a rank that was rebuilt there has live state by now, but is still inexact.
         """
         live = {rank for rank, source in decision.sources.items() if source.rung in ("live", "ready")}
         kept = [carried[rank] for rank in live]
         if self.since > decision.step and not any(kept) and not self.differed:
-            self.since = 0  # everybody is back at a state from before
+            self.since = 0  # all ranks are back at a state from before the first inexact step
         for since in kept:
             self.heard(since)
         earlier = before.ranks if before is not None else {}
@@ -95,18 +96,18 @@ class Exactness:
         return Formation(dict(sorted(ranks.items())), self.since)
 
     def next_trainer(self) -> Exactness:
-        """Of the script's next trainer: it may go on from what this one left."""
+        """The exactness of the script's next trainer, which may build on the result of this one."""
         return Exactness(earlier=self.earlier or bool(self.since))
 
     def recovered(self, formation: Formation, outcome: str = "", difference: str = "") -> None:
-        """The first step after a recovery was committed; a generation that broke off before that does not count."""
+        """Count a recovery whose first step is committed. A generation that ended before that is not counted."""
         self.outcomes[outcome] += 1
         if why_not := formation.told or difference:
             self.count += 1
             self.last = why_not
 
     def status(self) -> dict[str, object]:
-        """For `holdfast status`."""
+        """The exactness section of `holdfast status`."""
         return {
             "exact": not self.since and not self.earlier,
             "inexact_since": self.since,
@@ -117,8 +118,8 @@ class Exactness:
         }
 
     def last_line(self) -> str:
-        """What is said when the job is done; empty if there is nothing to say."""
+        """The line that is printed when the job is done; empty if the run was exact."""
         if not self.since:
-            return "done, NOT exact: an earlier trainer of the script was not" if self.earlier else ""
-        again = f"; {self.count} recoveries were not, the last: {self.last}" if self.count else ""
+            return "done, NOT exact: an earlier trainer of the script was inexact" if self.earlier else ""
+        again = f"; inexact recoveries: {self.count}, the last: {self.last}" if self.count else ""
         return f"done, NOT exact since step {self.since}{again}"

@@ -1,12 +1,12 @@
-"""A Form as each rank is told it: what concerns that rank, and no list of all others. Pure.
+"""Turns a Form into one message per rank, containing only what concerns that rank. No I/O.
 
-    Form(members, ...) ──▶ told(form) ──▶ rank -> its own source, whoever takes state from it, new addresses
+    Form(members, ...) ──▶ rank_messages(form) ──▶ rank -> its source, the ranks that it supplies, new addresses
 
-Most ranks are told the very same: whoever is not named has its state in its own memory, or needs nothing
-of anybody who is told. So a message does not grow with the number of ranks. Invariants:
+Most ranks get the same message. A rank that is not listed in a message has its state in its own memory, or needs
+nothing from the recipient, so messages do not grow with the number of ranks. Invariants:
 
-* a rank that is to send state, or to get it, finds both ends in its message;
-* if stages are rebuilt from others, every rank knows every source: all have a part in it.
+* A rank that must send or receive state finds both ends of the transfer in its message.
+* If stages are rebuilt from other stages, every rank gets every source, because all of them take part.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from holdfast.proto.messages import Addresses, Form, Join, Participant
 from holdfast.proto.recovery.fallback import INEXACT
 
 
-def told(form: Form) -> Iterator[tuple[int, Any]]:
-    """Each of its ranks, and its message. Of what all are told one message is made, which the others are copies of."""
+def rank_messages(form: Form) -> Iterator[tuple[int, Any]]:
+    """Yield each rank with its message. The common part is built once, and individual messages are copies of it."""
     concerned = _concerned(form.members)
     common = concerned.pop(-1)
     both = replace(form, members=common, spans=spans(form.ranks), addresses={})
     message = envelope(pb.RankOrder, both)
-    # Protobuf merges messages that are concatenated: each address is encoded once, not once for each who needs it.
+    # Protobuf merges concatenated messages, so each address is encoded once instead of once per recipient.
     shared, links = message.SerializeToString(), form.links or {}
     addresses = {rank: form.addresses[rank] for rank in frozenset[int]().union(*links.values())}
     entries = {rank: pb.RankOrder(form={"addresses": {rank: at}}).SerializeToString() for rank, at in addresses.items()}
@@ -44,7 +44,7 @@ def told(form: Form) -> Iterator[tuple[int, Any]]:
 
 
 def _concerned(members: Iterable[Participant]) -> dict[int, tuple[Participant, ...]]:
-    """Rank -> the participants that it must know of; -1: those that all must."""
+    """Rank -> the participants that its message must list. Key -1 holds those that every message must list."""
     moved = [member for member in members if member.source.rung != "live"]
     if any(member.source.rung in INEXACT for member in moved):
         return {-1: tuple(members)}
@@ -52,7 +52,7 @@ def _concerned(members: Iterable[Participant]) -> dict[int, tuple[Participant, .
     for member in moved:
         for rank in {member.rank, member.source.peer} - {-1}:
             found[rank] = (*found.get(rank, ()), member)
-    # That one only has its step ready tells all that they tell it what the barrier told.
+    # Listing one "ready" rank in every message makes all ranks pass on the result of the step's barrier.
     ready = next((member for member in moved if member.source.rung == "ready"), None)
     if ready is not None:
         found[-1] = (ready,)
@@ -61,7 +61,7 @@ def _concerned(members: Iterable[Participant]) -> dict[int, tuple[Participant, .
 
 
 def spans(ranks: Iterable[int]) -> tuple[int, ...]:
-    """First and last of each run of ascending numbers."""
+    """The first and last number of each run of consecutive ranks."""
     found: list[int] = []
     for rank in ranks:
         if found and rank == found[-1] + 1:
@@ -72,13 +72,14 @@ def spans(ranks: Iterable[int]) -> tuple[int, ...]:
 
 
 def links(joins: Mapping[int, Join]) -> dict[int, frozenset[int]]:
-    """Rank -> those whose addresses it is told: one of the two named the other, and the address is new to it.
+    """Rank -> the ranks whose addresses it is sent. Ranks that are sent none are left out.
 
-    A new process knows nobody, others it. Ranks that are told none are left out.
+    A rank is sent an address if either of the two ranks listed the other as a link, and the address is new to it. A new
+    process has no addresses, and no other rank has its address.
     """
     since = {rank: joined.address_since or inf for rank, joined in joins.items()}
     newest = max((generation for generation in since.values() if generation < inf), default=0)
-    # Of two ranks of which neither is one of these, each knows where the other is: after one loss that is nearly all.
+    # Two ranks outside this set already have each other's addresses. After one loss, that is nearly all pairs.
     new = {rank for rank, joined in joins.items() if since[rank] == inf or joined.last_form < newest}
     found: dict[int, set[int]] = {}
     for rank, joined in joins.items():
@@ -91,10 +92,10 @@ def links(joins: Mapping[int, Join]) -> dict[int, frozenset[int]]:
 
 
 class AddressBook:
-    """Where the ranks of a generation reach each other, and who still asks for it.
+    """The addresses of a generation's ranks, and the open requests for them.
 
-    Most of it goes with the Form. Here is what a rank asks for because it talks to others than before, and
-    what a coordinator has to hear again that was not there when the generation was formed.
+    Most addresses are sent with the Form. A rank asks for more when it starts to communicate with other ranks than
+    before. A coordinator that took over after the generation was formed must first receive the addresses again.
     """
 
     def __init__(self, generation: int, known: Mapping[int, bytes]) -> None:
@@ -103,12 +104,12 @@ class AddressBook:
         self._asked: dict[int, frozenset[int]] = {}
 
     def on_address(self, rank: int, value: bytes) -> list[Addresses]:
-        """A member says where it is. Returns what others have waited for."""
+        """Record a member's address. Returns the answers to requests that were waiting for it."""
         self._known[rank] = value
         return [answer for asking in list(self._asked) for answer in self._answer(asking)]
 
     def on_question(self, rank: int, who: Iterable[int]) -> list[Addresses]:
-        """A member lacks these addresses."""
+        """Answer a member's request for these addresses, as far as they are known."""
         self._asked[rank] = frozenset(who)
         return self._answer(rank)
 

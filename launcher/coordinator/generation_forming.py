@@ -190,8 +190,8 @@ class GenerationFormer:
         """How many ranks continue, for the recovery line; empty if the job has the size that it started with."""
         size = self._partitioner.world_size
         if present < size:
-            return f"{count} of {size} ranks go on"
-        return f"{count} ranks go on" if count > size else ""
+            return f"{count} of {size} ranks continue"
+        return f"{count} ranks continue" if count > size else ""
 
     # ---- nothing to resume from ---------------------------------------------------------------------
 
@@ -208,11 +208,11 @@ class GenerationFormer:
             self._assignment.coming.clear()
             return self._restart.restart_all(now_ns) if membership.together else []
         if now_ns - membership.fenced_ns > REPORT_NS:
-            actions = self._starter.begin(now_ns, "ranks are asked again what there is to resume from")
+            actions = self._starter.begin(now_ns, "asking the ranks again for state to resume from")
             membership.fenced_ns = now_ns + FOREVER_NS  # ask only once, however long the answers take
             return actions
         if self._was_never_protected() and (lost := self._book.failed_names()):
-            early = f"host {lost[0]} was lost before the first step was protected, and state with it; run the job again"
+            early = f"host {lost[0]} and its state were lost before the first step was protected; run the job again"
             return [StopJob(exit_codes.AGAIN, early)]
         return [StopJob(1, reason, interrupted=True)]
 

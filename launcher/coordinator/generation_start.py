@@ -52,5 +52,5 @@ class GenerationStarter:
         if not self._restart.is_due():
             return actions
         if self._membership.members:  # taken over from the previous coordinator, under which the generation ended
-            return [*actions, *self.begin(now_ns, "all ranks start")]
+            return [*actions, *self.begin(now_ns, "restarting all ranks")]
         return [*actions, *self._restart.restart_all(now_ns)]

@@ -159,7 +159,7 @@ class HostEvents:
     def _evict(self, now_ns: int, host: Host, reason: str) -> list[Action]:
         """Declare a host lost, or step down if there is no quorum for that."""
         if not self._has_quorum(now_ns):
-            return [StepDown(f"host {host.name} is lost ({reason}) and too few others are heard to go on")]
+            return [StepDown(f"host {host.name} is lost ({reason}) and too few other hosts are reachable for a quorum")]
         host.lost, host.connected = reason, False
         if self._assignment.is_over():
             return []  # hosts leave when the job is done

@@ -1,16 +1,18 @@
-"""Hosts of a job: who is reachable, who is given up, who takes over the ranks of a lost one. Pure.
+"""The hosts of a job: which are reachable, which are lost, and which take over the ranks of a lost one. No I/O.
 
-    hello, beat ──▶ heard          stream ends or falls silent ──▶ Probe its port ──▶ refused: its agent is dead
-                                                                                 └──▶ else: lost when its lease ends
+    hello, heartbeat ─▶ heard     stream ends or falls silent ─▶ Probe its port ─▶ refused: its agent is dead
+                                                                               └─▶ else: lost when its lease expires
 
-A *liveness port* is a listening socket that the agent keeps open as long as it lives. If the kernel of a host refuses a
-connection to it, the agent is dead, and its ranks with it (they hold its lifeline): that is proof. Silence is
-none: the host may be cut off and still computing. It is given up when its lease has run out, which it counts
-itself from the last word of a coordinator, and ends its ranks by then. Invariants:
+A *liveness port* is a listening socket that an agent keeps open for as long as it runs. If the host's kernel refuses a
+connection to it, that proves that the agent is dead, and so are its ranks, which hold its lifeline. Silence proves
+nothing: the host may be cut off from the network and still computing. A silent host is declared lost when its lease
+expires. It counts the same lease from the last message of a coordinator, and terminates its ranks in time.
 
-* a number is never given to a second host, and a host that was given up has no ranks under it any more;
-* a liveness port is an agent's own as long as it lives: by it an agent is known again, whatever number it has now;
-* of two sides that cannot hear each other at most one has a quorum.
+Invariants:
+
+* A host number is never reused, and a number that was declared lost has no ranks.
+* A liveness port identifies one agent for its lifetime, even if that agent gets a new host number.
+* At most one side of a network partition has a quorum.
 """
 
 from __future__ import annotations
@@ -21,15 +23,15 @@ from ..messages import SILENT_NS, Host
 
 PROBE_NS = 250_000_000
 RETURN_LEASES = 3
-"""A job that cannot resume without a silent host waits until that host has been silent for so many leases."""
+"""A job that cannot resume without a silent host waits until that host has been silent for this many leases."""
 
 
 def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collection[int]) -> bool:
-    """Whether those who are heard may decide for the job.
+    """Whether the hosts in `heard` may decide for the job.
 
-    `voters`: rank -> host of the last generation's members. Hosts that are proven dead cannot decide anything
-    elsewhere and do not count. Of the others more than half must be heard; exactly half is enough for the
-    side that has the lowest rank.
+    `voters` maps each member rank of the last generation to its host. Ranks on hosts that are proven dead do not count,
+    because they cannot decide anything elsewhere. More than half of the others must be heard; exactly half is enough
+    for the side with the lowest rank.
     """
     counted = {rank: host for rank, host in voters.items() if host not in dead}
     heard_ranks = {rank for rank, host in counted.items() if host in heard}
@@ -41,10 +43,11 @@ def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collecti
 def assign(
     lost: Collection[int], holders: Mapping[int, int], hosts: Mapping[int, Host], *, spread: bool
 ) -> dict[int, int]:
-    """Rank -> host for the ranks of lost hosts; ranks without a place are left out.
+    """Choose a host for each of the `lost` ranks. Ranks for which there is no place are left out of the result.
 
-    `holders`: rank -> host of all other ranks. A host with room for all of them comes first (a spare, or one that
-    came back), then hosts with any room; then, if `spread`, whoever has the least work for its capacity.
+    `holders` maps all other ranks to their hosts. A host with room for all lost ranks (a spare, or one that has
+    returned) is preferred, then any host with room, and then, with `spread`, the host with the least load for its
+    capacity.
     """
     load = {index: 0 for index in hosts}
     for host in holders.values():
@@ -70,37 +73,37 @@ def assign(
 
 
 class HostBook:
-    """All hosts that ever said hello, and their leases."""
+    """All hosts that have ever connected, and their leases."""
 
     def __init__(self, lease_ns: int) -> None:
         self.lease_ns = lease_ns
         self.reserved = 0
-        """Numbers below this are for the hosts that the job starts with: a spare may say hello before them."""
+        """Numbers below this are reserved for the hosts that the job starts with, because a spare may connect first."""
         self.all: dict[int, Host] = {}
 
     def live(self) -> dict[int, Host]:
-        """Hosts that are not given up."""
+        """The hosts that have not been declared lost."""
         return {index: host for index, host in self.all.items() if not host.lost}
 
     def same(self, indices: Collection[int]) -> set[int]:
-        """These numbers, and all that their agents had before or have now."""
+        """`indices`, plus all other host numbers that the same agents have or had."""
         ports = {self.all[index].liveness_port for index in indices if index in self.all} - {""}
         return {*indices, *(index for index, host in self.all.items() if host.liveness_port in ports)}
 
     def heard(self, now_ns: int, part: int = 2) -> set[int]:
-        """Numbers of agents that are connected and spoke in the last `part`th of a lease."""
+        """Current and former numbers of the connected agents that sent a message within the last 1/`part` lease."""
         return self.same(self.present(now_ns, part))
 
     def present(self, now_ns: int, part: int = 2) -> set[int]:
-        """The same without the numbers that these agents had before."""
+        """Like `heard`, but only the current numbers."""
         return {i for i, h in self.live().items() if h.connected and now_ns - h.heard_ns <= self.lease_ns // part}
 
     def dead(self) -> set[int]:
-        """Numbers of agents whose death is certain."""
+        """Numbers of the agents that are proven dead."""
         return self.same({index for index, host in self.all.items() if host.proven})
 
     def gone(self) -> dict[int, str]:
-        """Hosts that can be given up at once, and why: their ranks have ended for certain."""
+        """Host -> reason, for hosts that can be declared lost at once because their ranks have certainly ended."""
         newest = {
             host.liveness_port: index
             for index, host in sorted(self.all.items())
@@ -109,7 +112,7 @@ class HostBook:
         found = {index: "its agent is gone" for index, host in self.live().items() if host.proven}
         for index, host in self.live().items():
             if index < newest.get(host.liveness_port, -1):
-                found[index] = "it ended its ranks itself"
+                found[index] = "it terminated its own ranks"
         return found
 
     def failed_names(self) -> list[str]:
@@ -121,13 +124,13 @@ class HostBook:
         return any(host.lost for host in self.all.values() if host.index < self.reserved)
 
     def may_return(self, now_ns: int) -> list[Host]:
-        """Hosts that were given up for their silence alone, a short while ago: they may only be cut off."""
+        """Hosts that were recently declared lost only for their silence, and may just be cut off from the network."""
         known = {host.liveness_port for host in self.all.values() if host.proven or not host.lost}
         lost = [host for host in self.all.values() if host.liveness_port not in known and host.notice != "released"]
         return [host for host in lost if now_ns - host.heard_ns <= RETURN_LEASES * self.lease_ns]
 
     def protectors(self) -> dict[int, str]:
-        """Where to ask for what a host keeps, by every number that it is known under."""
+        """The address of each host's parity service, under every number that the host has had."""
         ports = {
             host.liveness_port: host.protector for host in self.live().values() if host.liveness_port and host.protector
         }
@@ -136,26 +139,26 @@ class HostBook:
             index: ports[host.liveness_port] for index, host in self.all.items() if host.liveness_port in ports
         } | now
 
-    def hello(self, now_ns: int, told: Host) -> Host | None:
-        """An agent introduces itself; None if that number was given up, or is another's. A new one gets the next."""
-        index = told.index if told.index >= 0 else max([self.reserved - 1, *self.all]) + 1
+    def hello(self, now_ns: int, reported: Host) -> Host | None:
+        """Register an agent; a new one gets the next number. Returns None if its number is lost or is another's."""
+        index = reported.index if reported.index >= 0 else max([self.reserved - 1, *self.all]) + 1
         known = self.all.get(index)
-        if known is not None and (known.lost or known.liveness_port != told.liveness_port):
-            return None  # a liveness port is an agent's own as long as it lives
-        told.index, told.connected, told.heard_ns = index, True, now_ns
+        if known is not None and (known.lost or known.liveness_port != reported.liveness_port):
+            return None  # an agent keeps its liveness port for life
+        reported.index, reported.connected, reported.heard_ns = index, True, now_ns
         if known is not None:
-            told.drained, told.held, told.notice = known.drained, known.held, known.notice
-            told.drained_ranks = known.drained_ranks
-        self.all[index] = told
-        return told
+            reported.drained, reported.held, reported.notice = known.drained, known.held, known.notice
+            reported.drained_ranks = known.drained_ranks
+        self.all[index] = reported
+        return reported
 
     def beat(self, now_ns: int, index: int) -> None:
-        """Its agent said something."""
+        """Renew a host's lease, because its agent has sent a message."""
         if index in self.all:
             self.all[index].heard_ns = now_ns
 
     def to_ask(self, now_ns: int) -> list[Host]:
-        """Hosts whose liveness port should be tried now."""
+        """The hosts whose liveness port is due for a probe. Records that they are probed now."""
         due = []
         for host in self.live().values():
             silent = not host.connected or now_ns - host.heard_ns > SILENT_NS
@@ -165,11 +168,11 @@ class HostBook:
         return due
 
     def expired(self, now_ns: int) -> list[Host]:
-        """Hosts whose lease has run out."""
+        """The hosts whose lease has expired."""
         return [host for host in self.live().values() if now_ns - host.heard_ns > self.lease_ns]
 
     def next_tick_ns(self) -> int | None:
-        """When something may be due by itself."""
+        """When the next probe or lease expiry is due."""
         dues = []
         for host in self.live().values():
             since = host.heard_ns + SILENT_NS if host.connected else host.heard_ns

@@ -153,7 +153,7 @@ class Job:
             self.book.all[host.index] = replace(host, connected=False, heard_ns=now_ns, asked_ns=0)
         self.assignment.recall(now_ns, cluster)
         # The ranks may have connected before the agent, and formed a newer generation already.
-        self.quorum.standing = self.quorum.standing or configurations(cluster)
+        self.quorum.committed = self.quorum.committed or configurations(cluster)
         self.partitioner.recall(cluster.partitions)
 
     # ---- events from agents -------------------------------------------------------------------------
@@ -268,7 +268,7 @@ class Job:
         membership.together |= hello.together
         actions = self._admit(now_ns, hello)
         if must_restart:
-            reason = "a host was lost during the start-up"
+            reason = "a host was lost during startup"
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason})
         return actions
 
@@ -345,7 +345,7 @@ class Job:
         """A member has loaded the state of the resume step."""
         actions = self.recoveries.on_restored(rank, restored)
         if restored.generation == self.membership.generation and self._planned.completes_flush(rank):
-            actions += self._starter.begin(restored.restored_ns, "the last step is kept")
+            actions += self._starter.begin(restored.restored_ns, "the last step is snapshotted")
         return actions
 
     def on_committed(
@@ -413,7 +413,7 @@ class Job:
         if reason := self.membership.take_expired_suspicion(now_ns):
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if late := sorted(rank for rank, until in self.assignment.deadlines() if now_ns > until):
-            reason = f"no host came for the ranks {', '.join(map(str, late))} of lost hosts"
+            reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"
             actions.append(StopJob(1, reason, interrupted=True))
         return [*actions, *self._former.on_tick(now_ns), *self._hosts.on_tick(now_ns)]
 

@@ -1,4 +1,4 @@
-"""Whether the ranks that joined can train together, and from what they have. Pure; the reasons are for the operator."""
+"""Checks whether the joined ranks can train together and resume. The reasons are for the operator. No I/O."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
 from .exactness import WHAT_HELPS
 
-_SAME = (("way to recover", "recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
+_SAME = (("recovery mode", "recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
 
 
 def mismatch(joins: Mapping[int, Join]) -> str:
-    """Why these processes cannot train together, or ''."""
+    """Why these processes cannot train together; empty if they can."""
     for what, field_name in _SAME:
         value = attrgetter(field_name)
         if len(set(map(value, joins.values()))) > 1:
@@ -25,7 +25,7 @@ def mismatch(joins: Mapping[int, Join]) -> str:
 
 
 def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Resume | Impossible:
-    """The step to resume from and everybody's source, as the ranks were started to recover. `solo`: without a group."""
+    """The resume step and each rank's source, in the ranks' recovery mode. With `solo`, they form no group."""
     mode = next(iter(joins.values())).recovery
     return decide(mode, [joins[rank] for rank in sorted(joins)], reachable, solo=solo)
 
@@ -33,23 +33,26 @@ def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Re
 def why_not(
     decision: Resume, joins: Mapping[int, Join], finished: Collection[int], reached: int, *, together: bool = False
 ) -> str:
-    """Why a generation that could resume must not, or ''. `finished`: ranks that left; `reached`: the newest step;
-    `together`: all ranks have restarted, so a job that had not passed its first snapshot may start from step 0."""
+    """Why a generation must not resume although it has a source for every rank; empty if it may.
+
+    `finished` lists the ranks that have left, and `reached` is the job's newest step. `together` means that all ranks
+    have restarted, so a job that had not passed its first snapshot may start from step 0.
+    """
     unprotected = max(joined.snapshot_every for joined in joins.values())
     replaced = not together and any(joined.incarnation for joined in joins.values())
     if decision.fresh and (reached > unprotected or replaced):
-        return f"no rank has any state left, and step {max(reached, 0)} was reached: nothing to resume from"
+        return f"nothing to resume from: the job had reached step {max(reached, 0)}, but no rank has any state left"
     until = max(joined.until for joined in joins.values())
     if finished and decision.step != until:
         gone = ", ".join(map(str, sorted(finished)))
-        return f"ranks {gone} left before step {until}; the state left is of step {decision.step}"
+        return f"ranks {gone} left before step {until}; the remaining state is from step {decision.step}"
     if finished and any(source.rung in INEXACT for source in decision.sources.values()):
-        return "a rank was lost after the last step, when ranks that it could be rebuilt from had left"
+        return "a rank was lost after the last step, and the ranks that it could be rebuilt from have already left"
     return ""
 
 
 def why_lost(decision: Impossible) -> str:
-    """One line for a job that has nothing to resume from."""
+    """One line that explains why a job without parity has nothing to resume from."""
     if decision.why:
         return f"state after step {decision.newest} is lost. {decision.why}. {WHAT_HELPS}"
     ranks = ", ".join(map(str, decision.missing))

@@ -151,8 +151,8 @@ class ParityPlacements:
         used = next((one for one in self.recent if one.number == self.protected[0]), self.current)
         return (
             f"the state of rank {ranks} after step {decision.newest} is lost: {len(lost)} hosts were lost "
-            f"({', '.join(lost)}) and redundancy rs:{used.k}+{used.m} makes up "
-            f"for {used.m} at a time; no live copy, no snapshot, too few shards"
+            f"({', '.join(lost)}) and redundancy rs:{used.k}+{used.m} tolerates "
+            f"{used.m} at a time; there is no live copy or snapshot, and too few parity shards remain"
         )
 
     # ---- reports from ranks -------------------------------------------------------------------------

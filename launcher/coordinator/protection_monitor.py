@@ -1,8 +1,8 @@
-"""Warns when training advances and its protection does not, and reports when protection is back. Pure.
+"""Warns when training advances but its protection does not, and reports when protection is back. No I/O.
 
 The monitor looks only at the outcome, the newest step that a failure could resume from, so it covers every cause. It
-judges only when rank 0 reports a step: a pause in training is no lapse, and neither is the gap between two scheduled
-snapshots.
+checks only when rank 0 reports a step, so neither a pause in training nor the gap between two scheduled snapshots
+causes a warning.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _CAUSES: Final = {
     "snapshots": "snapshots do not complete, so a lost rank {cost}. Check the hosts' free memory, and their logs for "
     "the snapshot manager",
     "parity": "parity does not complete, so a lost host {cost}. Check the network between the hosts, and their logs "
-    "for the protector; if encoding is too slow, take snapshots less often",
+    "for the parity service; if encoding is too slow, take snapshots less often",
     "hosts": "no other host holds parity, so a lost host {cost}. Add a host",
 }
 
@@ -41,7 +41,7 @@ class ProtectionMonitor:
         self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
 
     def restart(self) -> None:
-        """Steps are counted from 0 again, for the script's next trainer."""
+        """Count steps from 0 again, for the script's next trainer."""
         self._safe = self._best = NO_STEP
         self._behind = self._behind if self.warning else None
 
@@ -53,7 +53,7 @@ class ProtectionMonitor:
         Args:
             now_ns: The coordinator's clock.
             report: The report.
-            placement: The job's newest placement of parity; None if it never had one, and snapshots are all it has.
+            placement: The job's newest placement of parity; None if it has only ever had snapshots.
             alone: That placement is no longer in use, because too few hosts are left.
         """
         safe = report.sealed_step if placement is None else report.protected_step

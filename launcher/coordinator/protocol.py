@@ -1,17 +1,15 @@
-"""What a coordinator does with its streams: whom it hears, when it is in charge, who is told what. Pure.
+"""The coordinator's protocol: tracks streams, runs elections, and routes events to `Job` and orders back. No I/O.
 
-    standby ── enough agents say hello, and promise ──▶ in charge ── no quorum any more, or a later promise ──▶ standby
-       └─ not within ELECT_NS: their streams end, they ask another host's coordinator
+    follower ── enough agents connect and promise ──▶ leader ── quorum lost, or a later promise ──▶ follower
+       └─ not within ELECT_NS: their streams end, and they try another host's coordinator
 
-Every host has a coordinator; the first host's leads from the start, the others stand by. Agents that lose the leader
-ask the next host in the order of the cluster state, so that they meet. Whoever is told that state by enough members of
-the last generation, who promise to follow nobody from before, goes on from there. Invariants:
+Every host has a coordinator, and the first host's is the initial leader. Agents that lose the leader try the hosts in
+the order of the cluster state, so that they meet at the same follower. That follower takes over once enough members of
+the last generation have sent it the cluster state and promised not to follow an earlier leader. Invariants:
 
-* who is not in charge says nothing that might be taken for a leader's word, no beat either;
-* what is said before somebody is in charge here is heard afterwards, in its order;
-* orders go to the newest stream of a rank or a host.
-
-Not here: decisions (quorum.py, job.py); gRPC, sockets and timers (server.py).
+* A follower sends nothing that could be mistaken for a leader's message, not even a heartbeat.
+* Messages that arrive before this coordinator is elected are processed afterwards, in order.
+* Orders go to the newest stream of a rank or host.
 """
 
 from __future__ import annotations
@@ -66,25 +64,26 @@ from .job import Job
 from .quorum import Ask, Elected, Election, Try
 
 ELECT_NS: Final = 3_000_000_000
-"""How long whoever calls waits for somebody to be in charge here."""
+"""How long a caller waits for this coordinator to become the leader."""
 INFORM_NS: Final = 4_000_000
-"""For each host, between two cluster states before the first generation: hundreds that were told with every beat
-would leave no time to hear those that still come."""
+"""The interval between cluster states before the first generation, per host. Updating hundreds of hosts with every
+heartbeat would leave no time for those that are still connecting.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """An order for whoever opened these streams."""
+    """Send an order on these streams."""
 
     order: RankOrder | AgentOrder
     streams: tuple[Any, ...]
     ranks: tuple[int, ...] = ()
-    """Theirs, if they are ranks'."""
+    """The rank of each stream, if the streams belong to ranks."""
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """That stream is over. `refusal`: why its caller must not come again."""
+    """End a stream. `refusal`, if set, explains why the caller must not reconnect."""
 
     stream: Any
     refusal: str = ""
@@ -95,38 +94,38 @@ Output = Send | End | Probe | Record
 
 @dataclass(slots=True, eq=False)
 class Caller:
-    """Whoever opened a stream, which is whatever the carrier knows it by."""
+    """The process that opened a stream. `stream` is any object by which the transport identifies it."""
 
     stream: Any
-    until_ns: int  # it waits for somebody to be in charge
-    backlog: list[Any] = field(default_factory=list, kw_only=True)  # what it said meanwhile
+    until_ns: int  # how long it waits for an election
+    backlog: list[Any] = field(default_factory=list, kw_only=True)  # the messages that it has sent meanwhile
 
 
 @dataclass(slots=True, eq=False)
 class RankCaller(Caller):
-    """A rank."""
+    """A rank that opened a stream."""
 
     hello: Hello
 
 
 @dataclass(slots=True, eq=False)
 class AgentCaller(Caller):
-    """An agent: see quorum.Asking."""
+    """An agent that opened a stream. Implements `quorum.Asking`."""
 
-    told: Host
+    host: Host
     ranks: tuple[RankStarted, ...] = ()
     cluster: ClusterState = field(default_factory=ClusterState)
     promised: Term = FIRST
     asked: Term = FIRST
-    knows: ClusterState | None = None  # what it was told last on this stream
+    knows: ClusterState | None = None  # the last cluster state sent on this stream
     placed: Topology | None = None
 
 
 class CoordinatorProtocol:
-    """See the module's docstring. What happens is told to the on_ methods, which return what to do. Not thread-safe."""
+    """A state machine whose `on_*` methods take an event and return the outputs to carry out. Not thread-safe."""
 
     def __init__(self, world_size: int, job: Job | None, options: Mapping[str, Any]) -> None:
-        """`job` None: stand by. `options`: of the job that goes on from a cluster state."""
+        """Start as a follower if `job` is None. `options` are passed to `Job` in a takeover."""
         self.address = ""
         """Where this coordinator listens."""
         self.job = job
@@ -135,56 +134,56 @@ class CoordinatorProtocol:
         self._world_size = world_size
         self._options = options
         self._callers: dict[Any, RankCaller | AgentCaller] = {}
-        self._asking: list[RankCaller | AgentCaller] = []  # while nobody is in charge here
+        self._asking: list[RankCaller | AgentCaller] = []  # callers that wait for an election
         self._election = Election()
-        self._probed: dict[int, float] = {}  # host -> when it may be probed again; never before it has answered
+        self._probed: dict[int, float] = {}  # host -> time of the next probe; inf while one is running
         self._beat_ns = self._inform_ns = 0
         self._topology = Topology(-1, {})
-        self._untold: Tell | None = None
+        self._unsent: Tell | None = None
         self._out: list[Output] = []
 
-    # ---- what happens -------------------------------------------------------------------------------
+    # ---- events -------------------------------------------------------------------------------------
 
     def on_message(self, now_ns: int, stream: Any, message: RankMessage | AgentMessage) -> list[Output]:
-        """Something was said on a stream: first a hello."""
+        """A message has arrived on a stream. The first one must be a hello."""
         caller = self._callers.get(stream)
         if caller is None:
-            self._meet(now_ns, stream, message)
+            self._on_hello(now_ns, stream, message)
         elif caller not in self._asking:
-            self._heed(now_ns, caller, message)
+            self._dispatch(now_ns, caller, message)
         elif isinstance(message, Promised) and isinstance(caller, AgentCaller):
             caller.promised = message.term
             self._elect(now_ns)
         else:
             caller.backlog.append(message)
-        return self._taken()
+        return self._take_outputs()
 
     def on_end(self, now_ns: int, stream: Any) -> list[Output]:
-        """Its caller ended a stream, or the connection broke."""
+        """The caller has ended a stream, or its connection has broken."""
         caller = self._callers.pop(stream, None)
         if caller in self._asking:
             self._asking.remove(caller)
         elif self.job is not None and caller is not None and self._is_newest(caller):
             if isinstance(caller, AgentCaller):
-                del self.agents[caller.told.index]
-                self._do(self.job.on_agent_gone(now_ns, caller.told.index))
+                del self.agents[caller.host.index]
+                self._do(self.job.on_agent_gone(now_ns, caller.host.index))
             else:
                 del self._ranks[caller.hello.rank]
                 self._do(self.job.on_session_lost(caller.hello.rank, caller.hello.incarnation))
-        return self._taken()
+        return self._take_outputs()
 
     def on_probe(self, now_ns: int, host: int, *, refused: bool) -> list[Output]:
-        """A host's liveness port was tried; only a refusal says something."""
-        self._probed[host] = now_ns + PROBE_NS  # each answer would ask all the others again
+        """A probe of a host's liveness port has returned. Only a refused connection proves anything."""
+        self._probed[host] = now_ns + PROBE_NS  # otherwise each result would trigger new probes of all other hosts
         if self.job is not None:
             self._do(self.job.on_probe(now_ns, host, refused=refused))
         elif refused:
             self._election.dead.add(host)
             self._elect(now_ns)
-        return self._taken()
+        return self._take_outputs()
 
     def on_inject(self, rank: int, kind: str, fault: str) -> list[Output]:
-        """Pass a fault order on to the agent of the rank's host; nothing if there is none."""
+        """Forward a fault order to the agent of the rank's host. Returns nothing if that agent is not connected."""
         record = self.job.ranks.get(rank) if self.job is not None else None
         caller = self.agents.get(record.host) if record is not None else None
         if caller is None:
@@ -193,15 +192,15 @@ class CoordinatorProtocol:
         return [Record(ordered), Send(InjectOrder(rank, kind), (caller.stream,))]
 
     def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Output], str, str]:
-        """Have a rank or a host leave, or come back. What to do; why it cannot be, or ""; what happens, in words."""
+        """Drain a rank or host, or undo that. Returns the outputs, a refusal (empty if none) and a description."""
         if self.job is None:
-            return [], "this coordinator is not in charge", ""
-        actions, refused, told = self.job.on_drain(now_ns, target, undo=undo)
+            return [], "this coordinator is not the leader", ""
+        actions, refused, description = self.job.on_drain(now_ns, target, undo=undo)
         self._do(actions)
-        return self._taken(), refused, told
+        return self._take_outputs(), refused, description
 
     def on_tick(self, now_ns: int) -> list[Output]:
-        """Time passed; see next_tick_ns."""
+        """Act on every deadline that has passed."""
         for caller in [caller for caller in self._asking if caller.until_ns <= now_ns]:
             self._asking.remove(caller)
             self._end(caller.stream)
@@ -213,34 +212,36 @@ class CoordinatorProtocol:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
             if self.job is not None:
-                self._tell(self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.membership.together))
+                self._send_to_hosts(
+                    self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.membership.together)
+                )
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
-        return self._taken()
+        return self._take_outputs()
 
     def next_tick_ns(self) -> float:
-        """When on_tick wants to be called."""
+        """When `on_tick` is next due."""
         if self.job is not None:
             return min(self._beat_ns, self.job.next_tick_ns() or inf)
         return min([*self._probed.values(), *(caller.until_ns for caller in self._asking)], default=inf)
 
-    def _taken(self) -> list[Output]:
+    def _take_outputs(self) -> list[Output]:
         out, self._out = self._out, []
         return out
 
-    # ---- who calls ----------------------------------------------------------------------------------
+    # ---- callers ------------------------------------------------------------------------------------
 
-    def _meet(self, now_ns: int, stream: Any, hello: RankMessage | AgentMessage) -> None:
+    def _on_hello(self, now_ns: int, stream: Any, hello: RankMessage | AgentMessage) -> None:
         caller: RankCaller | AgentCaller
         if isinstance(hello, AgentHello):
-            told = replace(hello.host)  # the job writes into it
-            caller = AgentCaller(stream, now_ns + ELECT_NS, told, hello.ranks, hello.cluster, hello.promised)
+            host = replace(hello.host)  # a copy, because the job modifies it
+            caller = AgentCaller(stream, now_ns + ELECT_NS, host, hello.ranks, hello.cluster, hello.promised)
             if self.job is not None and hello.promised > self.job.term:
-                # Others may be led by somebody else already: whoever has a quorum now is to find out what stands.
-                reason = f"host {told.name} promised to follow {hello.promised.leader}"
-                self._leave_charge({"event": "coordinator_resigned", "reason": reason})
+                # Other hosts may already have another leader. A new election determines the current state.
+                reason = f"host {host.name} promised to follow {hello.promised.leader}"
+                self._resign({"event": "coordinator_resigned", "reason": reason})
         elif not isinstance(hello, Hello):
-            return self._end(stream, "the first message of a stream is a hello")
+            return self._end(stream, "the first message of a stream must be a hello")
         elif not self._belongs(hello):
             size = self._world_size
             return self._end(stream, f"rank {hello.rank} of {hello.world_size} does not belong to a job of {size}")
@@ -254,23 +255,23 @@ class CoordinatorProtocol:
             self._elect(now_ns)
 
     def _belongs(self, hello: Hello) -> bool:
-        """Whether it can be a rank of this job. Those of a script may have been started as fewer or more."""
+        """Whether the caller can be a rank of this job. A `protect()` script may restart with another world size."""
         most: int = max(self._world_size, self._options.get("max_ranks", 0))
         if hello.together:
             return 0 <= hello.rank < hello.world_size <= most
         return 0 <= hello.rank < most and hello.world_size == self._world_size
 
     def _admit(self, now_ns: int, caller: RankCaller | AgentCaller) -> None:
-        """Hear whoever calls, and what it has said until now."""
+        """Pass a caller's hello, and the messages in its backlog, to the job."""
         job = self.job
         if job is None:
-            return  # we were in charge for a moment only
+            return  # this coordinator has already stepped down again
         if isinstance(caller, AgentCaller):
             ranks = [(started.rank, started.incarnation, started.pid) for started in caller.ranks]
             job.recall(now_ns, caller.cluster)
-            actions = job.on_agent_hello(now_ns, caller.told, ranks)
-            index = caller.told.index
-            if WelcomeAgent(index, fenced=True) in actions:  # under a number that may be another's
+            actions = job.on_agent_hello(now_ns, caller.host, ranks)
+            index = caller.host.index
+            if WelcomeAgent(index, fenced=True) in actions:  # its number may belong to another host
                 return self._send(AgentWelcome(index, True, job.term), [caller])
             self.agents[index] = caller
             newest = {one.store for one in caller.ranks if one.incarnation == job.ranks[one.rank].incarnation} - {""}
@@ -278,38 +279,38 @@ class CoordinatorProtocol:
         else:
             hello = caller.hello
             if hello.incarnation < job.ranks[hello.rank].incarnation:
-                return self._end(caller.stream)  # it was replaced
+                return self._end(caller.stream)  # the process has been replaced
             self._ranks[hello.rank] = caller
             actions = job.on_rank_hello(now_ns, hello)
         self._do(actions)
         for message in caller.backlog:
-            self._heed(now_ns, caller, message)
+            self._dispatch(now_ns, caller, message)
 
     def _is_newest(self, caller: RankCaller | AgentCaller) -> bool:
-        """Whether that rank or host has opened no other stream since, and is no stranger."""
+        """Whether this is the admitted stream of its rank or host, and no newer one has replaced it."""
         if isinstance(caller, AgentCaller):
-            return self.agents.get(caller.told.index) is caller
+            return self.agents.get(caller.host.index) is caller
         return self._ranks.get(caller.hello.rank) is caller
 
-    def _heed(self, now_ns: int, caller: RankCaller | AgentCaller, message: Any) -> None:
+    def _dispatch(self, now_ns: int, caller: RankCaller | AgentCaller, message: Any) -> None:
         job = self.job
         if job is None or not self._is_newest(caller):
             return
         if isinstance(caller, AgentCaller):
-            self._do(heed_agent(job, caller.told.index, message, now_ns, foreign=self._is_foreign(caller)))
+            self._do(dispatch_agent(job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller)))
         else:
             rank, incarnation = caller.hello.rank, caller.hello.incarnation
             foreign = self._is_foreign(self.agents.get(job.ranks[rank].host))
-            self._do(heed_rank(job, rank, incarnation, message, now_ns, foreign=foreign))
+            self._do(dispatch_rank(job, rank, incarnation, message, now_ns, foreign=foreign))
 
-    def _is_foreign(self, host: AgentCaller | None) -> bool:
-        """Whether that host's clock is another than ours."""
-        return host is not None and host.told.coordinator not in ("", self.address)
+    def _is_foreign(self, agent: AgentCaller | None) -> bool:
+        """Whether that agent runs on another host, whose monotonic clock is not comparable with this one."""
+        return agent is not None and agent.host.coordinator not in ("", self.address)
 
-    # ---- who is in charge ---------------------------------------------------------------------------
+    # ---- leadership ---------------------------------------------------------------------------------
 
     def _elect(self, now_ns: int) -> None:
-        """Go on where the last coordinator stopped, if enough agents ask for it and promise to follow."""
+        """Advance the election, and take over if enough agents have called and promised."""
         agents = [caller for caller in self._asking if isinstance(caller, AgentCaller)]
         if self.job is not None or not agents:
             return
@@ -331,9 +332,9 @@ class CoordinatorProtocol:
         self.job = Job.from_cluster(self._world_size, cluster, now_ns, term=term, **self._options)
         callers, self._asking = self._asking, []
         agents = [caller for caller in callers if isinstance(caller, AgentCaller)]
-        agents.sort(key=lambda caller: caller.told.index)
+        agents.sort(key=lambda caller: caller.host.index)
         event = {"event": "coordinator_took_over", "generation": cluster.generation, "term": term.number}
-        self._out.append(Record({**event, "hosts": [caller.told.index for caller in agents]}))
+        self._out.append(Record({**event, "hosts": [caller.host.index for caller in agents]}))
         for caller in agents:
             self._admit(now_ns, caller)
         for host in sorted(self._election.dead):
@@ -345,12 +346,12 @@ class CoordinatorProtocol:
                 self._admit(now_ns, rank)
 
     def _step_down(self, reason: str) -> None:
-        """Without a quorum nothing may be decided here, and the ranks of these hosts must not wait for the others."""
+        """Give up leadership for lack of a quorum. Agents are fenced, so that their ranks do not wait for others."""
         assert self.job is not None
-        self._tell(self.agents, AgentWelcome(-1, True, self.job.term))
-        self._leave_charge({"event": "coordinator_stepped_down", "reason": reason})
+        self._send_to_hosts(self.agents, AgentWelcome(-1, True, self.job.term))
+        self._resign({"event": "coordinator_stepped_down", "reason": reason})
 
-    def _leave_charge(self, event: dict[str, object]) -> None:
+    def _resign(self, event: dict[str, object]) -> None:
         self._out.append(Record(event))
         self.job, self.agents, self._ranks = None, {}, {}
         for stream in list(self._callers):
@@ -366,17 +367,17 @@ class CoordinatorProtocol:
                     self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
                 case StopJob(exit_code, reason, but):
                     self._out.append(Record({"event": "stop", "exit_code": exit_code, "reason": reason}))
-                    self._tell(self.agents.keys() - {but}, action)
+                    self._send_to_hosts(self.agents.keys() - {but}, action)
                 case Announce() | JobDone():
-                    self._tell(self.agents, action)
+                    self._send_to_hosts(self.agents, action)
                 case Adopt(host) | Retire(host):
-                    self._tell((host,), action)
+                    self._send_to_hosts((host,), action)
                 case WelcomeAgent(host, fenced):
                     assert self.job is not None
-                    self._tell((host,), AgentWelcome(host, fenced, self.job.term))
+                    self._send_to_hosts((host,), AgentWelcome(host, fenced, self.job.term))
                 case Tell():
-                    # Before a generation was formed nobody can be elected by it: with a later beat, for all that come.
-                    self._untold = action
+                    # No election is possible before the first generation, so updates are batched with a heartbeat.
+                    self._unsent = action
                     if action.cluster.members:
                         self._inform()
                 case Record(event):
@@ -388,8 +389,8 @@ class CoordinatorProtocol:
                     return self._step_down(reason)
 
     def _inform(self) -> None:
-        """Each agent hears what is new to it: whoever has been told the last state, what has changed since."""
-        tell, self._untold = self._untold, None
+        """Send the pending cluster state. An agent that has an earlier one from this stream gets only the changes."""
+        tell, self._unsent = self._unsent, None
         if tell is None:
             return
         groups: dict[int, list[AgentCaller]] = {}
@@ -408,8 +409,8 @@ class CoordinatorProtocol:
         for caller in late:
             caller.placed = self._topology
 
-    def _tell(self, hosts: Iterable[int], order: AgentOrder) -> None:
-        """The agents of these hosts, as far as they are connected."""
+    def _send_to_hosts(self, hosts: Iterable[int], order: AgentOrder) -> None:
+        """Send an order to those agents of `hosts` that are connected."""
         self._send(order, [self.agents[host] for host in hosts if host in self.agents])
 
     def _send(self, order: RankOrder | AgentOrder, callers: Collection[Caller]) -> None:
@@ -421,10 +422,10 @@ class CoordinatorProtocol:
         self._out.append(End(stream, refusal))
 
 
-def heed_rank(
+def dispatch_rank(
     job: Job, rank: int, incarnation: int, message: RankMessage, now_ns: int, *, foreign: bool
 ) -> list[Action]:
-    """What a rank said, to the job. `foreign`: the clock of its host is another than ours."""
+    """Pass a rank's message to the job. With `foreign`, its timestamps come from another host's clock."""
     match message:
         case Join():
             return job.on_join(now_ns, rank, message.generation, message)
@@ -457,13 +458,13 @@ def heed_rank(
     return []
 
 
-def heed_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
-    """What an agent said, to the job."""
+def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
+    """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
     job.book.beat(now_ns, host)
     match message:
         case RankStarted(rank, incarnation, pid, source, store):
             actions = job.on_rank_started(now_ns, rank, incarnation, pid, host, source)
-            # Of an order that has been overtaken by the next one its store says nothing.
+            # The store of a superseded start order is ignored.
             return [*actions, *job.on_store(store)] if store and incarnation == job.ranks[rank].incarnation else actions
         case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
             if foreign:

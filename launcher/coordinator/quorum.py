@@ -1,19 +1,22 @@
-"""Elections of a coordinator, and the quorum by which a change of members stands: joint consensus, as in Raft. Pure.
+"""Leader election, and the quorum that commits a membership change: joint consensus, as in Raft. No I/O.
 
-    agents ask a standby ─▶ Election: a quorum ─▶ promise(term)? ─▶ a quorum promised ─▶ in charge, from what they know
-    in charge: new members ─▶ JointQuorum: ClusterState told ─▶ learnt by all that live, a quorum ─▶ Form
+    agents call a follower ─▶ Election: a quorum ─▶ Promise(term) ─▶ a quorum promised ─▶ leader, from their state
+    leader: new members ─▶ JointQuorum: ClusterState sent ─▶ acknowledged by all live hosts and a quorum ─▶ Form
 
-The cluster state is the only record of the job that outlives a coordinator, and agents are the only ones who keep it.
-So a coordinator is elected by hosts of the newest cluster state that any of them knows, and ranks act on other members
-(hosts, placement) only once whoever could elect the next coordinator knows of them; until then both the memberships
-before and the new one must agree to anything. Memory is all that an agent has: with it dies what it learnt and
-promised. That is why all who live must learn a cluster state, not just most, and why a host that ended its ranks (it
-may have missed something, and those who could tell may be dead) has a full vote but cannot speak for the dead.
+The cluster state is the only record of the job that outlives a coordinator, and only the agents store it. A leader is
+therefore elected by the hosts of the newest cluster state that any of the voters has. Ranks act on new members (hosts,
+placement) only once every agent that could elect the next leader has acknowledged them. Until then, every decision
+needs a quorum in the previous memberships and in the new one.
+
+An agent stores the cluster state and its promises in memory only, so they die with it. For that reason all live agents
+must acknowledge a cluster state, not just a majority. For the same reason, a host that has terminated its ranks has a
+full vote but cannot leave dead hosts out of the count: it may have missed a change that only they had seen.
+
 Invariants:
 
-* an agent that promised a term follows no coordinator of an older one: whoever led before has no quorum any more, and
-  ranks act on nothing that it decides, though its leases on hosts that the new one leads end earlier;
-* every quorum that can elect knows the members that ranks act on, or is one of them.
+* An agent that has promised a term follows no coordinator of an older term. The previous leader then has no quorum and
+no rank acts on its decisions, even though its leases on the new leader's hosts expire earlier.
+* Every quorum that can elect a leader has the membership that ranks act on, or is part of that membership.
 """
 
 from __future__ import annotations
@@ -32,71 +35,74 @@ Voters = Mapping[int, int]
 
 
 def may_elect(voters: Voters, here: Collection[int], former: Collection[int], dead: Collection[int]) -> bool:
-    """Whether a coordinator may begin with those who ask for one.
+    """Whether the calling agents are enough to elect a leader.
 
-    `here`: hosts under the numbers that they have; `former`: under numbers that they gave up with their ranks.
+    `here` holds their current host numbers, and `former` the numbers that they gave up together with their ranks.
     """
     heard = {*here, *former}
     if not has_quorum(voters, heard, dead):
         return False
-    # Others may have given up whoever ended its ranks, and gone on, and died: then only most of all know of it.
+    # The others may have evicted the hosts that terminated their ranks, continued, and then died. Only a majority of
+    # all hosts, including dead ones, is then sure to have seen that.
     return not set(voters.values()).isdisjoint(here) or has_quorum(voters, heard, ())
 
 
 def configurations(cluster: ClusterState) -> tuple[Voters, ...]:
-    """Memberships of which each must agree, the newest last."""
+    """The memberships that must each have a quorum, with the newest last."""
     return (*cluster.before, cluster.members) if cluster.members else ()
 
 
 @dataclass(slots=True)
 class JointQuorum:
-    """The memberships that have a say in a job that is led."""
+    """The memberships whose quorums the leader needs, and the change that is waiting to be committed."""
 
-    standing: tuple[Voters, ...] = ()
+    committed: tuple[Voters, ...] = ()
     proposed: Voters | None = None
     since: int = 0  # number of the cluster state that proposed it
-    learnt: dict[int, int] = field(default_factory=dict)  # host -> number of the newest state that its agent has
-    _unseen: list[int] = field(default_factory=list)  # hosts of what is proposed that waits() has not passed yet
+    learnt: dict[int, int] = field(default_factory=dict)  # host -> newest cluster state that it acknowledged
+    _unseen: list[int] = field(default_factory=list)  # hosts of the proposal that waits() has not yet seen acknowledge
 
     @property
     def newest(self) -> Voters:
-        """Rank -> host, of the members as they are told."""
+        """Rank -> host, for the members that are published in the cluster state."""
         if self.proposed is not None:
             return self.proposed
-        return self.standing[-1] if self.standing else {}
+        return self.committed[-1] if self.committed else {}
 
     @property
     def before(self) -> tuple[Voters, ...]:
-        """What is told beside it."""
-        return tuple(voters for voters in self.standing if voters != self.newest)
+        """The other memberships that are published with it."""
+        return tuple(voters for voters in self.committed if voters != self.newest)
 
     def propose(self, voters: Voters, number: int) -> None:
-        """The cluster state `number` is the first to tell of these members."""
+        """Propose these members. `number` is the first cluster state that contains them."""
         self.proposed, self.since, self._unseen = voters, number, [*{*voters.values()}]
-        # The first of all: whoever is told may elect by it from then on, so it has a say from then on.
-        self.standing = self.standing or (voters,)
+        # The job's first membership counts at once, because an agent that receives it may hold an election with it.
+        self.committed = self.committed or (voters,)
 
     def withdraw(self) -> None:
-        """Nobody acted on what was proposed, and nobody will."""
+        """Drop the proposal. No rank has acted on it, and none will."""
         self.proposed = None
 
     def decides(self, heard: Collection[int], dead: Collection[int]) -> bool:
-        """Whether those who are heard may decide anything for the job."""
-        return all(has_quorum(voters, heard, dead) for voters in self.standing)
+        """Whether the hosts in `heard` have a quorum in every membership."""
+        return all(has_quorum(voters, heard, dead) for voters in self.committed)
 
     def may_evict(self, here: set[int], heard: set[int], dead: Collection[int]) -> bool:
-        """Whether hosts may be declared lost. It takes the quorum of an election, because a coordinator that was cut
-        off may have been replaced. `here`: those of `heard` that are the current numbers of their agents."""
-        return all(may_elect(voters, here, heard - here, dead) for voters in self.standing)
+        """Whether hosts may be declared lost. `here` is the part of `heard` that is the agents' current numbers.
+
+        This takes the quorum of an election, because a leader that was cut off may have been replaced.
+        """
+        return all(may_elect(voters, here, heard - here, dead) for voters in self.committed)
 
     def missing(self, live: Collection[int]) -> set[int]:
-        """Hosts, of those not given up, whose agents do not know yet of what is proposed."""
+        """The live hosts whose agents have not acknowledged the proposal yet."""
         assert self.proposed is not None
-        concerned = {host for voters in (*self.standing, self.proposed) for host in voters.values()}
+        concerned = {host for voters in (*self.committed, self.proposed) for host in voters.values()}
         return {host for host in concerned.intersection(live) if self.learnt.get(host, -1) < self.since}
 
     def waits(self, hosts: Mapping[int, Host]) -> bool:
-        """True if some host is known to be `missing`. Each agent's answer asks this, so it does not go over all."""
+        """True if some host is known to be `missing`. Called for every acknowledgement, so it avoids a full scan."""
         while self._unseen:
             index = self._unseen[-1]
             if index in hosts and not hosts[index].lost and self.learnt.get(index, -1) < self.since:
@@ -105,25 +111,25 @@ class JointQuorum:
         return False
 
     def is_learnt(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
-        """Whether what is proposed may stand. `know`: all numbers of the agents that have learnt it."""
+        """Whether the proposal can be committed. `know` holds all numbers of the agents that acknowledged it."""
         assert self.proposed is not None
-        sides = (*self.standing, self.proposed)
+        sides = (*self.committed, self.proposed)
         return not self.missing(live) and all(has_quorum(voters, know, dead) for voters in sides)
 
     def knowing(self) -> set[int]:
-        """Hosts whose agents have learnt what is proposed."""
+        """The hosts whose agents have acknowledged the proposal."""
         return {host for host, number in self.learnt.items() if number >= self.since}
 
-    def settle(self) -> None:
-        """It stands, alone."""
+    def commit(self) -> None:
+        """Commit the proposal, which becomes the only membership."""
         assert self.proposed is not None
-        self.standing, self.proposed = (self.proposed,), None
+        self.committed, self.proposed = (self.proposed,), None
 
 
 class Asking(Protocol):
-    """An agent that asks a coordinator which is not in charge."""
+    """An agent that has called a follower."""
 
-    told: Host
+    host: Host
     cluster: ClusterState
     promised: Term
     asked: Term
@@ -131,37 +137,37 @@ class Asking(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Try:
-    """Somebody is missing: the liveness ports of these hosts may refuse."""
+    """There is no quorum yet. Probe these hosts: a refused connection removes a host from the count."""
 
     hosts: tuple[Host, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """These may decide: have them promise that they follow no older coordinator."""
+    """The callers are a quorum. Ask them to promise not to follow an older coordinator."""
 
     term: Term
-    indices: tuple[int, ...]  # in the order of those who ask
+    indices: tuple[int, ...]  # positions in the list of callers
 
 
 @dataclass(frozen=True, slots=True)
 class Elected:
-    """They did."""
+    """A quorum has promised, so this coordinator leads."""
 
     term: Term
     cluster: ClusterState
 
 
 class Election:
-    """Of a coordinator at `leader`, until it is in charge."""
+    """The campaign of the coordinator at address `leader`, until it is elected."""
 
     def __init__(self, leader: str = "") -> None:
         self.leader = leader
-        self.term: Term | None = None  # what is asked for
-        self.dead: set[int] = set()  # numbers whose liveness port refused
+        self.term: Term | None = None  # the term that agents are asked to promise
+        self.dead: set[int] = set()  # hosts whose liveness port refused a connection
 
     def next(self, asking: Sequence[Asking]) -> Try | Ask | Elected:
-        """What to do with those who ask now."""
+        """The next move, given the agents that are calling now."""
         cluster = newest(one.cluster for one in asking)
         if not cluster.members:
             return Try()  # before the first generation only the first coordinator may decide
@@ -190,9 +196,9 @@ class Election:
 
 
 def _numbers(cluster: ClusterState, asking: Iterable[Asking]) -> tuple[set[int], set[int]]:
-    """Numbers that these agents have, and those that they had before, as far as the cluster state knows them."""
+    """The current and the former host numbers of these agents, as far as the cluster state lists them."""
     asking = list(asking)
-    now = {(one.told.index, one.told.liveness_port) for one in asking}
-    ports = {one.told.liveness_port for one in asking} - {""}
+    now = {(one.host.index, one.host.liveness_port) for one in asking}
+    ports = {one.host.liveness_port for one in asking} - {""}
     here = {host.index for host in cluster.hosts if (host.index, host.liveness_port) in now}
     return here, {host.index for host in cluster.hosts if host.liveness_port in ports} - here

@@ -1,9 +1,9 @@
-"""One recovery, from the first signal to the first step committed after it: what the record and the terminal say.
+"""The timings and outcome of one recovery, for the event log and the terminal. No I/O.
 
     last sign of life ─detect─▶ first signal ─reform─▶ Form sent ─restore─▶ all restored ─resume─▶ step committed
 
-A failure during a recovery adds a cause; the spans then run from the first signal to the last generation's
-commit. Pure: times are passed in (monotonic nanoseconds, one host).
+A failure during a recovery adds a cause; the spans then run from the first signal to the last generation's commit. All
+times are monotonic nanoseconds on one host.
 """
 
 from __future__ import annotations
@@ -27,33 +27,33 @@ def span_ms(start_ns: int, end_ns: int) -> float:
 
 @dataclass(slots=True)
 class Recovery:
-    """A recovery under way."""
+    """A recovery in progress."""
 
     causes: list[dict[str, object]] = field(default_factory=list)
     detected_ns: int = 0
     last_progress_ns: int = 0
-    formed_ns: int = 0  # 0: no generation stands
+    formed_ns: int = 0  # 0 until a generation is formed
     restored_ns: int = 0
     sources: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    """Rung -> ranks, bytes, pieces."""
+    """Recovery source -> numbers of ranks, bytes and pieces."""
     resume_step: int = NO_STEP
     step_before: int = NO_STEP
     inexact: Formation = field(default_factory=Formation)
     ranks: str = ""
-    """How many go on, if not all."""
+    """How many ranks continue, in words, if the job does not have its initial size."""
     notes: dict[int, str] = field(default_factory=dict)
-    """Rank -> how its state was made that is not exact."""
+    """Rank -> how its inexact state was produced."""
     doubts: dict[int, str] = field(default_factory=dict)
     """Rank -> why its steps may not be exact, unless they are verified."""
     recomputed: list[int] | None = None
     """Steps of a script that were recomputed with the same result; None where a Trainer owns the whole step."""
     difference: Difference | None = None
     differed_at: int = 0
-    """The step in which an earlier recovery of this script differed. Equal steps prove nothing after that."""
+    """The step that differed in an earlier recovery of this script. Equal steps prove nothing after that."""
 
     @property
     def outcome(self) -> str:
-        """One of "exact" (a Trainer's), "verified", "restored" and "differs"."""
+        """One of "exact" (only with a Trainer), "verified", "restored" and "differs"."""
         if self.why_not_exact:
             return "differs"
         return "exact" if self.recomputed is None else "verified" if self.recomputed else "restored"
@@ -76,11 +76,11 @@ class Recovery:
 
     @property
     def planned(self) -> bool:
-        """Whether nothing was lost."""
+        """Whether this is a planned change, in which nothing was lost."""
         return bool(self.causes) and all(cause.get("planned") for cause in self.causes)
 
     def begin_again(self, now_ns: int, cause: dict[str, object] | None) -> None:
-        """A generation of this recovery begins (its first, or one that supersedes another)."""
+        """Begin a generation of this recovery: its first, or one that supersedes another."""
         self.formed_ns, self.restored_ns, self.sources = 0, 0, {}
         if cause is not None:
             self.causes.append(cause)
@@ -91,11 +91,11 @@ class Recovery:
         self.detected_ns = self.detected_ns or now_ns
 
     def formed(self, now_ns: int, step: int, formation: Formation, ranks: str = "") -> None:
-        """A generation stands, which goes on from `step`."""
+        """Record that a generation has been formed and resumes from `step`."""
         self.formed_ns, self.resume_step, self.inexact, self.ranks = now_ns, step, formation, ranks
 
     def heard(self, rank: int, restored: Restored) -> None:
-        """A rank's state is in place. A note: how it was made, or that its data is read anew, if that is not exact."""
+        """Record that a rank has restored its state. A note in the report means that its state or data is inexact."""
         self.restored_ns = max(self.restored_ns, restored.restored_ns)
         for one in restored.sources:
             ranks, nbytes, pieces = self.sources.get(one.rung, (0, 0, 0))
@@ -105,12 +105,12 @@ class Recovery:
         if not restored.note:
             return
         self.notes[rank] = restored.note
-        if rank not in self.inexact.ranks:  # its source was exact: it found only then that other data comes
+        if rank not in self.inexact.ranks:  # its source was exact, but it then found that its data differs
             lossy = {**self.inexact.ranks, rank: InexactRank(restored.note, {"rung": "data", "stage": ""})}
             self.inexact = Formation(lossy, self.inexact.since or restored.inexact_since)
 
     def compared(self, verified: list[int], difference: Difference | None) -> int:
-        """The comparison of a script's steps is over. Returns the first step that is not exact by it; 0 for none."""
+        """Record the comparison of a script's recomputed steps. Returns the first inexact step, or 0 if none."""
         self.recomputed, self.difference = list(verified), difference
         if verified and difference is None:
             return 0
@@ -119,7 +119,7 @@ class Recovery:
         return difference.step if difference is not None else (self.resume_step + 1) * bool(self.doubts)
 
     def ended(self, generation: int, step: int | None, committed_ns: int) -> tuple[dict[str, object], str]:
-        """The event record and the operator's line. `step`: the first one committed since; None: none was left."""
+        """Return the event and the operator's line. `step` is the first committed step, or None if none was left."""
         spans = {
             "detect_ms": span_ms(self.last_progress_ns, self.detected_ns),
             "reform_ms": span_ms(self.detected_ns, self.formed_ns),
@@ -152,11 +152,11 @@ class Recovery:
             event["verified_steps"] = self.recomputed
         if self.difference is not None:
             event["differs"] = self.difference.fields()
-        lost = "; ".join(map(_told, self.causes)) or "unknown"
+        lost = "; ".join(map(_describe, self.causes)) or "unknown"
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (
-            f"{'went over' if self.planned else 'recovered'} in {total_ms:.0f} ms ({steps} ms): {lost}; "
+            f"{'reconfigured' if self.planned else 'recovered'} in {total_ms:.0f} ms ({steps} ms): {lost}; "
             f"{f'{self.ranks}; ' if self.ranks else ''}resumed from step {self.resume_step}"
             f"{' (a checkpoint on disk)' if 'disk' in self.sources else ''}, "
             f"{f'step {step} committed' if step is not None else 'which was the last'}; "
@@ -167,7 +167,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """A recovery whose first step is committed. A script's is reported when its recomputed steps are compared."""
+    """A recovery whose first step is committed. With `protect()`, its report waits for the recomputed steps."""
 
     recovery: Recovery
     generation: int
@@ -175,8 +175,8 @@ class Resumed:
     committed_ns: int
 
 
-def _told(cause: Mapping[str, object]) -> str:
-    """In words."""
+def _describe(cause: Mapping[str, object]) -> str:
+    """A cause of a recovery, for the operator's line."""
     of_one_rank = cause.get("rank") is not None and "host" not in cause
     return f"rank {cause['rank']} {cause['reason']}" if of_one_rank else str(cause["reason"])
 
@@ -184,7 +184,7 @@ def _told(cause: Mapping[str, object]) -> str:
 def formed_event(
     generation: int, members: Mapping[int, int], division: Division, formation: Formation, *, solo: bool
 ) -> dict[str, object]:
-    """The record of a generation that stands; a restarted coordinator reads its members (rank -> incarnation)."""
+    """The event for a formed generation. A restarted coordinator reads its members (rank -> incarnation) back."""
     decision = division.decision
     assert isinstance(decision, Resume)
     event: dict[str, object] = {

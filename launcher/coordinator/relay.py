@@ -1,10 +1,10 @@
-"""One stream for all ranks of a host: a thousand of them are a hundred connections to the coordinator in charge.
+"""Multiplexes the streams of a host's ranks, so that a thousand ranks need about a hundred connections to the leader.
 
-    ranks ══ RankSession ══▶ Relay: coordinator of their host ══ HostSession ══▶ Lines: the one in charge
+    ranks ══ RankSession ══▶ Relay, in their host's coordinator ══ HostSession ══▶ Lines, in the leader
 
-What a rank says goes as it is, together with whatever else its host has to say at that moment; what several are told
-alike comes once. Each rank has a line, which begins with its stream and ends with it, or when the other side is gone.
-Not here: what anything means. Invariant: what is said on one line arrives in its order.
+Messages from ranks are forwarded unchanged, in batches. An order that is identical for several ranks is sent once. Each
+rank has a *line*, which lasts until its stream ends or the other side is gone. Invariant: the messages on one line
+arrive in order.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 
 TOGETHER_S: Final = 0.001
-"""What the ranks of a host say within this time goes as one message: a fence has all of them answer at once."""
+"""Messages from a host's ranks within this time form one batch. After a fence, all ranks answer at once."""
 ENDED: Final = object()
-"""On a queue: the other side is gone."""
+"""Put on a queue when the other side is gone."""
 
 
 async def read_stream(messages: AsyncIterator[Any], hear: Callable[[Any], None], end: Callable[[], None]) -> None:
@@ -36,43 +36,43 @@ async def read_stream(messages: AsyncIterator[Any], hear: Callable[[Any], None],
         async for message in messages:
             hear(message)
     except grpc.RpcError:
-        pass  # the stream broke: same as its end
+        pass  # a broken stream is treated like one that ended
     except Exception:
-        traceback.print_exc()  # a bug of ours: for the coordinator's log
+        traceback.print_exc()  # a bug in Holdfast; this goes to the coordinator's log
         raise
     finally:
         end()
 
 
 class Batch:
-    """What is to be sent next, all of it in one message."""
+    """Collects items that are sent together in the next message."""
 
     def __init__(self) -> None:
         self._items: list[Any] = []
         self._some = asyncio.Event()
 
     def put(self, item: Any) -> None:
-        """Send it soon."""
+        """Add an item to the next message."""
         self._items.append(item)
         self._some.set()
 
     async def taken(self) -> list[Any]:
-        """All that there is, once there is something."""
+        """Wait for at least one item, and take all of them."""
         await self._some.wait()
         return self.rest()
 
     def rest(self) -> list[Any]:
-        """What there is now."""
+        """Take all items without waiting."""
         self._some.clear()
         items, self._items = self._items, []
         return items
 
 
-# ---- the host's end -----------------------------------------------------------------------------------------
+# ---- the follower's end -------------------------------------------------------------------------------------
 
 
 class Relay:
-    """To one coordinator in charge. It ends with the stream there; whoever comes later gets another."""
+    """A host's connection to one leader. Once it is `over`, ranks that connect later need a new Relay."""
 
     def __init__(self, leader: str, token: str) -> None:
         self._said = Batch()
@@ -82,7 +82,7 @@ class Relay:
         self._task = asyncio.create_task(self._run(leader, token))
 
     async def session(self, messages: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        """One rank's stream."""
+        """Forward one rank's stream, and yield the leader's orders for it."""
         number, queue = next(self._numbers), asyncio.Queue[Any]()
         self._lines[number] = queue
         hear, end = partial(self._pass_on, number), partial(queue.put_nowait, ENDED)
@@ -115,7 +115,7 @@ class Relay:
                             if number in self._lines:
                                 self._lines[number].put_nowait(told)
         except grpc.RpcError:
-            pass  # the ranks ask again, when their agent knows who is in charge
+            pass  # the ranks reconnect once their agent has found the leader
         finally:
             self.over = True
             for queue in self._lines.values():
@@ -128,26 +128,26 @@ class Relay:
             yield pb.HostSaid(said=[*said, *self._said.rest()])
 
 
-# ---- the end of the coordinator in charge -------------------------------------------------------------------
+# ---- the leader's end ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Line:
-    """One rank, in the place of its stream's queue."""
+    """One rank's line. It takes the place of the queue that a direct stream has."""
 
     number: int
     lines: Lines
 
     def put_nowait(self, order: Any) -> None:
-        """Tell it that; what is no message ends it."""
+        """Send an order to the rank. Anything other than a `RankOrder` message ends the line."""
         self.lines.tell(self.number, order)
 
 
 class Lines:
-    """Of one host."""
+    """The lines of one host."""
 
     def __init__(self, hear: Callable[[Any, Any], None], end: Callable[[Any], None]) -> None:
-        """`hear` is given a line and what was said on it, `end` a line that is over."""
+        """`hear` is called with a line and each message on it, and `end` with a line that has ended."""
         self._hear, self._end = hear, end
         self._lines: dict[int, Line] = {}
         self._told = Batch()
@@ -155,7 +155,7 @@ class Lines:
         self._gone = False
 
     def tell(self, number: int, order: Any) -> None:
-        """To that line; what others were told just now goes to all of them at once."""
+        """Queue an order for a line. Consecutive calls with the same order share one entry of the batch."""
         last, told = self._last
         if order is last:
             told.lines.append(number)
@@ -166,14 +166,14 @@ class Lines:
         self._told.put(told)
 
     async def told(self) -> AsyncIterator[Any]:
-        """What the host's ranks are told, until it is gone."""
+        """Yield batches of orders for the host's ranks until the host disconnects."""
         while not self._gone:
             batch = await self._told.taken()
             self._last = (None, None)
             yield pb.HostTold(told=batch)
 
     def on_said(self, batch: Any) -> None:
-        """A message came."""
+        """Dispatch a batch of messages from the host."""
         for said in batch.said:
             line = self._lines.get(said.line)
             if said.HasField("message"):
@@ -185,7 +185,7 @@ class Lines:
                 self._end(line)
 
     def close(self) -> None:
-        """The host is gone."""
+        """End all lines, because the host has disconnected."""
         self._gone = True
         self._told.put(pb.RankTold())
         lines, self._lines = self._lines, {}

@@ -1,16 +1,16 @@
-"""How layers and microbatches are divided over the ranks that there are, and what they resume from. Pure.
+"""Divides layers and microbatches over the available ranks, and finds the state that they resume from. No I/O.
 
-    who joined ─┬─ the ranks of the partition that stands    it stays
-                ├─ the ranks that the job started with       the script's own
-                └─ some were lost, others came               as cheap as can be: elastic.reroute(), else repartition()
+    the joined ranks are ─┬─ those of the current partition      it is kept
+                          ├─ those that the job started with     the script's own partition
+                          └─ any other set                       the cheapest change: reroute(), else repartition()
 
-Snapshots tell the partition under which they were made. The newest step counts that is whole under one of them: a rank
-then takes what it hosts from all that kept any of it, or stays as it is, if its layers are the same as before. Not
-here: what a partition is worth (proto/elastic_planner.py), who is lost for good (elastic.py). Invariants:
+Each snapshot records the partition under which it was made. The job resumes from the newest step that is complete under
+one partition. A rank then loads its layers from all ranks that snapshotted any of them, or keeps its live state if its
+layers are unchanged. In identifiers, a `unit` is a layer. Invariants:
 
-* a live state counts only for a rank whose layers do not change;
-* snapshots that were made under two partitions never mix;
-* a Trainer whose layers cannot be divided anew always has the script's own partition.
+* A live state is used only by a rank whose layers do not change.
+* Snapshots made under different partitions are never combined.
+* A Trainer whose layers cannot be repartitioned always has the script's own partition.
 """
 
 from __future__ import annotations
@@ -32,60 +32,66 @@ from .join_checks import choose
 from .stragglers import Stragglers
 
 WORTH_MOVING: Final = 0.85
-"""Layers move for a step that is expected to take at most this part of the present one: estimates are off by some."""
+"""Layers move only if that should cut the step time to at most this fraction, because estimates are imprecise."""
 ROOM: Final = (1.5, 2.0, 3.0)
-"""How much more state than in the script's own partition a rank may get: as little as will do."""
+"""Limits on a rank's state, as multiples of the largest in the script's own partition. The lowest that fits is used."""
 KNOWN: Final = 8
-"""Partitions that are remembered. Each rank has two snapshots, and a job goes over a few times for one loss."""
+"""Number of partitions that are remembered. Each rank has two snapshots, and one loss may cause several changes."""
 Units = Mapping[int, frozenset[int]]
-"""Rank -> units that it hosts."""
+"""Rank -> the layers that it hosts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """What a generation begins with."""
+    """The partition and the resume decision that a generation begins with."""
 
     partition: Partition
     kept: Partition
-    """Under which the state was kept that it resumes from."""
+    """The partition under which the state that it resumes from was snapshotted."""
     decision: Resume | Impossible
 
 
 @dataclass(slots=True)
 class Partitioner:
-    """Of one job. What it knows it has from the ranks' reports, so that a coordinator that takes over knows it too; and
-    partitions from agents, who outlive them."""
+    """The partitions of one job.
+
+    Its state comes from the ranks' reports, so a coordinator that takes over can rebuild it. Partitions are also
+    recalled from the agents, which outlive the ranks.
+    """
 
     world_size: int
     now: Partition = AT_FIRST
-    """The newest that any rank has trained by, or was to."""
+    """The newest partition that any rank has trained with, or was about to."""
     known: dict[int, Partition] = field(default_factory=lambda: {0: AT_FIRST})
-    """Those under which there may be snapshots, also if all who made them are gone. The last is the one that stands:
-    not always the highest number, for a Form may be given up, and a later trainer begins with the script's own."""
+    """The partitions under which snapshots may exist, even if the ranks that made them are gone.
+
+    The last one is current. It need not have the highest number, because a Form may be abandoned and a later trainer
+    begins with the script's own partition.
+    """
     home: tuple[Stage, ...] | None = None
-    """The stages that the script's arguments give; empty: layers cannot be divided anew; None: rank 0 has not said."""
+    """The stages from the script's arguments. Empty if the layers cannot move; None until rank 0 has reported."""
     costs: dict[int, UnitCost] = field(default_factory=dict)
     stragglers: Stragglers = field(default_factory=Stragglers)
 
     def stages(self, partition: Partition) -> tuple[Stage, ...]:
-        """Also of the script's own."""
+        """The stages of a partition, including those of the script's own, which does not list them."""
         return partition.stages or self.home or ()
 
     def recall(self, partitions: Iterable[Partition]) -> None:
-        """What another coordinator knew: perhaps all who trained under them are gone."""
+        """Restore the previous coordinator's partitions. All ranks that trained under them may be gone."""
         for one in partitions:
-            self._stands(one)
+            self._make_current(one)
 
-    def _stands(self, partition: Partition) -> None:
+    def _make_current(self, partition: Partition) -> None:
         self.known.pop(partition.number, None)
         self.now = self.known[partition.number] = partition
 
-    def heard(self, joins: Iterable[Join]) -> None:
-        """What ranks tell when they join."""
+    def record_joins(self, joins: Iterable[Join]) -> None:
+        """Record the partitions, stages and layer costs in the reports of joining ranks."""
         reports = list(joins)
-        told = {partition.number: partition for joined in reports for partition in joined.partitions}
-        self.now = told[max(told)]
-        self.known = {number: (self.known | told)[number] for number in sorted({*self.known, *told})[-KNOWN:]}
+        reported = {partition.number: partition for joined in reports for partition in joined.partitions}
+        self.now = reported[max(reported)]
+        self.known = {number: (self.known | reported)[number] for number in sorted({*self.known, *reported})[-KNOWN:]}
         self.home = next((joined.stages for joined in reports if joined.rank == 0), self.home)
         for unit, cost in (item for joined in reports for item in joined.costs.items()):
             before = self.costs.setdefault(unit, cost)
@@ -94,7 +100,7 @@ class Partitioner:
                 self.costs[unit] = UnitCost(min(known, default=0.0), max(before.nbytes, cost.nbytes))
 
     def _costs(self) -> Costs:
-        """Of all units; of one that nobody has measured what the others take in the mean."""
+        """The costs of all layers. A layer that has not been measured is given the mean time of the others."""
         units = range(sum(stage.units for stage in self.home or ()))
         found = [self.costs.get(unit, UnitCost(0.0, 0)) for unit in units]
         seconds = [self.stragglers.best.get(unit, found[unit].seconds) for unit in units]
@@ -103,21 +109,21 @@ class Partitioner:
         return Costs(tuple(one or mean for one in seconds), tuple(cost.nbytes for cost in found))
 
     def loads(self) -> dict[int, float]:
-        """Rank -> the time that its layers and microbatches take, as a part of that of the busiest rank."""
+        """Rank -> the time for its layers and microbatches, as a fraction of that of the busiest rank."""
         seconds, speeds, work = iter(self._costs().seconds), self.stragglers.speeds(), dict[int, float]()
         for stage in self.stages(self.now):
-            once = sum(next(seconds, 1.0) for _ in range(stage.units))  # rank 0 may not have told the layers yet
+            once = sum(next(seconds, 1.0) for _ in range(stage.units))  # rank 0 may not have reported the layers yet
             for rank, microbatches in zip(stage.ranks, stage.microbatches, strict=True):
                 work[rank] = work.get(rank, 0.0) + once * microbatches / speeds.get(rank, 1.0)
         most = max(work.values(), default=1.0)
         return {rank: round(own / most, 2) for rank, own in work.items()}
 
-    # ---- who trains what ------------------------------------------------------------------------------
+    # ---- choosing a partition -------------------------------------------------------------------------
 
     def better(self) -> tuple[Stage, ...] | None:
-        """Stages by which the same ranks would train faster; None if a change is not worth it.
+        """Stages with which the same ranks would train faster, or None if no change is worth its cost.
 
-        Dealing microbatches anew moves nothing, so layers move only if that is clearly better still.
+        Redistributing microbatches moves no state, so layers move only if that is clearly better still.
         """
         stages, members, speeds = self.stages(self.now), self.members(self.now), self.stragglers.speeds()
         if not speeds and members == self.members(AT_FIRST):
@@ -129,7 +135,7 @@ class Partitioner:
         return best if best != stages else None
 
     def _wanted(self, members: frozenset[int], generation: int, better: tuple[Stage, ...] | None) -> Partition | None:
-        """The partition of these ranks; None if there is none."""
+        """The partition for these ranks, or None if the layers do not fit on them."""
         now = self.now
         if not self.home or (better is None and members == self.members(now)):
             return now
@@ -146,7 +152,7 @@ class Partitioner:
         return max(self.world_size, sum(sum(stage.microbatches) for stage in self.home or ()))
 
     def _repartition(self, members: frozenset[int], speeds: Mapping[int, float] = EQUAL) -> tuple[Stage, ...] | None:
-        """Layers cut anew over these ranks; None if they cannot hold them."""
+        """Repartition the layers over these ranks. Returns None if they do not fit."""
         costs, stages = self._costs(), self.stages(self.now)
         usual = max(sum(costs.nbytes[unit] for unit in units) for units in _units(self.stages(AT_FIRST)).values())
         for more in ROOM:
@@ -157,10 +163,10 @@ class Partitioner:
         return _with_all(found, members) if found is not None else None
 
     def members(self, partition: Partition) -> frozenset[int]:
-        """Its ranks."""
+        """The ranks of a partition."""
         return _members(partition.stages) if partition.stages else frozenset(range(self.world_size))
 
-    # ---- what they resume from ------------------------------------------------------------------------
+    # ---- choosing the state to resume from ------------------------------------------------------------
 
     def decide(
         self,
@@ -171,29 +177,33 @@ class Partitioner:
         solo: bool = False,
         better: tuple[Stage, ...] | None = None,
     ) -> Division:
-        """`reachable`: by partition, what other hosts can give; `solo`: some ranks have left, so all steps are done."""
+        """Choose the partition and the resume step of a Trainer's generation.
+
+        `reachable` returns, for a partition number, the steps that other hosts can supply. `solo` means that some ranks
+        have finished, so all steps are done. `better` proposes other stages for the same ranks.
+        """
         last = self.now
-        self.heard(joins.values())
-        if solo:  # a replacement tells of the script's own partition only
+        self.record_joins(joins.values())
+        if solo:  # a replacement reports only the script's own partition
             self.now = max(last, self.now, key=lambda partition: partition.number)
         wanted = self.now if solo else self._wanted(frozenset(joins), generation, better)
         if wanted is None:
-            why = f"{len(joins)} ranks cannot hold the layers of the job, however they are divided"
+            why = f"{len(joins)} ranks cannot hold the layers of the job, with any partition"
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
         reports = self._under(wanted, joins) if self.stages(wanted) else dict(joins)
         return self._resume(reports, wanted, reachable, solo=solo)
 
     def as_kept(self, joined: Join) -> tuple[Join, Partition]:
-        """A report on a trainer that is over, as it counts under the partition of its snapshots; and that partition."""
+        """For a finished trainer, return the report adapted to the partition of its snapshots, and that partition."""
         kept = self.known.get(joined.held_under, AT_FIRST)
         if joined.rank not in self.members(kept):
             return joined, AT_FIRST
         return self._under(kept, {joined.rank: joined})[joined.rank] if kept.stages else joined, kept
 
     def resize(self, joins: Mapping[int, Join], generation: int, reachable: Callable[[int], Reachable]) -> Division:
-        """The same for a protected script: its partitions have one unit on all ranks, and differ in their number."""
+        """Like `decide`, for a `protect()` script. Its partitions have one layer on all ranks and differ in size."""
         if self.members(self.now) != joins.keys():
-            if 0 in self.known:  # ranks of a smaller world must be told how many there were
+            if 0 in self.known:  # the ranks of a smaller job need the original world size
                 self.known[0] = _flat(0, self.world_size)
             self.now = _flat(generation, len(joins))
             self.known = dict(sorted({**self.known, generation: self.now}.items())[-KNOWN:])
@@ -202,43 +212,43 @@ class Partitioner:
     def _resume(
         self, reports: Mapping[int, Join], wanted: Partition, reachable: Callable[[int], Reachable], *, solo: bool
     ) -> Division:
-        """The newest step that the ranks of `wanted` can get, from whichever partition kept it."""
+        """Find the newest step that the ranks of `wanted` can reach, under any partition."""
         found: list[tuple[bool, Division]] = []
         for kept in sorted(self.known.values(), key=lambda partition: partition.number, reverse=True):
             if kept != wanted and not self.stages(wanted):
-                continue  # of an earlier trainer: this one's layers never move; or rank 0 has left without a word
+                continue  # from an earlier trainer, as this one's layers never move; or rank 0 left without reporting
             held, elsewhere = dict(reports), reachable(kept.number)
             for rank in [rank for rank, joined in reports.items() if joined.held_under != kept.number]:
                 held[rank] = replace(reports[rank], held=reports[rank].under(kept.number))
             if kept == wanted:
                 decision = choose(held, elsewhere, solo=solo)
             else:
-                decision = self._go_over(held, kept, wanted, elsewhere)
-            whole = self._is_whole(kept, decision, held_everywhere(list(held.values()), elsewhere))
-            if not whole and isinstance(decision, Resume) and decision.sources:
-                # It is only in the memory of ranks: they are to keep it at once.
+                decision = self._resume_across(held, kept, wanted, elsewhere)
+            complete = self._is_complete(kept, decision, held_everywhere(list(held.values()), elsewhere))
+            if not complete and isinstance(decision, Resume) and decision.sources:
+                # The step exists only in the ranks' memory, so they must snapshot it at once.
                 live = all(source.rung in ("live", "peer") for source in decision.sources.values())
                 kept = wanted if live else kept
-            found.append((whole, Division(wanted, kept, decision)))
+            found.append((complete, Division(wanted, kept, decision)))
 
         def newest(one: tuple[bool, Division]) -> tuple[int, bool]:
-            whole, decision = one[0], one[1].decision
+            complete, decision = one[0], one[1].decision
             if isinstance(decision, Impossible):
-                return NO_STEP - 1, whole
-            return NO_STEP if decision.fresh else decision.step, whole
+                return NO_STEP - 1, complete
+            return NO_STEP if decision.fresh else decision.step, complete
 
-        _, division = max(found, key=newest)  # of several with that step the first: of the newest partition
+        _, division = max(found, key=newest)  # on a tie, the first one, which has the newest partition
         if isinstance(division.decision, Resume):
-            self._stands(wanted)
+            self._make_current(wanted)
         return division
 
-    def _is_whole(self, kept: Partition, decision: Resume | Impossible, held: Reachable) -> bool:
-        """Whether all that was kept of that step under one partition is there."""
+    def _is_complete(self, kept: Partition, decision: Resume | Impossible, held: Reachable) -> bool:
+        """Whether every snapshot of the decided step under partition `kept` is available."""
         step = decision.step if isinstance(decision, Resume) else NO_STEP
         return all(step in held.get(rank, frozenset()) for rank in self.members(kept))
 
     def _under(self, wanted: Partition, joins: Mapping[int, Join]) -> dict[int, Join]:
-        """The reports as they count for the ranks of that partition."""
+        """Adapt the reports to the partition `wanted`: new replica sets, and no live state where layers move."""
         units = _units(self.stages(wanted))
         replicates = all(joined.replicates for joined in joins.values())
         alike: dict[frozenset[int], list[int]] = {}
@@ -257,15 +267,15 @@ class Partitioner:
         return found
 
     def _moving(self, before: Partition, wanted: Partition, *, replicates: bool) -> set[int]:
-        """Ranks whose state in memory is not what they need then; with ZeRO-1 it is not, if other ranks share it."""
+        """The ranks whose live state does not fit `wanted`. With ZeRO-1, that includes a change of their replicas."""
         old, new = self.stages(before), self.stages(wanted)
         moving = _differing(_units(old), _units(new))
         return moving if replicates else moving | _differing(_holders(old), _holders(new))
 
-    def _go_over(
+    def _resume_across(
         self, joins: Mapping[int, Join], kept: Partition, wanted: Partition, reachable: Reachable
     ) -> Resume | Impossible:
-        """From what was kept under another partition."""
+        """Choose the step and the sources when the snapshots were made under a different partition than `wanted`."""
         new = _units(self.stages(wanted))
         keepers = _keepers(self.stages(kept), {*new.values()})
         reports = list(joins.values())
@@ -275,7 +285,7 @@ class Partitioner:
         missing: tuple[int, ...] = ()
         for step in sorted(steps - {NO_STEP}, reverse=True):
             sources: dict[int, Source] = {}
-            whole = {units for units, ranks in keepers.items() if all(step in held.get(one, ()) for one in ranks)}
+            complete = {units for units, ranks in keepers.items() if all(step in held.get(one, ()) for one in ranks)}
             for rank, joined in joins.items():
                 if joined.live_step == step:
                     sources[rank] = Source("live")
@@ -283,7 +293,7 @@ class Partitioner:
                     sources[rank] = Source("snapshot")
                 elif lenders := [other for other in joined.peers if other in joins and joins[other].live_step == step]:
                     sources[rank] = Source("peer", lenders[rank % len(lenders)])
-                elif new[rank] in whole:
+                elif new[rank] in complete:
                     sources[rank] = Source("parity")
                 elif step in joined.disk:
                     sources[rank] = Source("disk")
@@ -294,7 +304,7 @@ class Partitioner:
 
 
 def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage, ...] | None:
-    """The planner leaves out a rank that gains nothing. A member must work: one microbatch of the shortest stage."""
+    """Give work to members that the planner left out as useless: one microbatch of the shortest stage each."""
     found = list(stages)
     for rank in sorted(members - _members(stages)):
         giving = [stage for stage in found if max(stage.microbatches) > 1]
@@ -308,7 +318,7 @@ def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage
 
 
 def _spread(home: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage, ...] | None:
-    """The script's stages with the ranks dealt out evenly: for more ranks than the planner's cut has work for."""
+    """The script's stages with the ranks spread evenly, for more ranks than the planner's partition has work for."""
     line = tuple(sorted(members))
     return reroute([replace(stage, ranks=line[at :: len(home)]) for at, stage in enumerate(home)], members)
 
@@ -322,7 +332,7 @@ def _members(stages: Iterable[Stage]) -> frozenset[int]:
 
 
 def _units(stages: tuple[Stage, ...]) -> Units:
-    """What each rank hosts."""
+    """The layers that each rank hosts."""
     found: dict[int, frozenset[int]] = {}
     begin = 0
     for stage in stages:
@@ -334,13 +344,13 @@ def _units(stages: tuple[Stage, ...]) -> Units:
 
 
 def _keepers(stages: Iterable[Stage], wanted: Iterable[frozenset[int]]) -> dict[frozenset[int], set[int]]:
-    """For each of these sets of units the ranks that host any of them."""
+    """For each set of layers in `wanted`, the ranks that host any of them."""
     of_unit = dict(enumerate(stage.ranks for stage in stages for _ in range(stage.units)))
     return {units: {rank for unit in units for rank in of_unit.get(unit, ())} for units in wanted}
 
 
 def _holders(stages: Iterable[Stage]) -> dict[int, list[tuple[int, ...]]]:
-    """With whom each rank holds what it has."""
+    """Rank -> the ranks of each stage that it is in."""
     found: dict[int, list[tuple[int, ...]]] = {}
     for stage in stages:
         for rank in stage.ranks:

@@ -1,10 +1,8 @@
-"""The coordinator's gRPC service: carries what CoordinatorProtocol hears and says. One event loop owns it all.
+"""The coordinator's gRPC service, which does the I/O for `CoordinatorProtocol` on one event loop.
 
-    RankSession, AgentSession ══ messages ══▶ on_message, on_end ─┐
-    liveness ports            ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
-    the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a port            Record ▸ the event log
-
-Not here: any rule of the protocol (protocol.py), the process (__main__.py).
+RankSession, AgentSession ══ messages ══▶ on_message, on_end ─┐
+liveness ports            ◀═ connect ═══▶ on_probe ───────────┼─▶ Send ▸ a stream's queue   End ▸ its end
+the loop's clock          ═══════════════▶ on_tick ───────────┘   Probe ▸ a port            Record ▸ the event log
 """
 
 from __future__ import annotations
@@ -29,20 +27,20 @@ from holdfast.proto.messages import Form, RankMessage, RankOrder
 from ..event_log import EventLog
 from ..messages import AgentMessage
 from .actions import Probe, Record
-from .fanout import told
+from .fanout import rank_messages
 from .protocol import CoordinatorProtocol, End, Output, Send
 from .relay import Lines, Relay, read_stream
 
 PROBE_S: Final = 1.0
 TICK_S: Final = 0.02
-"""How much later than it wants to be called on_tick may be: all that it waits for takes much longer."""
+"""How late `on_tick` may be called. All of its deadlines are much longer than this."""
 
 
 class Control(control_pb2_grpc.ControlServicer):
-    """The service. All methods run on one event loop."""
+    """The gRPC servicer. All methods run on one event loop."""
 
     def __init__(self, name: str, protocol: CoordinatorProtocol, log: EventLog, token: str = "") -> None:
-        """`token`: of the job, for the coordinator in charge if that is another."""
+        """`token` is the job's token, which a follower needs to relay streams to the leader."""
         self._name, self._token = name, token
         self._relays: dict[str, Relay] = {}
         self.protocol = protocol
@@ -53,7 +51,7 @@ class Control(control_pb2_grpc.ControlServicer):
         self._probes: set[asyncio.Task[None]] = set()
 
     async def RankSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
-        """One rank's stream; on another host than that of the coordinator in charge it is passed on."""
+        """Serve one rank's stream, or relay it if another coordinator is the leader."""
         leader = dict(context.invocation_metadata() or ()).get(LEADER_HEADER, self.protocol.address)
         if leader == self.protocol.address:
             orders = self._stream(RankMessage, request_iterator, context)
@@ -65,7 +63,7 @@ class Control(control_pb2_grpc.ControlServicer):
             yield order
 
     async def HostSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
-        """The streams of all ranks of a host."""
+        """Serve the relayed streams of all ranks of a host."""
         del context
         lines = Lines(partial(self._hear, RankMessage), self._ended)
         reader = asyncio.create_task(read_stream(request_iterator, lines.on_said, lines.close))
@@ -77,12 +75,12 @@ class Control(control_pb2_grpc.ControlServicer):
             lines.close()
 
     async def AgentSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
-        """One host's agent's stream."""
+        """Serve one agent's stream."""
         async for order in self._stream(AgentMessage, request_iterator, context):
             yield order
 
     async def _stream(self, kinds: Any, messages: Any, context: Any) -> AsyncIterator[Any]:
-        """Orders for whoever says these messages, until either side ends it."""
+        """Pass a stream's messages to the protocol and yield the orders for it, until either side ends it."""
         queue: asyncio.Queue[Any] = asyncio.Queue()
         self._queues.add(queue)
         hear, end = partial(self._hear, kinds, queue), partial(queue.put_nowait, End(queue))
@@ -111,35 +109,35 @@ class Control(control_pb2_grpc.ControlServicer):
     # ---- admin --------------------------------------------------------------------------------------
 
     async def Status(self, request: Any, context: Any) -> Any:
-        """What `holdfast status` shows."""
+        """Answer `holdfast status`."""
         job = self.protocol.job
         return pb.StatusReply(job=self._name, **({"standby": True} if job is None else job.status()))
 
     async def Inject(self, request: Any, context: Any) -> Any:
-        """Pass a fault order on to the agent of the rank's host."""
+        """Forward a fault order to the agent of the rank's host."""
         outputs = self.protocol.on_inject(request.rank, request.kind, request.id)
         self._carry(outputs)
-        reason = "" if outputs else f"no agent with a live rank {request.rank}"
+        reason = "" if outputs else f"no connected agent runs rank {request.rank}"
         return pb.InjectReply(accepted=bool(outputs), reason=reason)
 
     async def Drain(self, request: Any, context: Any) -> Any:
-        """Have a rank or a host leave the job, or come back."""
+        """Drain a rank or a host, or undo that."""
         outputs, refused, told = self.protocol.on_drain(time.monotonic_ns(), request.target, undo=request.undo)
         self._carry(outputs)
         return pb.DrainReply(refused=refused, told=told)
 
-    # ---- what is to be done -------------------------------------------------------------------------
+    # ---- outputs ------------------------------------------------------------------------------------
 
     def _carry(self, outputs: Iterable[Output]) -> None:
         for output in outputs:
             match output:
                 case Send(Form() as form, queues, ranks):
                     theirs = dict(zip(ranks, queues, strict=True))
-                    for rank, message in told(form):
+                    for rank, message in rank_messages(form):
                         if rank in theirs:
                             theirs[rank].put_nowait(message)
                 case Send(order, queues):
-                    # Once: a ClusterState names all hosts, and goes to all.
+                    # Encode once: a ClusterState lists all hosts and goes to all of them.
                     kind: Any = pb.RankOrder if isinstance(order, RankOrder) else pb.AgentOrder
                     message = envelope(kind, order)
                     for queue in queues:
@@ -152,7 +150,7 @@ class Control(control_pb2_grpc.ControlServicer):
                     task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
                     task.add_done_callback(self._probes.discard)
-        if not self._retimes:  # once for all that comes at one time: it goes over all hosts
+        if not self._retimes:  # once per burst of events, because finding the next deadline scans all hosts
             self._retimes = True
             asyncio.get_running_loop().call_later(TICK_S, self._set_timer)
 
@@ -169,12 +167,12 @@ class Control(control_pb2_grpc.ControlServicer):
         self._carry(self.protocol.on_tick(time.monotonic_ns()))
 
     async def _probe(self, host: int, liveness_port: str) -> None:
-        """Connect to a host's liveness port; only a refusal says something."""
+        """Connect to a host's liveness port, and report whether the connection was refused."""
         refused = False
         try:
             async with asyncio.timeout(PROBE_S):
                 _, writer = await asyncio.open_connection(*split(liveness_port))
-            if self.protocol.job is not None:  # for an agent that waits at a coordinator that stands by
+            if self.protocol.job is not None:  # points an agent that is waiting at a follower to this leader
                 writer.write(self.protocol.address.encode())
             writer.close()
         except ConnectionRefusedError:

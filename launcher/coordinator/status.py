@@ -1,4 +1,4 @@
-"""What `holdfast status` shows of ranks, hosts and redundancy, as plain values. Pure."""
+"""The tables of `holdfast status`, as plain values. No I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .ranks import RankRecord
 
 
 def host_rows(hosts: Iterable[Host], holders: Mapping[int, int]) -> list[dict[str, object]]:
-    """One row a host; `holders`: rank -> host."""
+    """One row per host. `holders` maps ranks to hosts."""
     return [
         {
             "host": host.index,
@@ -30,7 +30,7 @@ def host_rows(hosts: Iterable[Host], holders: Mapping[int, int]) -> list[dict[st
 
 
 def stage_rows(stages: Iterable[Stage], loads: Mapping[int, float]) -> list[dict[str, object]]:
-    """One row a stage of a partition."""
+    """One row per stage of a partition."""
     rows, begin = list[dict[str, object]](), 0
     for stage in stages:
         layers, load = f"{begin}-{begin + stage.units - 1}", [loads[rank] for rank in stage.ranks]
@@ -44,17 +44,17 @@ def stage_rows(stages: Iterable[Stage], loads: Mapping[int, float]) -> list[dict
 def redundancy_row(
     placement: Placement | None, protected: tuple[int, int], lost: Collection[int], warning: str = ""
 ) -> dict[str, object] | None:
-    """How many more hosts may be lost now; `protected`: placement and newest step whose parity is whole."""
+    """How many more hosts may be lost. `protected` holds the placement and newest step with complete parity."""
     if placement is None:
         return None
-    whole = protected[0] == placement.number
+    complete = protected[0] == placement.number
     left = survivable(placement, lost)
     return {
         "code": f"rs:{placement.k}+{placement.m}",
         "placement": placement.number,
-        "protected_step": protected[1] if whole else -1,
-        "stripes": {stripe: count if whole else 0 for stripe, count in left.items()},
-        "losses_tolerated": min(left.values(), default=0) if whole else 0,
+        "protected_step": protected[1] if complete else -1,
+        "stripes": {stripe: count if complete else 0 for stripe, count in left.items()},
+        "losses_tolerated": min(left.values(), default=0) if complete else 0,
         "warnings": [*placement.warnings, *([warning] if warning else [])],
     }
 
@@ -62,7 +62,7 @@ def redundancy_row(
 def rank_rows(
     ranks: Mapping[int, RankRecord], joined: Collection[int], hosts: Mapping[int, Host]
 ) -> list[dict[str, object]]:
-    """One row for each rank; `joined`: those that wait for a generation."""
+    """One row per rank. `joined` lists the ranks that are waiting for a generation."""
     return [
         {
             "rank": rank,

@@ -1,10 +1,10 @@
-"""A script that trains several times, one Trainer after the other: who comes late, and who will not come. Pure.
+"""Handles late and missing ranks in a script that runs several Trainers in sequence. No I/O.
 
-    Trainer 1 ──▶ all ranks pass its last barrier ──▶ Trainer 2: the first rank begins it, the others are waited for
+    Trainer 1 ──▶ all ranks pass its final barrier ──▶ Trainer 2: the first rank begins it and waits for the others
 
-Each has steps, snapshots and checkpoints of its own, and is known by its number in the script. A process that replaces
-one of a later trainer runs the script from the top. What it joins there is over: it gets the last state of that by
-itself, trains nothing, and comes on to where the others wait. Not here: generations (membership.py).
+Each trainer has its own steps, snapshots and checkpoints, and is identified by its position in the script. A
+replacement process runs the script from the top. For each trainer that has already finished, it restores the final
+state alone and trains nothing, until it reaches the trainer in which the other ranks are waiting.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from .ranks import RankRecord
 def catch_up(
     generation: int, rank: int, host: int, joined: Join, kept: Partition = AT_FIRST, *, overtaken: bool
 ) -> list[Action]:
-    """The last state of a trainer that is over, for one rank. `overtaken`: others have trained with the next one."""
+    """Give one rank the final state of a finished trainer. `overtaken` means that a later trainer has already run."""
     decision = choose({rank: joined}, {}, solo=True)
     if isinstance(decision, Impossible) or decision.fresh:
         reason = (
-            f"rank {rank} was lost, and with it its state after the script's trainer {joined.trainer}, which was over: "
-            "no snapshot of it on its host, no checkpoint. --checkpoint-dir keeps it for every host"
+            f"rank {rank} was lost together with its final state of the script's trainer {joined.trainer}: its host "
+            "has no snapshot of it and there is no checkpoint; use --checkpoint-dir to make it available on every host"
         )
         return [StopJob(1, reason)]
     event = {"event": "caught_up", "rank": rank, "trainer": joined.trainer, "step": decision.step}
@@ -38,11 +38,11 @@ def catch_up(
 
 
 def left_behind(ranks: Mapping[int, RankRecord], trainer: int) -> list[Action]:
-    """Stop the job if ranks have ended without the trainer that others are in: these would wait for ever."""
+    """Stop the job if ranks have exited before the trainer that others are in, because those would wait forever."""
     if trainer == 1:
         return []
     ended = {rank: record.trainer for rank, record in ranks.items() if record.ended and record.trainer < trainer}
     if not ended:
         return []
-    who = ", ".join(f"rank {rank} ended after trainer {last}" for rank, last in ended.items())
-    return [StopJob(2, f"{who}, others are in trainer {trainer}: all ranks must run the same trainers, in one order")]
+    exits = ", ".join(f"rank {rank} ended after trainer {last}" for rank, last in ended.items())
+    return [StopJob(2, f"{exits}, others are in trainer {trainer}: all ranks must run the same trainers in order")]

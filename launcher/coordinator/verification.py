@@ -1,11 +1,11 @@
-"""Verifies a script's recovery: compares the steps that are recomputed with what the lost processes computed. Pure.
+"""Verifies a `protect()` recovery by comparing recomputed steps with what the lost processes computed. No I/O.
 
 Ranks send a fingerprint of each step. After a restart, a step that was recorded before is compared when it arrives
 again. If the newest snapshot would leave no such step, the job resumes from the snapshot before it.
 
-A rank sends the fingerprint of step s+1 in the message that allows the snapshot before s to be overwritten. So the
-record normally reaches one step further than the oldest snapshot. It is lost with the coordinator; the recovery is then
-reported as restored, not as verified.
+A rank sends the fingerprint of step s+1 in the message that allows the snapshot before s to be overwritten, so the
+record normally reaches one step further than the oldest snapshot. The record is lost if the coordinator dies; the
+recovery is then reported as restored, not as verified.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RECORDED_STEPS: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first step after a restart that is not what an unbroken run computes."""
+    """The first step after a restart that differs from an uninterrupted run."""
 
     step: int
     rank: int
@@ -33,11 +33,11 @@ class Difference:
     def __str__(self) -> str:
         return (
             f"step {self.step} differs from its first computation (rank {self.rank}: {', '.join(self.parts)}); "
-            f"likely cause: {self.cause}. `holdfast check` can name it"
+            f"likely cause: {self.cause}. Run `holdfast check` to identify it"
         )
 
     def fields(self) -> dict[str, object]:
-        """For the event record."""
+        """The difference as fields for the event log."""
         return {"step": self.step, "rank": self.rank, "parts": list(self.parts), "cause": self.cause}
 
 
@@ -46,7 +46,7 @@ class Verifier:
 
     def __init__(self) -> None:
         self.difference: Difference | None = None
-        """The first one of this generation."""
+        """The first difference in this generation."""
         self.verified: list[int] = []
         """Steps that every rank has recomputed with the same result in this generation."""
         self.safe_step = NO_STEP
@@ -65,7 +65,7 @@ class Verifier:
         return bool(self._awaited) and self.difference is None
 
     def wants_earlier(self, newest: int) -> bool:
-        """Whether to resume before `newest`. A step is given up only once, so that frequent failures allow progress."""
+        """Whether to resume before `newest`. Each step is redone only once, so frequent failures allow progress."""
         return self._is_recorded(newest) and newest > self._redone and not self._comparable(newest)
 
     def accepts(self, earlier: int) -> bool:
@@ -73,14 +73,14 @@ class Verifier:
         return earlier >= max(1, self.safe_step) and earlier not in self._mixed and bool(self._comparable(earlier))
 
     def formed(self, ranks: Collection[int], step: int, newest: int) -> None:
-        """A generation of these ranks resumes from `step`; `newest` is the step that it could have resumed from."""
+        """Begin a generation of these ranks that resumes from `step`, and could have resumed from `newest`."""
         if len(ranks) != self._ranks or not step:
             self._record, self._mixed = {}, self._mixed & {step}
         self._ranks, self.verified, self.difference = len(ranks), [], None
         self._redone = newest if step < newest else self._redone
         self._awaited = dict.fromkeys(self._comparable(step)[:COMPARED_STEPS], len(ranks))
         if step in self._mixed:
-            cause = "the replicas differed when this step's snapshot was made, of which each had kept only a share"
+            cause = "the replicas differed when this step was snapshotted, and each had stored only its own shard"
             self.difference = Difference(step, 0, (WEIGHTS,), cause)
 
     def heard(self, rank: int, new: Fingerprint) -> Difference | None:
@@ -121,7 +121,7 @@ class Verifier:
         )
 
     def _forget_before(self, generation: int) -> None:
-        """The job now follows another history, with which earlier fingerprints cannot be compared."""
+        """Drop older fingerprints, because the job now follows a different history and cannot be compared to them."""
         for recorded in self._record.values():
             for rank in [rank for rank, one in recorded.items() if one.generation < generation]:
                 del recorded[rank]

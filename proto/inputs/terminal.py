@@ -1,4 +1,4 @@
-"""Output that survives its surroundings: users' text without terminal escapes, any locale, and a closed pipe."""
+"""Robust terminal output: escapes control characters in users' text, and tolerates any locale and a closed pipe."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 _ERRORS: Final = "holdfast-escape"
 _DRAWING: Final = dict(zip("↑↓↻─━│■▸●✗▁▂▃▄▅▆▇█▏▎▍▌▋▊▉…", "^v@-=|#>*x__.-=+*#   ####~", strict=True))
-"""Stand-ins of the same width for the characters in our charts and progress bars."""
+"""Stand-ins of the same width for the characters in Holdfast's charts and progress bars."""
 
 
 def printable(text: str, *, keep: str = "") -> str:
@@ -75,7 +75,7 @@ def discard(descriptor: int) -> None:
 
 
 def prepare_streams() -> None:
-    """Make stdout and stderr accept any text, whatever the locale and whether or not anybody reads them."""
+    """Make stdout and stderr accept any text, in any locale, even after their reader has gone."""
     codecs.register_error(_ERRORS, _escape_unencodable)
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)

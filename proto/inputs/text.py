@@ -128,7 +128,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def json_mistake(error: json.JSONDecodeError) -> str:
-    """Say where a JSON text is wrong, and name the mistake if it is a common one."""
+    """Describe where a JSON text is wrong, and name the mistake if it is a common one."""
     return f"line {error.lineno}, column {error.colno}: {_mistake(error)}"
 
 

@@ -104,9 +104,9 @@ def parse_duration(text: str, *, zero: bool = False) -> float:
     if not (value >= 0 if zero else value > 0):
         least = "" if math.isnan(value) else "; it must be 0 or more" if zero else "; it must be above 0"
         advice = "; with colons write H:MM:SS" if ":" in text else _comma_advice(text)
-        raise InputError(f"a time such as 5s, 500ms or 2m, not {excerpt(text)}{least or advice}")
+        raise InputError(f"expected a time such as 5s, 500ms or 2m, not {excerpt(text)}{least or advice}")
     if math.isinf(value):
-        raise InputError(f"a finite time, not {excerpt(text)}; give a large one, such as 999d")
+        raise InputError(f"expected a finite time, not {excerpt(text)}; give a large one, such as 999d")
     return min(value, limits.DURATION_S)
 
 

@@ -1,1 +1,1 @@
-"""What a generation goes on from: the coordinator decides it over what the ranks report, and they restore by it."""
+"""Decides which state a generation resumes from. The coordinator decides, and the ranks restore accordingly."""

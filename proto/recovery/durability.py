@@ -1,10 +1,10 @@
-"""What recovery can count on, from what every rank holds of the state; and which of it nobody may overwrite. Pure.
+"""Derives from all ranks' snapshots which steps a recovery can rely on, and which must not be overwritten. No I/O.
 
-    Holdings of every rank ──▶ Durability.of() ──▶ needed(): the steps whose snapshots stay
+    Holdings of every rank ──▶ Durability.of() ──▶ needed(): the steps whose snapshots are retained
 
-Told by the step's barrier where there is one (runtime/parallel/step_barrier.py), else by the coordinator, for ranks
-of a script that
-has a loop of its own (launcher/coordinator/retention.py). Invariant: same holdings, same answer, whoever computes it.
+A Trainer's ranks exchange their holdings in the step's barrier (runtime/parallel/step_barrier.py). For a `protect()`
+script, the coordinator collects them (launcher/coordinator/retention.py). Invariant: the same holdings give the same
+result in every process.
 """
 
 from __future__ import annotations
@@ -16,89 +16,91 @@ from typing import Final, NamedTuple
 from ..ids import NO_STEP
 
 STEP_MAX: Final = 1 << 52
-"""The largest step that a float64 carries exactly; stands for "no parity to keep here"."""
+"""A step limit that a float64 represents exactly. It marks a host that has no parity to store."""
 
 
 class Holdings(NamedTuple):
-    """What one rank and its host hold of the state, in steps; NO_STEP for nothing."""
+    """The steps that one rank and its host hold; NO_STEP for none."""
 
     one: int = NO_STEP
     other: int = NO_STEP
-    """The steps of the rank's two halves."""
+    """The steps in the rank's two snapshot buffers."""
     placement: int = 0
     parity: int = NO_STEP
     """Newest step whose parity its host has, under that placement."""
     due: int = NO_STEP
-    """From which step on a checkpoint is wanted."""
+    """The first step at which a checkpoint is due."""
     protected: int = NO_STEP
-    """Newest step that it knows to be protected on all hosts, under that placement."""
+    """Newest step that is confirmed to be protected on all hosts under that placement."""
 
 
 @dataclass(frozen=True, slots=True)
 class Durability:
-    """What recovery can count on: the same numbers on every rank."""
+    """The steps that a recovery can rely on. The values are the same on every rank."""
 
     sealed: int = NO_STEP
-    """Newest step that every rank holds whole."""
+    """Newest step of which every rank has a complete snapshot."""
     protected: int = NO_STEP
     """Newest step for which every host holds its parity."""
     placement: int = 0
     """Number of the placement of that parity; 0: the job has none."""
     due: int = NO_STEP
-    """The first step from this one on that all hold is not to be overwritten before the saver has copied it."""
+    """The first step at or after this one that all ranks hold must be retained until the saver has copied it."""
 
     def protected_under(self) -> int:
-        """Placement under which something is protected; 0 for none."""
+        """The placement under which a step is protected; 0 if none is."""
         return self.placement if self.protected != NO_STEP else 0
 
     def reached(self) -> int:
-        """No failure that is provided for takes the job back before this step."""
+        """No tolerated failure takes the job back before this step."""
         return min(self.sealed, self.protected) if self.placement else self.sealed
 
     @staticmethod
-    def of(told: Sequence[Holdings], placement: int, before: Durability | None = None) -> Durability:
-        """From what each rank holds; `before`: what was told last in this generation.
+    def of(holdings: Sequence[Holdings], placement: int, before: Durability | None = None) -> Durability:
+        """Combine the holdings of all ranks. `before` is the previous result in this generation.
 
-        Parity counts once every host keeps it under this placement, of a step that the ranks still hold. Hosts leave
-        steps out, each others: only if the newest is the same on all is it known to be on all. Until it is again, the
-        one before is, which nobody overwrites.
+        A step is protected once every host stores its parity under this placement and the ranks still hold it.
+        Different hosts skip different steps, so a step is known to be on all hosts only if it is the newest on all of
+        them. Until that happens again, the previous protected step counts, and is not overwritten.
         """
-        known = [rank.protected for rank in told]
+        known = [rank.protected for rank in holdings]
         known += [before.protected] if before is not None and before.placement == placement else []
-        protected = _protected(told, placement, max(known))
-        # Ranks look at their host's page a moment apart, and hosts have pages of their own: rank 0's counts for all.
-        return Durability(newest_common([rank[:2] for rank in told]), protected, placement, told[0].due)
+        protected = _protected(holdings, placement, max(known))
+        # Each host has its own saver page, and ranks read it at slightly different times, so rank 0's `due` is used.
+        return Durability(newest_common([rank[:2] for rank in holdings]), protected, placement, holdings[0].due)
 
 
-def _protected(told: Sequence[Holdings], placement: int, known: int) -> int:
-    """Newest step that all ranks hold and all hosts have parity of; NO_STEP for none.
+def _protected(holdings: Sequence[Holdings], placement: int, known: int) -> int:
+    """Newest step that all ranks hold and for which all hosts have parity; NO_STEP if there is none.
 
-    Hosts tell the newest step of theirs only. The smallest of these need not be one that all have: a host may leave
-    steps out. So a step counts once all tell the same, and for as long as none tells an older one: its parity is
-    kept until a newer step counts.
+    Each host reports only its newest step. Hosts may skip steps, so the smallest of these need not be on all hosts. A
+    step therefore counts once all hosts report it, and for as long as none reports an older one: its parity is retained
+    until a newer step counts.
     """
-    if placement == 0 or any(rank.placement != placement for rank in told):
+    if placement == 0 or any(rank.placement != placement for rank in holdings):
         return NO_STEP
-    held = set(told[0][:2]).intersection(*(rank[:2] for rank in told)) - {NO_STEP}
-    parity = {rank.parity for rank in told if rank.parity < STEP_MAX} or held
+    held = set(holdings[0][:2]).intersection(*(rank[:2] for rank in holdings)) - {NO_STEP}
+    parity = {rank.parity for rank in holdings if rank.parity < STEP_MAX} or held
     counting = {min(parity)} if len(parity) == 1 else set()
     if known != NO_STEP and min(parity, default=NO_STEP) >= known:
         counting.add(known)
     return max(counting & held, default=NO_STEP)
 
 
-def common(told: Sequence[Holdings]) -> tuple[Holdings, Holdings]:
-    """Two that say of the state what all of these say together; so do those of two such pairs. The first counts most.
+def common(holdings: Sequence[Holdings]) -> tuple[Holdings, Holdings]:
+    """Reduce any number of holdings to two that give the same `Durability`. Such pairs can be reduced again.
 
-    Durability.of() asks only for what all hold, for the edges of what they tell, and for what the first one tells.
+    `Durability.of()` needs only the steps that all hold, the extremes of the other values, and the first entry's `due`.
     """
-    steps = sorted(set(told[0][:2]).intersection(*(rank[:2] for rank in told[1:])) - {NO_STEP})
+    steps = sorted(set(holdings[0][:2]).intersection(*(rank[:2] for rank in holdings[1:])) - {NO_STEP})
     one, other = (*steps, NO_STEP, NO_STEP)[:2]
-    placement = next((rank.placement for rank in told if rank.placement != told[0].placement), told[0].placement)
-    parity = [rank.parity for rank in told if rank.parity < STEP_MAX] or [STEP_MAX]
-    protected = max(rank.protected for rank in told)
-    first = Holdings(one, other, told[0].placement, min(parity), told[0].due, protected)
-    return first, Holdings(one, other, placement, max(parity), told[0].due, protected)
+    placement = next(
+        (rank.placement for rank in holdings if rank.placement != holdings[0].placement), holdings[0].placement
+    )
+    parity = [rank.parity for rank in holdings if rank.parity < STEP_MAX] or [STEP_MAX]
+    protected = max(rank.protected for rank in holdings)
+    first = Holdings(one, other, holdings[0].placement, min(parity), holdings[0].due, protected)
+    return first, Holdings(one, other, placement, max(parity), holdings[0].due, protected)
 
 
 def newest_common(held: Sequence[Sequence[int]]) -> int:
@@ -108,25 +110,25 @@ def newest_common(held: Sequence[Sequence[int]]) -> int:
 
 
 PATIENCE: Final = 8
-"""Steps that parity may lag behind before fresh snapshots without it are preferred to none at all."""
+"""How many steps parity may lag before fresh snapshots without parity are preferred to no new snapshots."""
 
 
 def reserved(steps: Collection[int], durability: Durability) -> int:
-    """The step that is the saver's: the first from `due` on of those that every rank holds; NO_STEP for none."""
+    """The step reserved for the checkpoint saver: the first from `due` on that every rank holds, or NO_STEP."""
     if durability.due == NO_STEP:
         return NO_STEP
     return min((held for held in steps if durability.due <= held <= durability.sealed), default=NO_STEP)
 
 
 def needed(steps: Collection[int], step: int, *, sealed: int, protected: int, must: bool = False) -> set[int]:
-    """The steps that a job with parity keeps, of those that ranks hold, when it could keep `step` next.
+    """Which of the held `steps` a job with parity must retain, when `step` is the next one to snapshot.
 
-    `must`: the step that the job resumes from, or its last: rather lose a snapshot without parity than go without.
+    `must` marks the resume step or the last step, for which a snapshot without parity may be overwritten.
     """
     late = must or (sealed != NO_STEP and step - sealed > PATIENCE)
     found = {protected} if protected != NO_STEP else {sealed}
     if not late:
         found.add(sealed)
         if protected == NO_STEP:
-            found.update(steps)  # whichever of them parity is being computed for
+            found.update(steps)  # parity may be in progress for any of them
     return found - {NO_STEP}

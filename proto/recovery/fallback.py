@@ -1,22 +1,24 @@
-"""Recovery without a snapshot of the last step: who goes on from what, decided as a pure function.
+"""Chooses each rank's recovery source, including inexact ones when no snapshot of the last step exists. No I/O.
 
-    live     present state in its own memory            ready    cut off at the barrier: applies its own gradients
-    exact    replica, snapshot, parity of the present step       (decide.py)
-    stale    this rank alone goes back to an older snapshot of its own, moments too
-    neighbours   rebuilt from the stages beside it               (neighbours.py)
-    disk     everybody goes back to a checkpoint: exact again, and older
+    live         the current state in the rank's own memory
+    ready        the rank was interrupted at the barrier, and applies its own final gradients
+    exact        a replica, a snapshot or parity of the current step (resume_step.py)
+    stale        this rank alone goes back to an older snapshot, including its optimizer state
+    neighbours   the rank is rebuilt from the adjacent stages (neighbours.py)
+    disk         all ranks go back to a checkpoint, which is exact but older
 
     mode exact                    live/ready/exact, all at one step
-    mode stale | neighbours(+)    live/ready/exact, then that rung, then disk
-    mode auto                     decide_resume from memory, then stale, neighbours, each for every lost rank, then disk
+    mode stale | neighbours(+)    live/ready/exact, then that source, then disk
+    mode auto                     decide_resume from memory; then stale or neighbours for each lost rank; then disk
 
-Nobody rolls back on the rungs stale and neighbours: the job stays at the newest step that a survivor applied. The
-barrier makes that possible: if one rank has applied a step, every survivor has applied it or has its gradients final.
-Invariants:
+With stale and neighbours, the other ranks do not roll back: the job stays at the newest step that a survivor applied.
+The barrier makes that possible, because if one rank has applied a step, every survivor has applied it or has its final
+gradients. Invariants:
 
-* a rank's source is exact whenever an exact one of the present step exists for it and for its replicas;
-* all ranks that host the same units go on from the same state;
-* in mode exact no rank goes back further than decide_resume says; same reports, same answer.
+* A rank's source is exact whenever it and its replicas have an exact source for the current step.
+* All ranks that host the same layers resume from the same state.
+* In mode exact, no rank goes back further than decide_resume requires.
+* The same reports give the same result.
 """
 
 from __future__ import annotations
@@ -42,13 +44,13 @@ from .resume_step import (
 Mode = Literal["exact", "neighbours", "neighbours+", "stale", "auto"]
 MODES: Final[tuple[Mode, ...]] = ("exact", "neighbours", "neighbours+", "stale", "auto")
 INEXACT: Final = ("stale", "neighbours")
-"""Rungs after which a run is no longer what an unbroken one would be."""
+"""The recovery sources after which a run no longer equals an uninterrupted one."""
 
 
 def decide(
     mode: str, reports: Sequence[Join], reachable: Reachable | None = None, *, solo: bool = False
 ) -> Resume | Impossible:
-    """The step that a generation goes on from, and each rank's source. `solo`: each restores by itself, exactly."""
+    """Choose the resume step and each rank's source. With `solo`, each rank restores alone and exactly."""
     reachable = reachable or {}
     newest = max((report.live_step for report in reports), default=NO_STEP)
     if newest == NO_STEP or solo:
@@ -58,11 +60,11 @@ def decide(
         return _exactly(reports, step, reachable)
     present = [_at(report, step) for report in reports]
     if mode == "auto":
-        # A checkpoint is exact too, but old: it comes last, unless it is of the present step.
+        # A checkpoint is exact but old, so it comes last unless it has the current step.
         memory = _exactly([replace(report, disk=report.disk & {step}) for report in reports], step, reachable)
         if isinstance(memory, Resume):
             return memory
-    found = _climb(mode, present, step, reachable)
+    found = _with_fallbacks(mode, present, step, reachable)
     if isinstance(found, Resume):
         return _with_ready(found, reports)
     back = _exactly(reports, step, reachable)
@@ -70,7 +72,7 @@ def decide(
 
 
 def _exactly(reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
-    """Newest step that all can reach exactly, where ranks that have `step` ready may apply it, or leave it."""
+    """The newest step that all ranks can reach exactly. Ranks that have `step` ready may apply or discard it."""
     applied = decide_resume([_at(report, step) for report in reports], reachable)
     if isinstance(applied, Resume) and applied.step == step:
         return _with_ready(applied, reports)
@@ -83,15 +85,15 @@ def stages(reports: Sequence[Join]) -> dict[int, int]:
 
 
 def stage_numbers(hosted: Mapping[int, Sequence[int]]) -> dict[int, int]:
-    """Rank -> number of its stage: ranks that host the same units are one."""
+    """Rank -> number of its stage. Ranks that host the same layers form one stage."""
     ordered = {rank: tuple(sorted(units)) for rank, units in hosted.items()}
     numbers = {units: number for number, units in enumerate(sorted({*ordered.values()}))}
     return {rank: numbers[units] for rank, units in ordered.items()}
 
 
 def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: int) -> str:
-    """What is not exact about a generation, for people; empty if it is."""
-    said: dict[str, None] = {}
+    """Describe the inexact sources of a generation for the operator; empty if all are exact."""
+    lines: dict[str, None] = {}
     for rank, source in sorted(sources.items(), key=lambda item: (numbers[item[0]], item[0])):
         if source.rung == "stale":
             age = step - source.step
@@ -100,12 +102,12 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
             text = f"stage {numbers[rank]} rebuilt from its neighbours"
         else:
             continue
-        said[text] = None
-    return "; ".join(said)
+        lines[text] = None
+    return "; ".join(lines)
 
 
 def layout_of(reports: Sequence[Join]) -> UnitLayout:
-    """All units of the model, from what the ranks say of theirs."""
+    """The layout of all layers, assembled from the ranks' reports."""
     kinds: dict[int, str] = {}
     ranks: dict[int, list[int]] = {}
     for report in reports:
@@ -118,7 +120,7 @@ def layout_of(reports: Sequence[Join]) -> UnitLayout:
 
 
 def _present(reports: Sequence[Join], newest: int) -> int:
-    """The newest step that was applied; the one before if some have it only ready and nobody can tell them the rest."""
+    """The newest applied step, or the one before if some ranks have it only ready and none has the barrier result."""
     ready = any(report.ready_step == newest for report in reports)
     told = any(report.live_step == newest == report.told_step for report in reports)
     return newest - 1 if ready and not told else newest
@@ -130,7 +132,7 @@ def _at(report: Join, step: int) -> Join:
 
 
 def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
-    """Name the ranks whose source is a step that they have ready, not live."""
+    """Change the source to "ready" for ranks that have yet to apply the resume step."""
     live = {report.rank: report.live_step for report in reports}
     sources = {
         rank: Source("ready") if source.rung == "live" and live[rank] != decision.step else source
@@ -139,10 +141,10 @@ def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
     return replace(decision, sources=sources)
 
 
-def _climb(mode: str, reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
-    """Everybody at `step`; a rank without an exact source of it gets the mode's."""
+def _with_fallbacks(mode: str, reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
+    """Resume at `step`, giving each rank without an exact source the inexact source that `mode` allows."""
     without = {*ranks_without_source(reports, step, reachable)}
-    # A replica that alone can read the step from disk goes with the others: else they would differ from then on.
+    # A replica that alone could read the step from disk uses its peers' source, or they would diverge.
     lost = [report.rank for report in reports if not without.isdisjoint((report.rank, *report.peers))]
     sources = choose_sources(reports, step, reachable)
     by_rank = {report.rank: report for report in reports}
@@ -170,7 +172,7 @@ def _climb(mode: str, reports: Sequence[Join], step: int, reachable: Reachable) 
 
 
 def _older(report: Join, step: int, held: Mapping[int, frozenset[int]]) -> int:
-    """Newest step before `step` of which every share of this rank's state is kept somewhere."""
+    """The newest step before `step` for which every shard of this rank's state is snapshotted somewhere."""
     common = frozenset.intersection(*(held.get(peer, frozenset()) for peer in report.peers))
     return max((older for older in common if older < step), default=NO_STEP)
 

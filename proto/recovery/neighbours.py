@@ -1,20 +1,21 @@
-"""Rebuilding a lost stage from its neighbours (CheckFree): which tensor comes from where, as values. Pure.
+"""Plans how to rebuild a lost stage from its neighbours (CheckFree): the source of each layer. No I/O.
 
-    units    0 | 1 2 | 3 4 | 5 6 | 7        edges: 0 and 7;  blocks: 1..6, the longest run of units of one kind
+    layers   0 | 1 2 | 3 4 | 5 6 | 7        edges: 0 and 7;  blocks: 1..6, the longest run of layers of one kind
     stages        S1    S2    S3            S2 lost, even:   3 = (w1*1 + w3*5)/(w1+w3),  4 = (w1*2 + w3*6)/(w1+w3)
                                             S1 lost:         1 = copy of 3,  2 = copy of 4
                                             uneven, or a neighbour is lost too: by depth, between nearest live layers
     swapped stages (CheckFree+)             S1 and S2, and the last two, are copied from each other (pipeline/swap.py)
 
-    plan_rebuild(layout, rank, live, norms) ──▶ Copy | Average per unit ──▶ blended in rebuild.py
+    plan_rebuild(layout, rank, live, norms) ──▶ Copy | Average per layer, carried out by the runtime
 
-The method is that of "All is Not Lost: LLM Recovery without Checkpoints" (Blagoev et al., 2025); w is the norm of the
-stage's last gradient, so more of the neighbour that is less converged. A unit that any live rank hosts is copied from
-there as it is, moments too, and that is exact; everything else is an approximation. Not here: whether to do it
-(ladder.py); sending, blending and the optimizer of a rebuilt stage (runtime/recovery). Invariants:
+The method is from "All is Not Lost: LLM Recovery without Checkpoints" (Blagoev et al., 2025). The weight w is the norm
+of a stage's last gradient, so the less converged neighbour contributes more. A layer (`unit` in the code) that any live
+rank hosts is copied from there with its optimizer state, which is exact. Everything else is an approximation.
+Invariants:
 
-* only live ranks are sources, and every rank that hosts a unit gets the same recipe for it;
-* same arguments, same recipes; a weight is never 0, so a sum of weights is not either.
+* Only live ranks are sources, and every rank that hosts a layer gets the same recipe for it.
+* The same arguments give the same recipes.
+* A weight is never 0, so neither is a sum of weights.
 """
 
 from __future__ import annotations
@@ -28,19 +29,25 @@ from ..errors import ConfigError
 from ..plan import NO_STATE, longest_run
 
 FLOOR: Final = 1e-4
-"""Added to every weight: a stage whose gradient is 0 counts a little."""
+"""Added to every weight, so that a stage whose gradient is 0 still contributes a little."""
 STAGES_MIN: Final = 4
-"""Of swapped stages: with fewer, one would be in both pairs."""
+"""The fewest stages that can be swapped. With fewer, one stage would be in both pairs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NeighbourOptions:
-    """The method's numbers; defaults are the paper's, as its code has them.
+    """Settings for rebuilding a lost stage from its neighbours. The defaults are those of the CheckFree paper's code.
 
-    A weight is norm ** exponent, of the gradient "after" or "before" clipping. The learning rate of a rebuilt stage is
-    multiplied by `lr_factor`, for good or going back to 1 over `lr_decay_steps`; it does not grow when a stage is lost
-    again. `partners`: of swapped stages the second and the last but one are a "copy" of the stage that they change
-    places with, or an "average" like those in the middle.
+    Args:
+        exponent: A neighbour's weight is its gradient norm raised to this power, from 0 to 2.
+        clip: Whether the norm is taken "after" or "before" gradient clipping.
+        lr_factor: Multiplies the learning rate of a rebuilt stage. It does not compound if the stage is lost again.
+        lr_decay_steps: Number of steps over which that factor returns to 1. With None, it is permanent.
+        partners: With swapped stages, whether the second and the second-to-last stage are rebuilt as a "copy" of the
+            stage that they swap with, or as an "average" like the middle stages.
+
+    Raises:
+        ConfigError: A value is out of range.
     """
 
     exponent: float = 1.0
@@ -51,30 +58,30 @@ class NeighbourOptions:
 
     def __post_init__(self) -> None:
         if not 0 <= self.exponent <= 2:
-            raise ConfigError(f"neighbours: exponent is 0, 1 or 2, got {self.exponent}")
+            raise ConfigError(f"neighbours: exponent must be from 0 to 2, got {self.exponent}")
         if self.clip not in ("after", "before"):
-            raise ConfigError(f"neighbours: clip is 'after' or 'before', got {self.clip!r}")
+            raise ConfigError(f"neighbours: clip must be 'after' or 'before', got {self.clip!r}")
         if not self.lr_factor > 0:
             raise ConfigError(f"neighbours: lr_factor must be above 0, got {self.lr_factor}")
         if self.lr_decay_steps is not None and self.lr_decay_steps < 1:
             raise ConfigError(f"neighbours: lr_decay_steps must be at least 1, got {self.lr_decay_steps}")
         if self.partners not in ("copy", "average"):
-            raise ConfigError(f"neighbours: partners is 'copy' or 'average', got {self.partners!r}")
+            raise ConfigError(f"neighbours: partners must be 'copy' or 'average', got {self.partners!r}")
 
     def factor(self, steps: int) -> float:
-        """What multiplies the learning rate in the step after `steps` steps since the rebuild."""
+        """Return the learning rate multiplier when `steps` steps have passed since the rebuild."""
         if self.lr_decay_steps is None:
             return self.lr_factor
         return 1.0 + (self.lr_factor - 1.0) * max(0.0, 1.0 - steps / self.lr_decay_steps)
 
     def weight(self, norm: float) -> float:
-        """Of a stage whose last gradient had this norm."""
+        """Return the weight of a stage whose last gradient had this norm."""
         return float(norm**self.exponent) + FLOOR
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """`unit` becomes what `from_unit` is on `from_rank`. `exact`: it is the same unit, and its moments come with it."""
+    """`unit` is copied from `from_unit` on `from_rank`. If `exact`, it is the same layer, with its optimizer state."""
 
     unit: int
     from_unit: int
@@ -84,7 +91,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Addend:
-    """One addend: what `unit` is on `rank`, times `weight`."""
+    """One term of an average: layer `unit` on `rank`, times `weight`."""
 
     unit: int
     rank: int
@@ -104,7 +111,7 @@ Recipe = Copy | Average
 
 @dataclass(frozen=True, slots=True)
 class RebuildPlan:
-    """How a rank gets its units; `missing` have no source among live ranks."""
+    """The recipes for a rank's layers. The layers in `missing` have no source among the live ranks."""
 
     recipes: tuple[Recipe, ...]
     missing: tuple[int, ...]
@@ -112,23 +119,23 @@ class RebuildPlan:
 
 @dataclass(frozen=True, slots=True)
 class UnitLayout:
-    """Which kind each unit is, and which ranks host it. Units of one kind have tensors of the same names and shapes."""
+    """The kind and the hosting ranks of each layer. Layers of one kind have tensors of the same names and shapes."""
 
     kinds: tuple[str, ...]
     holders: tuple[tuple[int, ...], ...]
 
     @property
     def blocks(self) -> tuple[int, ...]:
-        """The longest run of units of one kind."""
+        """The longest run of layers of one kind."""
         return longest_run(self.kinds)
 
     @property
     def segments(self) -> tuple[tuple[int, ...], ...]:
-        """The blocks, cut where other ranks host them: one a stage (several, where a rank hosts several chunks)."""
+        """The blocks, grouped by the ranks that host them: one segment per stage, or per chunk with interleaving."""
         return tuple(tuple(run) for _, run in groupby(self.blocks, key=lambda unit: self.holders[unit]))
 
     def hosted(self, rank: int) -> tuple[int, ...]:
-        """Units with state that `rank` hosts."""
+        """The layers with state that `rank` hosts."""
         return tuple(u for u, ranks in enumerate(self.holders) if rank in ranks and self.kinds[u] != NO_STATE)
 
 
@@ -141,16 +148,16 @@ def plan_rebuild(
     *,
     swapped: bool = False,
 ) -> RebuildPlan:
-    """How lost `rank` gets its units from the `live` ranks.
+    """Plan how the lost `rank` gets its layers from the `live` ranks.
 
-    `norms`: unit -> norm of its last gradient. A stage that has none yet counts as the average of the others.
+    `norms` maps each layer to the norm of its last gradient. A stage without one counts as the average of the others.
     """
     planner = _Planner(layout, frozenset(live) - {rank}, norms, options or NeighbourOptions(), swapped)
     return planner.plan(layout.hosted(rank))
 
 
 class _Planner:
-    """One call of plan_rebuild."""
+    """The state of one call of `plan_rebuild`."""
 
     def __init__(
         self,
@@ -190,7 +197,7 @@ class _Planner:
         return holder
 
     def _segment(self, index: int) -> list[Recipe]:
-        """A stage without a live holder: from the nearest live ones on its two sides."""
+        """Rebuild a stage that no live rank hosts from the nearest live stages on either side."""
         mine = self._segments[index]
         other = partner(index, len(self._segments)) if self._swapped else None
         if other is not None and self._there[other]:
@@ -210,12 +217,12 @@ class _Planner:
         return self._interpolated(mine, before[-1], after[0], weights)
 
     def _copies(self, mine: Sequence[int], theirs: Sequence[int]) -> list[Recipe]:
-        """Layer j of layer j, or of the one that is as deep in its stage if that has another number of them."""
+        """Copy layer j from layer j, or from the layer at the same relative depth if the stages differ in length."""
         pairs = [(unit, theirs[j * len(theirs) // len(mine)]) for j, unit in enumerate(mine)]
         return [Copy(unit, other, self._source(other), exact=False) for unit, other in pairs]
 
     def _interpolated(self, mine: Sequence[int], below: int, above: int, weights: tuple[float, float]) -> list[Recipe]:
-        """By depth: the nearer of the two layers counts more. With one layer a stage the same as the average."""
+        """Interpolate by depth, so that the nearer layer counts more. With one layer per stage, this is the average."""
         start, end = self._depth[below], self._depth[above]
         recipes: list[Recipe] = []
         for unit in mine:
@@ -234,7 +241,7 @@ class _Planner:
         return first, second
 
     def _norm(self, index: int) -> float | None:
-        """Of the gradient of a stage's blocks."""
+        """The gradient norm of a stage's blocks, or None if it is unknown."""
         norms = [self._norms.get(unit) for unit in self._segments[index]]
         if any(norm is None for norm in norms):
             return None
@@ -242,13 +249,13 @@ class _Planner:
 
 
 def partner(stage: int, stages: int) -> int | None:
-    """Of swapped stages the one that learns what `stage` does, numbered from 0; None for those in the middle."""
+    """The stage that `stage` swaps with, numbered from 0; None for the middle stages."""
     pairs = {0: 1, 1: 0, stages - 1: stages - 2, stages - 2: stages - 1}
     return pairs.get(stage) if stages >= STAGES_MIN else None
 
 
 def describe(recipes: Sequence[Recipe]) -> str:
-    """For people, in short: which ranks gave what, with the shares of an average."""
+    """Summarize for the operator which ranks supplied the layers, with their shares of an average."""
     parts: list[str] = []
     for recipe in recipes:
         if isinstance(recipe, Average):

@@ -1,22 +1,22 @@
-"""Which step a generation resumes from, decided as a pure function over what its members report.
+"""Decides which step a generation resumes from, based on the reports of its members. No I/O.
 
     reports: live step, steps held by each host's snapshot manager;
-    reachable: what parity gives                                ──▶ decide_resume ──▶ Resume | Impossible
+    reachable: the steps that parity can rebuild                ──▶ decide_resume ──▶ Resume | Impossible
 
-Presumed commit: step s counts when every piece of the state after s exists somewhere, so s can be resumed
-from when for each *replica set* (ranks that host the same units)
+Presumed commit: step s counts when every piece of the state after s exists somewhere. The job can therefore resume from
+s if one of these holds for each *replica set* (the ranks that host the same layers):
 
-    some member is live at s     (the others copy it, unless they form no group; or their own snapshot), or
-    every owner's snapshot of s is whole on some host (state replicated over n ranks is snapshotted 1/n by each),
-    or can be rebuilt there from the parity that other hosts hold,
-    or is in a checkpoint on disk that all its members can read.
+* A member is live at s. The others copy its state, unless they form no group, or load their own snapshot.
+* Every member's snapshot of s is complete on some host. Each of n replicas snapshots 1/n of the state.
+* The missing snapshots can be rebuilt from parity on other hosts.
+* A checkpoint on disk has s, and all members can read it.
 
-The newest such step wins: nobody redoes more than needed, and a step that some rank already applied is
-either kept by all or redone by all. Nothing here reads a clock or a socket. Invariants:
+The newest such step wins, so no rank redoes more than necessary, and a step that some rank has applied is either kept
+by all or redone by all. Invariants:
 
-* the chosen step is one that every rank can reach exactly;
-* it is never newer than the newest step that anybody reported;
-* same reports, same answer, whatever their order.
+* Every rank can reach the chosen step exactly.
+* The chosen step is never newer than the newest reported step.
+* The same reports give the same result, in any order.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ..messages import LIVE, Join, Source
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Resume from the state after `step`. `fresh`: nobody has any state, start from the initial one."""
+    """Resume from the state after `step`. With `fresh`, no rank has any state, so the initial state is used."""
 
     step: int
     fresh: bool = False
@@ -40,8 +40,7 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class Impossible:
-    """No step is complete; `missing` names, for the newest step seen, the ranks without a source; `why`, if something
-    is to be said beside that."""
+    """No step is complete. `missing` lists the ranks without a source for the `newest` step; `why` may add detail."""
 
     newest: int
     missing: tuple[int, ...]
@@ -49,7 +48,7 @@ class Impossible:
 
 
 Reachable = Mapping[int, frozenset[int]]
-"""Slot -> steps that can be had from other hosts: held there, or decodable from what is held there."""
+"""Slot -> steps that other hosts hold, or can decode from what they hold."""
 
 
 def held_everywhere(reports: Sequence[Join], reachable: Reachable) -> dict[int, frozenset[int]]:
@@ -58,7 +57,7 @@ def held_everywhere(reports: Sequence[Join], reachable: Reachable) -> dict[int, 
 
 
 def united(holdings: Iterable[Reachable]) -> dict[int, frozenset[int]]:
-    """Slot -> steps that any of these has."""
+    """Slot -> the union of its steps in all `holdings`."""
     held: dict[int, frozenset[int]] = {}
     for one, _ in groupby(holdings):  # the ranks of a host mostly report the same
         for slot, steps in one.items():
@@ -69,7 +68,7 @@ def united(holdings: Iterable[Reachable]) -> dict[int, frozenset[int]]:
 def ranks_without_source(
     reports: Sequence[Join], step: int, reachable: Reachable, *, solo: bool = False
 ) -> tuple[int, ...]:
-    """Ranks that could not get the state after `step` from anywhere. `solo`: no group, so no replica's memory."""
+    """The ranks that cannot get the state after `step`. With `solo` there is no group, so replicas cannot help."""
     held = held_everywhere(reports, reachable)
     live = {report.rank for report in reports if report.live_step == step}
     return tuple(
@@ -86,11 +85,11 @@ def ranks_without_source(
 def choose_sources(
     reports: Sequence[Join], step: int, reachable: Reachable, *, solo: bool = False
 ) -> dict[int, Source]:
-    """Cheapest source of the state after `step` for each rank that has one: own memory, a snapshot on its own
-    host, a live replica, a rebuild from other hosts, a checkpoint.
+    """Choose the cheapest source of the state after `step` for each rank that has one.
 
-    A snapshot costs one copy within a host, a replica's memory a transfer, a rebuild k transfers; replicas are
-    taken in turn, so that several losers of one stage do not all load the same survivor.
+    The order is: its own memory, a snapshot on its host (one local copy), a live replica (one transfer), a rebuild from
+    other hosts (k transfers), a checkpoint. Replicas are used in turn, so that several lost ranks of one stage do not
+    all load from the same survivor.
     """
     live = {report.rank for report in reports if report.live_step == step}
     held = held_everywhere(reports, reachable)
@@ -112,7 +111,7 @@ def choose_sources(
 def decide_resume(
     reports: Sequence[Join], reachable: Reachable | None = None, *, solo: bool = False
 ) -> Resume | Impossible:
-    """Newest step that every rank can reach exactly, or why there is none. `solo`: each restores by itself."""
+    """The newest step that every rank can reach exactly, or why there is none. With `solo`, each restores alone."""
     reachable = reachable or {}
     steps = {report.live_step for report in reports} - {NO_STEP}
     steps |= {step for kept in held_everywhere(reports, reachable).values() for step in kept}

@@ -1,6 +1,6 @@
-"""Jobs that go on with fewer ranks, and grow back, under simulated failures at any moment of the change.
+"""Elastic jobs shrink and grow back under simulated failures at any moment of the change.
 
-The world and its rules are in support/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
+The simulator and its invariants are in support/simhosts; this file has the scenarios. Replay a seed with SIM_SEED=N.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2)
 
 
 def dwindling(seed: int) -> Scenario:
-    """Ranks without a device, ranks and hosts that leave, are lost, and come back; coordinators."""
+    """Lost devices and coordinators, and ranks and hosts that are drained, are lost, and return."""
     chance = random.Random(11 * seed + 3)
     hosts, per_host = chance.choice(SHAPES)
     size = hosts * per_host
@@ -65,18 +65,18 @@ SEEDS = (
 
 
 @pytest.mark.slow("hundreds of histories")
-def test_a_job_goes_on_with_the_ranks_that_there_are_and_ends_at_its_last_step() -> None:
+def test_a_job_continues_with_the_available_ranks_and_reaches_its_last_step() -> None:
     ends: Counter[str] = Counter()
     for seed in SEEDS:
         world = simulate(seed, dwindling)
         ends["done" if world.done else "stopped" if world.stopped else "no majority is left"] += 1
-        ends["went over"] += len(world.partitions) > 1
+        ends["repartitioned"] += len(world.partitions) > 1
         ends["takeovers"] += world.takeovers
         ends["rebuilt"] += world.rebuilt
         assert world.stopped is None or "\n" not in world.stopped
     if len(SEEDS) > 1:
         assert ends["done"] > 0.8 * len(SEEDS), ends
-        assert ends["went over"] > 0.5 * len(SEEDS), ends
+        assert ends["repartitioned"] > 0.5 * len(SEEDS), ends
         assert min(ends["takeovers"], ends["rebuilt"]) > 0.1 * len(SEEDS), ends
 
 
@@ -90,7 +90,7 @@ def noticed(seed: int) -> Scenario:
 
 
 def troubled(seed: int) -> Scenario:
-    """The same among other faults."""
+    """A stop notice together with other faults."""
     return replace(noticed(seed), faults=noticed(seed).faults + dwindling(seed).faults)
 
 
@@ -105,13 +105,13 @@ def test_a_host_with_a_stop_notice_hands_over_and_no_step_is_done_twice() -> Non
     assert released >= len(SEEDS[::5]) // 2, "in the others the job ends first"
 
 
-def test_a_handover_may_meet_any_other_failure() -> None:
+def test_a_handover_keeps_the_invariants_under_any_other_failure() -> None:
     for seed in SEEDS[::5]:
         simulate(seed, troubled)
 
 
 def growing(seed: int) -> Scenario:
-    """Hosts come to a job that started with fewer than it may have; perhaps more than that."""
+    """Hosts join a job that started below its maximum size, sometimes more hosts than it can use."""
     chance = random.Random(7 * seed + 1)
     hosts, per_host = chance.choice(((2, 1), (2, 1), (2, 2), (3, 1)))
     size, spares = hosts * per_host, chance.choice((1, 2, 3))
@@ -145,7 +145,7 @@ def test_a_job_grows_as_far_as_it_has_hosts_places_and_microbatches() -> None:
     assert full > 0 or len(SEEDS) == 1, "in the others the job ends first"
 
 
-def test_growing_may_meet_any_failure() -> None:
+def test_growth_keeps_the_invariants_under_any_failure() -> None:
     ends: Counter[str] = Counter()
     for seed in SEEDS[:: 1 if len(SEEDS) > 200 else 5]:
         world = simulate(seed, growing_and_dwindling)
@@ -169,16 +169,16 @@ def test_the_wait_for_a_host_begins_when_too_few_ranks_are_left() -> None:
 
 
 FOUND = {
-    1: "a coordinator that takes over waits for a rank that nobody starts",
+    1: "a coordinator that takes over waits for a rank that is never started",
     9: "it ends the job when a device is lost before rank 0 has joined again",
     43: "what a host has kept is forgotten when its last rank has lost its device",
-    60: "a coordinator that starts anew on a single host waits for a rank that has gone",
+    60: "a coordinator that restarts on a single host waits for a rank that has gone",
     166: "the same as 43, and the job goes back to what parity there is",
     493: "a rank whose host is not known yet cannot be drained",
-    1210: "the next coordinator goes on without rank 0, or waits for a host in vain",
+    1210: "the next coordinator continues without rank 0, or waits for a host in vain",
     1480: "the job ends while a rank starts on the host that holds the missing state",
     1829: "a rank without layers is started after the last step, and the coordinator raises",
-    1962: "an operator's order keeps a restarted coordinator from recalling what was told",
+    1962: "an operator's order keeps a restarted coordinator from recalling the cluster state",
     2938: "the oracle counts on a host that was cut off when the step to resume from was chosen",
     2952: "rank 0 finds no place on a host that has more ranks than places",
     2966: "ranks form before the agent is back, and the next coordinator hears of no members",
@@ -186,11 +186,11 @@ FOUND = {
     4594: "a rank that is back when the others have left has no layers, and the coordinator raises",
     4867: "a device is lost before the first generation, and the next coordinator waits for its rank",
 }
-"""Seeds, and what happened then before it was mended."""
+"""Regression seeds, and the bug that each one exposed."""
 
 
 @pytest.mark.parametrize("seed", FOUND, ids=str)
-def test_histories_that_once_went_wrong(seed: int) -> None:
+def test_regression_seeds_end_or_stop_with_a_reason(seed: int) -> None:
     world = simulate(seed, dwindling, spares=False)
     assert world.done or world.stopped, f"{FOUND[seed]}: {world}"
 
@@ -204,24 +204,24 @@ def test_a_coordinator_that_was_cut_off_and_replaced_does_not_start_the_job_agai
 @pytest.mark.parametrize(
     ("seed", "least"),
     [(1569, 8), (3724, 6)],
-    ids=["a host without ranks is about to connect again", "it tells a new coordinator of a rank that is given away"],
+    ids=["a host without ranks is about to connect again", "it reports a reassigned rank to a new coordinator"],
 )
-def test_what_a_host_holds_whose_ranks_have_left_counts(seed: int, least: int) -> None:
+def test_snapshots_on_a_host_whose_ranks_have_left_are_used(seed: int, least: int) -> None:
     assert simulate(seed, growing_and_dwindling, spares=False).forms[-1][0].resume_step >= least
 
 
 @pytest.mark.parametrize(
-    ("befalls", "seed"),
+    ("make_scenario", "seed"),
     [(troubled, 396), (growing_and_dwindling, 5417), (growing_and_dwindling, 6922), (growing_and_dwindling, 7537)],
     ids=[
-        "ranks of a drained host finish while nobody is in charge",
+        "ranks of a drained host finish while there is no leader",
         "a device is lost during a takeover, before the spare has connected again",
         "a replica is replaced while the job is about to grow",
         "a rank is replaced after the last step of a job that has its size back",
     ],
 )
-def test_jobs_that_once_stopped_or_went_back_without_need(befalls: Callable[[int], Scenario], seed: int) -> None:
-    world = simulate(seed, befalls, spares=False)
+def test_regression_seeds_finish_without_redoing_steps(make_scenario: Callable[[int], Scenario], seed: int) -> None:
+    world = simulate(seed, make_scenario, spares=False)
     assert (world.done, world.redone) == (True, 0), f"{world}: {world.stopped}"
 
 
@@ -239,7 +239,7 @@ def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_la
     assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
 
 
-def test_the_next_coordinator_knows_which_partition_stands_also_if_a_later_one_was_decided_and_given_up() -> None:
+def test_the_next_coordinator_recalls_the_current_partition_even_if_a_later_one_was_abandoned() -> None:
     home, first, second = (Stage(1, (0,), (4,)), Stage(2, (1,), (4,))), Partitioner(2), Partitioner(2)
     joins = {rank: Join(rank, 7, (rank,), {rank: frozenset({7})}, stages=home) for rank in (0, 1)}
     assert first.decide(joins, 2, better=(Stage(2, (0,), (4,)), Stage(1, (1,), (4,)))).partition.number == 2
@@ -256,25 +256,23 @@ def test_a_replica_that_is_replaced_after_the_last_step_needs_no_share_of_a_rank
     assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
 
 
-# ---- the simulation finds what it is for --------------------------------------------------------------------------
+# ---- the simulation detects planted bugs --------------------------------------------------------------------------
 
 
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "layers that move count as live": (Partitioner, "_moving", lambda *_, **named: set()),
     "the next coordinator recalls nothing": (Job, "recall", lambda *_: None),
     "a job shrinks below --min-ranks": (RankAssignment, "can_continue_without", lambda self, without: True),
-    "nobody makes way for rank 0": (RankAssignment, "_displaced_by_rank_0", lambda *_: None),
+    "no rank makes room for rank 0": (RankAssignment, "_displaced_by_rank_0", lambda *_: None),
 }
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_simulation_notices_a_rule_of_going_over_that_is_broken(
-    mutant: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_simulation_detects_a_broken_elasticity_rule(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     for seed in range(400):
         try:
             simulate(seed, dwindling)
         except (AssertionError, KeyError, ValueError):
             return
-    raise AssertionError("nobody noticed")
+    raise AssertionError("the bug was not detected")

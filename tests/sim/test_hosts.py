@@ -1,6 +1,6 @@
-"""Several hosts under simulated failures: they die, lose power, are cut off; leaders are lost at any moment.
+"""Multi-host jobs under simulated failures: hosts die, lose power or are cut off, and leaders are lost at any moment.
 
-The world and its rules are in support/simhosts; here is what befalls it. A failing seed is replayed with SIM_SEED=N.
+The simulator and its invariants are in support/simhosts; this file has the scenarios. Replay a seed with SIM_SEED=N.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def losses(hosts: int, code: str) -> int:
 
 
 def anything(seed: int) -> Scenario:
-    """Losses at once up to what is tolerated and beyond, again and again, in any phase; cuts; leaders."""
+    """Repeated host losses within and beyond the redundancy, network partitions and lost leaders, in any phase."""
     chance = random.Random(~seed)
     hosts = chance.choice((2, 3, 3, 4, 4, 5, 5, 6))
     code = chance.choice(CODES[hosts])
@@ -70,7 +70,7 @@ def anything(seed: int) -> Scenario:
 
 
 def promised(seed: int) -> Scenario:
-    """Only what must be survived: never more hosts at once than `holdfast status` says may be lost just then."""
+    """Only survivable losses: never more hosts at once than `holdfast status` reports as tolerated at that time."""
     chance = random.Random(7 * seed + 1)
     hosts = chance.choice((3, 4, 5, 6))
     code = chance.choice(CODES[hosts])
@@ -103,7 +103,7 @@ SEEDS = (
 
 
 @pytest.mark.slow("hundreds of simulated histories")
-def test_seeds_end_at_the_last_step_or_in_one_line_that_had_to_be() -> None:
+def test_seeds_reach_the_last_step_or_stop_with_one_justified_line() -> None:
     ends: Counter[str] = Counter()
     for seed in SEEDS:
         world = simulate(seed, anything)
@@ -117,7 +117,7 @@ def test_seeds_end_at_the_last_step_or_in_one_line_that_had_to_be() -> None:
             assert "\n" not in world.stopped
     if len(SEEDS) > 1:
         assert ends["done"] > len(SEEDS) // 2, ends
-        assert ends["no majority is left"] < len(SEEDS) // 6, f"whoever may decide is too few: {ends}"
+        assert ends["no majority is left"] < len(SEEDS) // 6, f"too many jobs lost their quorum: {ends}"
         for what in ("stopped", "takeovers", "stepped down", "fenced themselves", "rebuilt", "formed again"):
             assert ends[what] > len(SEEDS) // 20, f"too little happened: {ends}"
 
@@ -140,7 +140,7 @@ def play(*faults: Fault, seed: int = 0, **scenario: Any) -> World:
     return simulate(seed, lambda _: Scenario(faults=faults, **scenario))
 
 
-def test_a_minority_that_is_cut_off_gives_way_and_comes_back_as_a_spare() -> None:
+def test_a_minority_that_is_cut_off_steps_down_and_returns_as_a_spare() -> None:
     for seed in range(10):
         cut = Fault("cut", 600 * MS, hosts=(0,), lasts_ns=9 * S)
         world = play(cut, seed=seed, hosts=3, redundancy="xor")
@@ -158,7 +158,7 @@ def test_a_leaders_host_and_its_successors_host_may_be_lost_one_after_the_other(
         assert world.takeovers == 2
 
 
-def test_coordinators_that_die_while_a_generation_is_formed_leave_nobody_waiting() -> None:
+def test_coordinators_that_die_while_a_generation_is_formed_leave_no_rank_waiting() -> None:
     for seed in range(20):
         again = [Fault("coordinator", 0, on="join", nth=nth, count=3) for nth in (4, 5, 7)]
         world = play(Fault("rank", 500 * MS), Fault("rank", 520 * MS), *again, seed=seed, hosts=3, redundancy="xor")
@@ -166,7 +166,7 @@ def test_coordinators_that_die_while_a_generation_is_formed_leave_nobody_waiting
 
 
 def headless(seed: int) -> Scenario:
-    """The leader's host dies, and every other coordinator while the ranks of that host are given away."""
+    """The leader's host dies, and the other coordinators die while its ranks are being reassigned."""
     moment = random.Random(seed).randrange(60 * MS)
     dead = Fault("kill", 900 * MS, leader=True, safe=True), Fault("coordinator", moment, on="adopt", count=3)
     return Scenario(hosts=4, redundancy="rs:2+2", faults=dead)
@@ -178,7 +178,7 @@ def test_the_next_coordinator_learns_of_a_generation_from_its_ranks() -> None:
         assert world.done, f"{world}"
 
 
-def test_a_host_lost_in_the_middle_of_re_protection_is_made_up_for_by_what_is_left_of_the_old_parity() -> None:
+def test_a_host_lost_while_parity_is_rebuilt_is_recovered_from_the_old_parity() -> None:
     struck = 0
     for seed in range(24):
         first = Fault("kill", 900 * MS, count=1, safe=True)
@@ -202,7 +202,7 @@ def test_the_last_host_to_lose_its_rank_after_training_finds_its_state_on_those_
 
 
 def silent(seed: int) -> Scenario:
-    """Nobody hears anybody, for longer than a lease: every host ends its ranks."""
+    """All hosts are cut off from each other for longer than a lease, so each terminates its ranks."""
     cuts = tuple(Fault("cut", 600 * MS, hosts=(number,), lasts_ns=20 * S) for number in range(3))
     return Scenario(hosts=3, redundancy="xor", faults=cuts)
 
@@ -210,12 +210,12 @@ def silent(seed: int) -> Scenario:
 def test_a_network_that_is_gone_for_longer_than_a_lease_ends_no_job() -> None:
     for seed in range(10):
         world = simulate(seed, silent)
-        assert world.done, f"{world}: every host is there, and every snapshot, but nobody leads"
+        assert world.done, f"{world}: all hosts and snapshots exist, but there is no leader"
         assert world.self_fenced == 3
 
 
 def silent_and_dead(seed: int) -> Scenario:
-    """As `silent`, and one host dies meanwhile: its state is only in parity that is kept under former host numbers."""
+    """Like `silent`, but one host dies meanwhile. Its state is only in parity stored under former host numbers."""
     scenario = silent(seed)
     return replace(scenario, faults=(*scenario.faults, Fault("kill", 10 * S, hosts=(2,))))
 
@@ -241,14 +241,14 @@ def test_two_sides_that_are_cut_apart_while_a_generation_is_formed_never_both_tr
 
 
 def orphan(seed: int) -> Scenario:
-    """Host 2 is cut off, and comes back as those die who went on without it; a spare has the rank that it had."""
+    """Host 2 is cut off and a spare takes its rank. It returns just as the hosts that continued without it die."""
     cut = Fault("cut", 600 * MS, hosts=(2,), lasts_ns=6_600 * MS)
     dead = Fault("kill", (6_900 + 10 * seed) * MS, hosts=(0, 1))
     return Scenario(hosts=3, spares=1, redundancy="rs:1+2", faults=(cut, dead))
 
 
-def test_a_host_that_was_cut_off_does_not_go_on_when_those_who_went_on_without_it_die() -> None:
-    """It has proof of the death of everybody that it knows, and is alone."""
+def test_a_host_that_was_cut_off_does_not_resume_when_the_hosts_that_continued_without_it_die() -> None:
+    """It has proof that all other hosts in its cluster state are dead, and it is alone."""
     for seed in range(24):
         world = simulate(seed, orphan)
         assert all(
@@ -256,7 +256,7 @@ def test_a_host_that_was_cut_off_does_not_go_on_when_those_who_went_on_without_i
         )
 
 
-def test_a_coordinator_that_gives_way_leaves_no_rank_alive_that_its_successor_has_replaced() -> None:
+def test_a_coordinator_that_steps_down_leaves_no_rank_alive_that_its_successor_has_replaced() -> None:
     """Cut off with a host that has promised to follow the successor, it learns of that before its own lease ends."""
     for seed in range(10):
         alone = Fault("cut", 600 * MS, hosts=(0,), lasts_ns=3_500 * MS)
@@ -266,7 +266,7 @@ def test_a_coordinator_that_gives_way_leaves_no_rank_alive_that_its_successor_ha
 
 
 def shifting(seed: int) -> Scenario:
-    """The leader is cut off, and the network divided elsewhere just as the next one takes over, again and again."""
+    """The leader is cut off, and the network is partitioned differently each time that a successor takes over."""
     chance = random.Random(5 * seed + 2)
     hosts, spares = chance.choice((3, 3, 4, 5)), chance.choice((1, 2))
     cuts = [Fault("cut", 600 * MS, leader=True, lasts_ns=chance.randrange(2 * S, 5 * S))]
@@ -279,13 +279,13 @@ def shifting(seed: int) -> Scenario:
 
 @pytest.mark.slow("a hundred simulated histories")
 def test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before() -> None:
-    """Its lease on them began earlier, and a host that asked the new one may come back to it: with its promise."""
+    """The old leader's leases on them expire earlier, and a host may return to it after promising the new leader."""
     for seed in SEEDS if len(SEEDS) == 1 else range(len(SEEDS) // 5):
         world = simulate(seed, shifting)
         assert world.done, f"{world}: {world.stopped}"
 
 
-def test_hosts_that_all_ended_their_ranks_before_the_first_parity_go_on_from_their_snapshots() -> None:
+def test_hosts_that_all_ended_their_ranks_before_the_first_parity_resume_from_their_snapshots() -> None:
     """One of them misses the election, or returns just after its lease; one gets no rank that would report for it."""
     world = simulate(1229, shifting, spares=False)
     assert world.done, f"{world}: {world.stopped}"
@@ -313,16 +313,16 @@ def test_such_a_state_is_lost_without_any_one_of_these_rules(rule: str, monkeypa
     assert any(simulate(seed, unprotected).stopped for seed in range(10))
 
 
-# ---- the simulation finds what it is for --------------------------------------------------------------------------
+# ---- the simulation detects planted bugs --------------------------------------------------------------------------
 
 
-def found(befalls: Callable[[int], Scenario], seeds: range) -> bool:
+def found(make_scenario: Callable[[int], Scenario], seeds: range) -> bool:
     for seed in seeds:
         try:
-            world = simulate(seed, befalls)
+            world = simulate(seed, make_scenario)
         except (AssertionError, KeyError):
             return True
-        if befalls in (promised, promised_uneven) and not world.done:
+        if make_scenario in (promised, promised_uneven) and not world.done:
             return True
     return False
 
@@ -355,7 +355,7 @@ def the_newest_alone(cluster: Any) -> Any:
 
 
 def by_number(cluster: Any, asking: Any) -> Any:
-    return {one.told.index for one in asking}, set()
+    return {one.host.index for one in asking}, set()
 
 
 def now_only(book: Any) -> Any:
@@ -375,29 +375,29 @@ def who_leads(rule: Any) -> list[tuple[Any, str, Any]]:
 
 
 MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]] = {
-    "the older half is overwritten, protected or not": (promised, [(process_module, "choose", older_half)]),
+    "the older buffer is overwritten, protected or not": (promised, [(process_module, "choose", older_half)]),
     "the older parity is overwritten, kept or not": (promised, [(machine_module, "choose_half", older_parity)]),
     "protected is the smallest of the newest steps": (
         promised_uneven,
         [(Durability, "of", staticmethod(smallest_of_the_newest))],
     ),
-    "who is silent counts as dead": (anything, who_leads(silence_is_death)),
-    "whoever is there decides": (anything, who_leads(anybody)),
+    "a silent host counts as dead": (anything, who_leads(silence_is_death)),
+    "any set of hosts is a quorum": (anything, who_leads(anybody)),
     "shards of any step will do": (anything, [(parity_placement, "decodable", any_step_will_do)]),
-    "ranks act on what nobody has learnt": (
+    "ranks act on an unacknowledged membership": (
         apart,
         [(JointQuorum, "waits", lambda *_: False), (JointQuorum, "is_learnt", lambda *_: True)],
     ),
     "only the newest members are asked": (apart, [(quorum_module, "configurations", the_newest_alone)]),
-    "who is cut off speaks for the dead": (orphan, [(quorum_module, "may_elect", the_fenced_speak_for_the_dead)]),
-    "who ended its ranks has no say": (silent, [(quorum_module, "_numbers", by_number)]),
+    "a fenced host discounts dead hosts": (orphan, [(quorum_module, "may_elect", the_fenced_speak_for_the_dead)]),
+    "a fenced host has no vote": (silent, [(quorum_module, "_numbers", by_number)]),
     "parity is asked for under new numbers": (silent_and_dead, [(HostBook, "protectors", now_only)]),
 }
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_simulation_notices_a_rule_that_is_broken(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    befalls, changes = MUTANTS[mutant]
+def test_the_simulation_detects_a_broken_rule(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_scenario, changes = MUTANTS[mutant]
     for owner, name, value in changes:
         monkeypatch.setattr(owner, name, value)
-    assert found(befalls, range(400)), "nobody noticed"
+    assert found(make_scenario, range(400)), "the bug was not detected"

@@ -1,7 +1,7 @@
-"""The coordinator's mind under simulated failures: virtual clock, delayed messages, deaths at any moment.
+"""Generations under simulated failures, with a virtual clock, delayed messages and deaths at any moment.
 
-Ranks, agents and snapshot managers are small models around the real Job and the real resume
-decision. A failing seed is replayed with:  pytest tests/sim -k seeds --sim-seed N   (or SIM_SEED=N)
+Ranks, agents and snapshot managers are small models around the real Job and the real resume decision. Replay a seed
+with SIM_SEED=N.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class World:
         if not process.alive:
             return
         process.alive = False
-        if process.copying != NO_STEP:  # a torn half is not whole
+        if process.copying != NO_STEP:  # a partially written buffer is unusable
             process.copying = NO_STEP
 
         def heard() -> None:
@@ -145,7 +145,7 @@ class World:
     def join(self, process: Process, rank: int, generation: int) -> None:
         if not process.alive or process.target != generation or process.done:
             return
-        if process.copying != NO_STEP:  # join only after the copy under way is whole
+        if process.copying != NO_STEP:  # join only after the running copy is complete
             self.soon(lambda: self.join(process, rank, generation))
             return
         process.waiting_for, process.generation = generation, 0
@@ -184,7 +184,7 @@ class World:
         self.gate(process, rank, form.generation)
 
     def gate(self, process: Process, rank: int, generation: int) -> None:
-        """The barrier of a new generation: all learn what all hold, forget what is newer, keep what is missing."""
+        """The first barrier of a generation: exchange steps, drop newer ones, and snapshot a missing one."""
         at = self.arrived.setdefault((generation, NO_STEP), {})
         at[rank] = list(self.halves[rank])
         if len(at) < self.size:
@@ -206,7 +206,7 @@ class World:
             if not process.alive or process.generation != generation or process.target != generation:
                 return
             if process.copying != NO_STEP:
-                self.soon(arrive)  # the fence before the barrier
+                self.soon(arrive)  # wait for the snapshot copy before the barrier
                 return
             at = self.arrived.setdefault((generation, process.live), {})
             at[rank] = list(self.halves[rank])
@@ -221,7 +221,7 @@ class World:
             return  # fenced before it saw the barrier: this rank did not apply
         if process.live == UNTIL and keep != UNTIL:
             if UNTIL not in self.halves[rank]:
-                self.snapshot(process, rank, keep)  # nobody leaves before the last state is kept everywhere
+                self.snapshot(process, rank, keep)  # no rank leaves before all have snapshotted the last state
             self.step(process, rank, generation)
             return
         if process.live == UNTIL:
@@ -289,7 +289,7 @@ def _fails(seed: int) -> bool:
         lambda halves, keep: halves.index(max(halves)),
     ],
 )
-def test_the_simulation_notices_a_wrong_rule_for_the_half_to_overwrite(
+def test_the_simulation_detects_a_wrong_choice_of_the_buffer_to_overwrite(
     rule: Callable[[list[int], int], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules[__name__], "choose_half", rule)

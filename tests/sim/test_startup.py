@@ -28,7 +28,7 @@ SEEDS = (
 
 
 def starting(seed: int) -> Scenario:
-    """A frozen host is one without power to the others. Faults come at a time, or around the first generation."""
+    """One fault at a fixed time, or around the first generation. A frozen host looks like a power loss to others."""
     chance = random.Random(11 * seed + 3)
     hosts, start_ns = chance.choice((2, 3, 3, 4)), chance.choice((300 * MS, 2 * S, 8 * S))
     kind, victim = chance.choice(KINDS), chance.choice((0, chance.randrange(hosts), hosts - 1))
@@ -72,7 +72,7 @@ def test_ranks_may_reach_a_restarted_coordinator_before_their_agents(seed: int) 
     assert outcome(seed) == "done"
 
 
-def test_a_slow_start_without_a_fault_is_not_given_up() -> None:
+def test_a_slow_start_without_a_fault_completes() -> None:
     for seed in range(10):
         world = simulate(seed, lambda _: Scenario(hosts=3, start_ns=25 * S))
         assert (world.done, world.exits) == (True, []), f"{world}"

@@ -1,13 +1,14 @@
-"""Several hosts in one process, under a virtual clock: the real protocols and decisions on machines that fail.
+"""Simulates several hosts in one process under a virtual clock, running the real protocols on machines that fail.
 
-    ours        RankProtocol, AgentProtocol, StartupDeadlines, CoordinatorProtocol with Job and all that it decides by;
-                Durability, choose (which half a snapshot overwrites), choose_half (which one parity does)
-    the world   machines, their memory and their network (machine, network); processes that take time to start, to take
-                a step, to copy a snapshot, and that die (process, services)
+    real        RankProtocol, AgentProtocol, StartupDeadlines, CoordinatorProtocol with Job and its components;
+                Durability, choose (the buffer that a snapshot overwrites), choose_half (the same for parity)
+    simulated   machines, their memory and their network (machine, network); processes that take time to start, to run
+                a step and to copy a snapshot, and that die (process, services)
 
-    Process ── RankProtocol ──────┐ Pipe (in order, late; silent across a cut)
+    Process ── RankProtocol ──────┐ Pipe (ordered, delayed; silent across a network partition)
     Agent ──── AgentProtocol ─────┴──────────▶ Coordinator ── CoordinatorProtocol ── Job
 
-What must never happen is checked at every event (oracle). Not here: bytes, corruption, one-way cuts, the loss of a
-snapshot manager or protector alone, clocks that differ, parity without the network, checkpoints on disk.
+The oracle checks the invariants at every event. A *cut* is a network partition. The simulation does not model tensor
+contents, corruption, one-way cuts, the loss of only a snapshot manager or parity service, clock skew, parity without
+the network, or checkpoints on disk.
 """

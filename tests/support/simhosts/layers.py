@@ -1,9 +1,9 @@
-"""Layers of a simulated job, and what must hold when they are divided anew (--min-ranks).
+"""The layers of a simulated job, and the invariants of repartitioning (--min-ranks).
 
-    stages of the script ──▶ who hosts which units under a partition, whose snapshots it needs, how large they are
+    stages of the script ──▶ each rank's layers under a partition, the snapshots that it needs, and their sizes
 
-Invariants that it checks: every unit and every microbatch is on the ranks of the partition, each once; these are the
-ranks that a generation has, at least --min-ranks, and rank 0 is one of them.
+Checked invariants: a partition assigns every layer and every microbatch exactly once. Its ranks are those of the
+generation, number at least --min-ranks, and include rank 0.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ UNIT_BYTES = 4_000
 
 
 class Layers:
-    """Of one job, which begins with as many ranks in each stage."""
+    """The layers of one job, which starts with the same number of ranks in each stage."""
 
     def __init__(self, size: int, replicas: int, *, zero: bool, most: int = 0) -> None:
-        """`zero`: ranks with the same layers have different moments; `most`: ranks that the job may grow to."""
+        """With `zero`, replicas have different optimizer state. `most` is the size that the job may grow to."""
         self.places = max(size, most)
         stages, self.microbatches, self.zero, self.size = size // replicas, PER_RANK * size, zero, size
         dealt = (self.microbatches // replicas,) * replicas
@@ -46,21 +46,21 @@ class Layers:
         return frozenset(plan.hosted(rank))
 
     def _peers(self, partition: Partition, rank: int) -> tuple[int, ...]:
-        """Who keeps the state of a rank under its own partition: replicas a share each."""
+        """The ranks that snapshot a rank's state under its own partition. Each replica stores one shard."""
         if self.zero or not self.hosted(partition, rank):
             return (rank,)
         mine = self.hosted(partition, rank)
         return tuple(other for other in range(self.places) if self.hosted(partition, other) == mine)
 
     def _keepers(self, kept: Partition, partition: Partition, rank: int) -> tuple[int, ...]:
-        """Who kept, under `kept`, what a rank needs under `partition`."""
+        """The ranks that snapshotted, under `kept`, the state that a rank needs under `partition`."""
         if kept.number == partition.number:
             return self.peers(partition, rank)
         mine = self.hosted(partition, rank)
         return tuple(other for other in range(self.places) if not mine.isdisjoint(self.hosted(kept, other)))
 
     def stays(self, before: Partition, partition: Partition, rank: int) -> bool:
-        """Whether a rank that goes over to `partition` has what it needs in its memory."""
+        """Whether a rank that switches to `partition` already has the state that it needs in its memory."""
         if self.hosted(before, rank) != self.hosted(partition, rank):
             return False
         return not self.zero or self._together(before, rank) == self._together(partition, rank)
@@ -69,12 +69,12 @@ class Layers:
         return [stage.ranks for stage in partition.stages or self.home if rank in stage.ranks]
 
     def check(self, form: Form, least: int) -> None:
-        """A generation's members are those of its partition, who divide all layers and microbatches."""
+        """Check that a generation's members are those of its partition, and cover all layers and microbatches."""
         stages, ranks = form.partition.stages or self.home, [r for s in form.partition.stages for r in s.ranks]
         assert sum(stage.units for stage in stages) == self.units, f"layers are lost: {form}"
         assert all(sum(stage.microbatches) == self.microbatches for stage in stages), f"microbatches are lost: {form}"
         assert len(ranks) == len(set(ranks)), f"a rank is in two stages: {form}"
         if not form.solo:
             assert self.ranks(form.partition) == {*form.ranks}, f"not the ranks of its partition: {form}"
-            assert 0 in form.ranks, f"nobody is rank 0: {form}"
+            assert 0 in form.ranks, f"rank 0 is missing: {form}"
             assert len(form.ranks) >= (least or self.size), f"fewer than --min-ranks: {form}"

@@ -1,4 +1,4 @@
-"""A machine: power, its snapshot manager's memory, and what its protector does with it (ckpt/parity)."""
+"""A simulated machine: its power, its snapshot manager's memory, and its parity service (ckpt/parity)."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ BUFFERS = len(HALVES) + len(SPARES)
 
 @dataclass(frozen=True, slots=True)
 class Parity:
-    """A parity half that is whole: the protector's Kept, and what is in it."""
+    """A complete parity buffer: the parity service's `Kept`, and the snapshots that it was computed from."""
 
     half: int
     layout: Placement
     step: int
     chunks: tuple[tuple[int, int], ...]
     under: Mapping[int, int] = field(default_factory=dict)
-    """Slot -> number of the partition under which that was kept which this was made of."""
+    """Slot -> number of the partition under which the encoded snapshot was made."""
 
     @property
     def placement(self) -> int:
@@ -41,7 +41,7 @@ class Parity:
 
 
 class Machine:
-    """What survives its agent: power, a number for the tester, its snapshot manager's and its protector's memory."""
+    """What outlives an agent: power, a number for tests, and the memory of snapshot manager and parity service."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world, self.number = world, number
@@ -53,12 +53,12 @@ class Machine:
 
     @property
     def address(self) -> str:
-        """Of its coordinator and its protector: new with every boot."""
+        """The address of its coordinator and its parity service, which changes with every boot."""
         return f"{self.number}:{self.boot}"
 
     @property
     def liveness_port(self) -> str:
-        """Takes connections as long as its agent lives."""
+        """The port that accepts connections as long as its agent runs."""
         return f"{self.address}:door"
 
     def clear(self) -> None:
@@ -66,12 +66,12 @@ class Machine:
             for half in range(len(steps)):
                 self.put(slot, half, NO_STEP)
         self.slots: dict[int, list[int]] = {}
-        self.under: dict[int, list[int]] = {}  # numbers of the partitions under which these were kept
+        self.under: dict[int, list[int]] = {}  # the partition under which each of these was snapshotted
         self.parity: list[Parity | None] = [None, None]
         self.placement: Placement | None = None
-        self.me = -1  # its number in the job, as its protector was told
+        self.me = -1  # its host number, as sent to its parity service
         self.told = -1
-        self.hosts: Mapping[int, str] = {}  # number -> address, of all protectors
+        self.hosts: Mapping[int, str] = {}  # host number -> address of its parity service
         self.keep = -1
         self.filling = self.pending = False
         self.spared = (-1, 0)
@@ -116,7 +116,7 @@ class Machine:
     def has_parity(self, number: int, step: int) -> bool:
         return any((kept.placement, kept.step) == (number, step) for kept in self.whole())
 
-    # ---- protector (ckpt/parity)
+    # ---- parity service (ckpt/parity)
 
     def topology(self, told: Topology) -> None:
         if told.number >= self.told:
@@ -136,7 +136,7 @@ class Machine:
         return max((kept.step for kept in self.whole() if kept.placement == number), default=-1)
 
     def asked(self) -> dict[int, Machine]:
-        """Machines that its protector can ask now, by the numbers that it knows them under."""
+        """The machines that its parity service can reach now, by the host numbers that it has for them."""
         found = {number: self.world.machine_at(address) for number, address in self.hosts.items()}
         return {
             number: machine
@@ -189,7 +189,7 @@ class Machine:
 
     @staticmethod
     def found(slot: int, step: int, there: Iterable[Machine]) -> int | None:
-        """Under which partition the first of these machines has kept that."""
+        """The partition under which the first machine in `there` that has this snapshot made it."""
         for machine in there:
             for held, under in zip(machine.slots.get(slot, ()), machine.under.get(slot, ()), strict=True):
                 if held == step:
@@ -212,7 +212,7 @@ class Machine:
             self.world.soon(self.turn, 8.0)
 
     def can_rebuild(self, slot: int, step: int, under: int) -> bool:
-        """Whether its protector finds that slot, or enough shards of it, on hosts under the numbers they have now."""
+        """Whether its parity service finds that slot, or enough shards of it, under the current host numbers."""
         asked = self.asked()
         if self.world.holds(slot, step, set(asked.values()), under):
             return True

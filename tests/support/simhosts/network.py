@@ -1,4 +1,4 @@
-"""Connections of the simulation."""
+"""Simulated connections."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ CLIENT, SERVER = 0, 1
 
 
 class Party(Protocol):
-    """One of the two that a connection connects."""
+    """One end of a connection."""
 
     machine: Machine
 
     def hear(self, pipe: Pipe, message: Any) -> None:
-        """Something has come."""
+        """Receive a message."""
 
     def ended(self, pipe: Pipe) -> None:
-        """The other side, or the network, has ended it."""
+        """The other side, or the network, has ended the connection."""
 
 
 class Pipe:
-    """A connection: in order, late; held back across a cut; reset by the kernel of a machine whose process is gone."""
+    """An ordered, delayed connection. A cut holds its messages back, and the kernel resets it if a process dies."""
 
     def __init__(self, world: World, client: Party, server: Party) -> None:
         self.world, self.parties = world, (client, server)
         self.open = [True, True]
         self.free_ns = [0, 0]
-        self.held: list[list[Any]] = [[], []]  # None: its end
+        self.held: list[list[Any]] = [[], []]  # None marks the end of the stream
         world.pipes.append(self)
 
     def send(self, side: int, message: Any) -> None:
@@ -43,13 +43,13 @@ class Pipe:
             self._carry(side, message)
 
     def close(self, side: int) -> None:
-        """Its process ends it, or the kernel after its death."""
+        """Close one side, as its process does, or its kernel after the process has died."""
         if self.open[side]:
             self.open[side] = False
             self._carry(side, None)
 
     def vanish(self, side: int) -> None:
-        """Its machine is without power: nobody hears of it."""
+        """Close one side without notifying the other, because its machine has lost power."""
         self.open[side], self.held[side] = False, []
 
     def _carry(self, side: int, message: Any) -> None:
@@ -76,7 +76,7 @@ class Pipe:
             self.parties[side].ended(self)
 
     def flush(self) -> None:
-        """The network is another: what was held back goes on its way."""
+        """Resend the messages that were held back, after the network has changed."""
         for side in (CLIENT, SERVER):
             held, self.held[side] = self.held[side], []
             for message in held:
@@ -84,7 +84,7 @@ class Pipe:
 
 
 class Client:
-    """Whoever has one stream to a coordinator at a time, as the clients of gRPC are (member.py, session.py)."""
+    """A process with one stream to a coordinator at a time, like the gRPC clients of ranks and agents."""
 
     def __init__(self, machine: Machine) -> None:
         self.world, self.machine = machine.world, machine
@@ -93,7 +93,7 @@ class Client:
         self.unsent: list[Any] = []
 
     def open(self, server: Party, messages: list[Any]) -> None:
-        """`messages` are what the stream begins with; what was not sent is among them."""
+        """Open a stream that begins with `messages`, which must include any that were not sent before."""
         self.pipe, self.unsent = Pipe(self.world, self, server), []
         for message in messages:
             self.pipe.send(CLIENT, message)
@@ -105,7 +105,7 @@ class Client:
             self.pipe.send(CLIENT, message)
 
     def hang_up(self, *, power: bool = True) -> None:
-        """Without `power` its kernel is gone too, and tells nobody."""
+        """Close the stream. Without `power` the kernel is gone too, so the other side is not notified."""
         pipe, self.pipe = self.pipe, None
         if pipe is not None:
             pipe.close(CLIENT) if power else pipe.vanish(CLIENT)
@@ -123,5 +123,5 @@ class Client:
             self.disconnected()
 
     def disconnected(self) -> None:
-        """Its stream is over, and not by itself."""
+        """Handle a stream that was ended by the other side or the network."""
         raise NotImplementedError

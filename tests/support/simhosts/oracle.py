@@ -1,9 +1,9 @@
-"""What must never happen, checked at every event; and whether an end that is none had to be.
+"""The invariants that the simulation checks at every event, and the check that a failed job had to fail.
 
-* a Form's sources exist: live, whole on that host, or at least k shards of every stripe;
-* a step is never applied by two memberships that both go on; a generation has one Form that anybody acts on;
-* those who form are a majority of the newest membership that was formed, but for the truly dead;
-* the job stops only if the state is really gone, and hangs only if no majority is left.
+* A Form's sources exist: live, complete on that host, or as at least k shards of every stripe.
+* Two memberships never both apply a step and continue, and ranks act on only one Form per generation.
+* The hosts that form a generation are a majority of the newest formed membership, not counting dead hosts.
+* The job stops only if its state is really gone, and hangs only if no majority is left.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Oracle:
-    """The part of the world that judges it."""
+    """The part of the simulation that checks it."""
 
     machines: list[Machine]
     holders: dict[tuple[int, int], set[Machine]]
@@ -56,28 +56,29 @@ class Oracle:
 
     def __init__(self) -> None:
         self.forms: list[tuple[Form, Coordinator]] = []
-        self.orders: dict[int, int] = {}  # id of a form -> its place
-        self.acted: dict[int, Form] = {}  # generation -> the form that somebody committed in
+        self.orders: dict[int, int] = {}  # id of a Form -> its position in the history
+        self.acted: dict[int, Form] = {}  # generation -> the Form under which a rank committed a step
         self.newest_commit = self.newest_step = -1
         self.every: dict[tuple[int, int], Process] = {}  # by rank and incarnation
-        self.voters: dict[int, Agent] = {}  # of the newest membership that did anything
-        self.sent: dict[int, Agent] = {}  # of the newest that was formed
+        self.voters: dict[int, Agent] = {}  # the newest membership that ranks acted on
+        self.sent: dict[int, Agent] = {}  # the newest membership that was formed
         self.left: set[int] = set()
         self.applied: dict[tuple[int, int], Process] = {}
-        self.stopped: str | None = None  # why
+        self.stopped: str | None = None  # the reason
         self.takeovers = self.stepped_down = 0
         self.done = self.unasked = False
         self.log: list[str] = []
-        self.redone = 0  # steps that all members had committed, and did again
-        self.cut_off: dict[Coordinator, set[Machine]] = {}  # when it decided on its last Form
+        self.redone = 0  # steps that all members had committed and then repeated
+        self.cut_off: dict[Coordinator, set[Machine]] = {}  # unreachable when it decided on its last Form
         self.cut_ns = -2 * SILENT_NS  # when the newest cut began
         self.decided_ns: dict[Coordinator, int] = {}
         self.partitions: dict[int, Partition] = {0: AT_FIRST}
-        self.kept = Durability()  # as the newest barrier told it
-        self.keeping: dict[Machine, tuple[int, int]] = {}  # those whose ranks were told so: how often started, number
+        self.kept = Durability()  # the result of the newest barrier
+        # machines whose ranks got that result -> (boot count, host number)
+        self.keeping: dict[Machine, tuple[int, int]] = {}
 
     def ordered(self, coordinator: Coordinator, order: object) -> None:
-        """A coordinator gives an order to all whom it is for."""
+        """Observe an order that a coordinator sends."""
         match order:
             case Fence():
                 self.happens("fence", coordinator.machine)
@@ -89,7 +90,7 @@ class Oracle:
             ):
                 self.happens("propose", coordinator.machine)
             case JobDone():
-                # Whoever is lost for good after the last barrier need not come back: its state is kept.
+                # A rank that is lost after the final barrier need not return, because its state is snapshotted.
                 there = {one.rank for one in self.forms[-1][0].members if self.member(one.rank, one.incarnation)}
                 there = there if self.scenario.min_ranks else {*range(self.size)}
                 assert there <= self.left, f"{self}: done, but only {self.left} left in good order"
@@ -97,7 +98,7 @@ class Oracle:
                 self.done = True
 
     def recorded(self, coordinator: Coordinator, event: dict[str, object]) -> None:
-        """A coordinator notes what it has done."""
+        """Observe an event that a coordinator logs."""
         self.log.append(json.dumps(event))
         match event["event"]:
             case "coordinator_took_over":
@@ -112,7 +113,7 @@ class Oracle:
                 self.stop(coordinator, event["exit_code"], str(event["reason"]))
 
     def formed(self, coordinator: Coordinator, form: Form) -> None:
-        """A Form is sent: check that it can be."""
+        """Check a Form as it is sent."""
         job = coordinator.job
         assert job is not None
         assert all(form.generation != other.generation or self.dead_letter(other) for other, _ in self.forms), (
@@ -123,12 +124,12 @@ class Oracle:
         self.partitions |= {one.number: one for one in (form.kept, form.partition)}
         self.layers.check(form, self.scenario.min_ranks)
         self.check_kept(form, coordinator, job)
-        if form.resume_step < self.kept.sealed:  # more was lost than is provided for
+        if form.resume_step < self.kept.sealed:  # the losses exceeded the redundancy
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
         self.check_side(form, coordinator, members)
         reached = {p.live for p in members.values() if p is not None and p.live > 0}
-        if len(reached) == 1:  # else a fence split a barrier: real ranks then roll forward, simulated ones cannot
+        if len(reached) == 1:  # otherwise a fence split a barrier; real ranks then roll forward, simulated ones cannot
             self.redone += max(0, min(reached) - form.resume_step)
         self.sent = {one.rank: self.every[one.rank, one.incarnation].agent for one in form.members}
         if all(
@@ -138,22 +139,22 @@ class Oracle:
             self.check_sources(form, {rank: one for rank, one in members.items() if one is not None}, unnoticed)
 
     def check_kept(self, form: Form, coordinator: Coordinator, job: Job) -> None:
-        """What a barrier told to be kept everywhere is there as long as no more is lost than is provided for."""
+        """Check that a step which a barrier reported as protected survives losses within the redundancy."""
         kept, lost, silent = self.kept, 0, 0
         for machine, (boot, number) in self.keeping.items():
             there = machine.agent is not None and self.reach(machine, coordinator.machine) and machine.boot == boot
-            there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease after that
+            there = there and machine not in self.cut_off[coordinator]  # a Form may be sent a lease later
             lost += not there or machine.agent is None or machine.agent.protocol.me.index != number
-            silent += machine.agent is not None and not machine.agent.running  # nobody tells of its parity
+            silent += machine.agent is not None and not machine.agent.running  # no rank reports its parity
         placement = next((one for one in job.parity.recent if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
-        # A late snapshot, and the job's last, take the half that has no parity yet (durability.needed).
+        # A late snapshot, and the job's last one, overwrite the buffer without parity (durability.needed).
         late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
         assert form.resume_step >= step, f"{self}: step {step} is lost, of {kept}: {form}"
 
     def dead_letter(self, form: Form) -> bool:
-        """Whether nobody ever acted on that Form."""
+        """Whether no rank ever acted on that Form."""
         return all(process.form is not form for process in self.processes())
 
     def processes(self) -> list[Process]:
@@ -163,9 +164,9 @@ class Oracle:
         return next((p for p in self.processes() if (p.rank, p.incarnation) == (rank, incarnation)), None)
 
     def check_side(self, form: Form, coordinator: Coordinator, members: dict[int, Process | None]) -> None:
-        """Those who form are a majority of the newest generation that was formed, but for the truly dead."""
+        """Check that the hosts which form a generation are a majority of the previous one, without dead hosts."""
         if not self.sent and coordinator.machine.number == 0:
-            return  # before that only the first coordinator may decide, whoever is left
+            return  # until then only the first coordinator decides, whichever hosts are left
         before = self.sent or self.voters
         numbers = {agent: number for number, agent in enumerate(dict.fromkeys(before.values()))}
         voters = {rank: numbers[agent] for rank, agent in before.items()}
@@ -176,7 +177,7 @@ class Oracle:
         assert has_quorum(voters, heard - dead, dead), f"{self}: a minority {heard} of {voters} formed {form}"
 
     def check_sources(self, form: Form, members: dict[int, Process], unnoticed: bool) -> None:
-        """`unnoticed`: a cut is so new that nobody can know of it, and what lies beyond it counts."""
+        """With `unnoticed`, a cut is too recent to be detected, so state on its other side counts."""
         step = form.resume_step
         for rank, source in form.sources.items():
             process = members[rank]
@@ -190,26 +191,27 @@ class Oracle:
                 there = [m for m in self.machines if m.agent is not None]
                 machines = {m for m in there if unnoticed or self.reach(m, process.machine)}
                 ok = all(self.reachable(slot, step, machines, form.kept.number) for slot in process.keepers(form))
-            # Whoever has left reports no more: that the last state is kept is the contract of leaving.
+            # Finished ranks no longer report, but they finish only once the last state is protected.
             assert ok or form.fresh or (form.solo and step == UNTIL), (
                 f"{self}: rank {rank} cannot get step {step} from {source}"
             )
 
     def has(self, process: Process, form: Form) -> bool:
-        """Whether it will have the state that the generation goes on from in its memory, when it has gone over."""
+        """Whether the process will have the resume state in its memory after it has switched partitions."""
         stays = self.layers.stays(process.partition, form.partition, process.rank)
         return process.live == form.resume_step and (stays or not process.live)
 
     def reachable(self, slot: int, step: int, machines: set[Machine], under: int) -> bool:
-        """Whether the bytes exist there, as kept under that partition: whole, or k shards of each stripe, whatever
-        number a host has now."""
+        """Whether these machines hold that snapshot of partition `under`, either complete or as k shards of each
+        stripe, under any host numbers.
+        """
         if self.holds(slot, step, machines, under):
             return True
         found = [kept for machine in machines for kept in machine.whole() if kept.step == step]
         return any(self.decodes(slot, kept, found, machines) for kept in found if kept.under.get(slot) == under)
 
     def decodes(self, slot: int, one: Parity, found: list[Parity], machines: set[Machine]) -> bool:
-        """Whether parity of the same snapshots as that `one` gives the slot back."""
+        """Whether the parity that was computed from the same snapshots as `one` can rebuild the slot."""
         same = [kept for kept in found if (kept.placement, kept.under) == (one.placement, one.under)]
         chunks = {chunk for kept in same for chunk in kept.chunks}
         stripes = [stripe for stripe in one.layout.stripes if any(chunk.slot == slot for chunk in stripe.data)]
@@ -221,14 +223,14 @@ class Oracle:
         )
 
     def recoverable(self, machines: set[Machine], processes: list[Process]) -> int:
-        """Newest step that every rank could resume from with what is there; -1: none."""
+        """The newest step that every rank could resume from with the existing state; -1 if there is none."""
         return max(self.recoverable_under(partition, machines, processes) for partition in self.partitions.values())
 
     def recoverable_under(self, partition: Partition, machines: set[Machine], processes: list[Process]) -> int:
-        """The same, from what was kept under one partition."""
+        """Like `recoverable`, for the snapshots of one partition."""
         layers = self.layers
-        # Where layers move, what only the memory of ranks has may not get to those who need it: that counts if no more
-        # than processes were lost.
+        # When layers move, state that exists only in ranks' memory may not reach the ranks that need it. It counts only
+        # if nothing more than processes was lost.
         lost = any(machine.boot for machine in self.machines) or any("cut" in one for one in self.fired)
         counts = not (self.scenario.min_ranks and lost)
         live = {(p.rank, p.live) for p in processes if counts and p.partition == partition}
@@ -244,12 +246,14 @@ class Oracle:
 
     def committed(self, process: Process, form: Form) -> None:
         place = self.orders[id(form)]
-        assert place >= self.newest_commit, f"{self}: {form} goes on although {self.forms[self.newest_commit][0]} did"
-        assert self.acted.setdefault(form.generation, form) is form, f"{self}: two memberships are {form.generation}"
-        assert self.applied.setdefault((place, process.rank), process) is process, f"{self}: rank {process.rank} is two"
+        assert place >= self.newest_commit, f"{self}: {form} continues although {self.forms[self.newest_commit][0]} did"
+        assert self.acted.setdefault(form.generation, form) is form, f"{self}: two memberships in {form.generation}"
+        assert self.applied.setdefault((place, process.rank), process) is process, (
+            f"{self}: rank {process.rank} ran twice"
+        )
         if place > self.newest_commit:
             if self.newest_commit >= 0 and form.partition != self.forms[self.newest_commit][0].partition:
-                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite those that had parity
+                self.keep(Durability(self.kept.sealed))  # its snapshots overwrite the ones that had parity
             self.newest_commit = place
             self.voters = {}
             for one in form.members:
@@ -271,7 +275,7 @@ class Oracle:
         self.left.add(process.rank)
 
     def stop(self, coordinator: Coordinator, exit_code: object, reason: str) -> None:
-        """The job gives up: it must have to."""
+        """Check that the job had to stop."""
         machines = {m for m in self.machines if m.agent is not None and self.reach(m, coordinator.machine)}
         assert coordinator.job is not None
         slots, known = coordinator.job.ranks, coordinator.job.book.live()
@@ -287,18 +291,18 @@ class Oracle:
         step = self.recoverable(homes, members)
         there = {machine for machine in machines if number[machine] in known}
         had_to = step < self.scenario.alike or (self.left and step != UNTIL) or self.too_few(there, reason)
-        assert exit_code == 2 or had_to, f"{self}: stopped although step {step} could be had: {reason}"
+        assert exit_code == 2 or had_to, f"{self}: stopped although step {step} was available: {reason}"
         self.stopped = reason
 
     def too_few(self, machines: set[Machine], reason: str) -> bool:
-        """Whether the job ends because no host has come for its ranks, and too few are left."""
+        """Whether the job stops because no host took its ranks, and too few ranks are left."""
         if not self.scenario.min_ranks:
-            return "no host came" in reason
+            return "no host became available" in reason
         places = sum(m.agent.capacity - m.agent.broken - m.agent.drained for m in machines if m.agent is not None)
-        return places < self.scenario.min_ranks and ("no host came" in reason or "is gone" in reason)
+        return places < self.scenario.min_ranks and ("no host became available" in reason or "is gone" in reason)
 
     def would_elect(self, machine: Machine) -> bool:
-        """Whether all agents that can reach that machine, together, would put its coordinator in charge."""
+        """Whether all agents that can reach that machine would together elect its coordinator."""
         election = Election(machine.address)
         asking = [
             AgentCaller(m, 0, one.me, (), one.cluster, one.promised)
@@ -311,12 +315,12 @@ class Oracle:
         return not isinstance(election.next(asking), Try)
 
     def refuses(self, machine: Machine, liveness_port: str) -> bool:
-        """Whether an agent's death is certain there."""
+        """Whether that machine can prove the agent's death by a refused connection."""
         other = self.machine_at(liveness_port)
         return self.reach(machine, other) and (other.agent is None or other.liveness_port != liveness_port)
 
     def quorum_is_left(self) -> bool:
-        """Whether those of the newest membership who live, and can hear each other, could decide."""
+        """Whether the live hosts of the newest membership that can reach each other have a quorum."""
         if self.newest_commit < 0:
             return False  # before the first generation only the first coordinator may decide
         numbers = {agent: number for number, agent in enumerate(dict.fromkeys(self.voters.values()))}
@@ -328,7 +332,7 @@ class Oracle:
                 return True
             there = [m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.reach(m, machine)]
             if newest(there).generation > self.forms[self.newest_commit][0].generation:
-                continue  # for all that they can know, ranks act on newer members than those
+                continue  # as far as they can determine, ranks act on a newer membership
             heard = {agent: n for agent, n in numbers.items() if agent.alive and self.reach(agent.machine, machine)}
             here = {number for agent, number in heard.items() if agent.protocol.me.index == agent.voted}
             dead = {n for agent, n in numbers.items() if not agent.alive and self.reach(agent.machine, machine)}

@@ -1,4 +1,4 @@
-"""A process that trains: what it says is the runtime's RankProtocol; its steps and snapshots take time and memory."""
+"""A simulated rank. It uses the runtime's RankProtocol, and its steps and snapshots take time and memory."""
 
 from __future__ import annotations
 
@@ -43,25 +43,25 @@ class Process(Client):
         self.live = 0 if incarnation == 0 or self.world.scenario.alike else NO_STEP
         self.address = agent.protocol.address
         self.dial = 0
-        # The host's number in its environment is that of the agent's start.
+        # The host number in its environment is the one that the agent started with.
         self.protocol = RankProtocol(Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live))
         self.joined = 0  # newest generation that it joined
-        self.form: Form | None = None  # that it is in
-        self.ready = not self.world.elastic  # it has come to where it trains
+        self.form: Form | None = None  # the Form of its current generation
+        self.ready = not self.world.elastic  # it has finished its setup
         self.partitions: tuple[Partition, ...] = (AT_FIRST,)  # the last is its own
-        self.halves, self.under = [NO_STEP, NO_STEP], [0, 0]  # what it knows of its snapshots
-        self.former: int | None = None  # the one from which the job went over
+        self.halves, self.under = [NO_STEP, NO_STEP], [0, 0]  # its view of its snapshot buffers
+        self.former: int | None = None  # the partition that the job switched from
         self.broken = self.copying = self.leaving = False
         self.kept = Durability()
         self.first = True
         self.began = 0  # first step of this generation
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
-        self.greeted = False  # its agent
+        self.greeted = False  # it has connected to its agent
         self.world.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
 
     def hello(self) -> None:
-        """The script has come to its Trainer."""
+        """The script has reached its Trainer."""
         if self.alive:
             self.greeted, self.address = True, self.agent.protocol.address
             self.agent.supervise()
@@ -72,7 +72,7 @@ class Process(Client):
     # ---- its stream
 
     def moved(self, address: str) -> None:
-        """Its agent names the coordinator in charge."""
+        """Its agent has sent it the leader's address."""
         if self.alive and self.greeted and address != self.address:
             self.address = address
             self.hang_up()
@@ -109,10 +109,10 @@ class Process(Client):
         if self.protocol.current > before:
             self.world.soon(lambda: self.enter(order))
 
-    # ---- into a generation
+    # ---- joining a generation
 
     def come(self) -> None:
-        """The script is where it trains."""
+        """The script has finished its setup and can train."""
         self.ready = True
         if self.protocol.target:
             self.join()
@@ -133,7 +133,7 @@ class Process(Client):
         self.say(self.report(generation))
 
     def report(self, generation: int) -> Join:
-        """What it tells when it joins (worker.py)."""
+        """The report with which it joins (worker.py)."""
         layers, partition, held = self.world.layers, self.partition, self.machine.held()
         self.halves = list(self.machine.slots.get(self.rank, self.halves)[:2])
         self.under = list(self.machine.under.get(self.rank, self.under)[:2])
@@ -166,7 +166,7 @@ class Process(Client):
         return self.partitions[-1]
 
     def follow(self, form: Form) -> None:
-        """Be a rank of its partition from now on (Worker.enter, Engine.follow)."""
+        """Switch to the Form's partition (Worker.enter, Engine.follow)."""
         before, self.partitions = self.partition, tuple(dict.fromkeys((form.kept, form.partition)))
         if before != form.partition:
             self.world.happens("follow", self.machine)
@@ -174,7 +174,7 @@ class Process(Client):
             self.live = self.live if self.world.layers.stays(before, form.partition, self.rank) else NO_STEP
 
     def enter(self, form: Form) -> None:
-        """What waits for an answer is woken; a newer generation may have begun meanwhile."""
+        """Wake the code that waits for a Form. A newer generation may have begun meanwhile."""
         try:
             entered = self.alive and self.protocol.formed(form.generation) is form
         except Fenced:
@@ -193,7 +193,7 @@ class Process(Client):
         return self.alive and self.form is not None and protocol.current == protocol.target and not self.broken
 
     def fail(self, what: str) -> None:
-        """Communication broke, or what was decided on is not there: a newer generation decides anew."""
+        """Report broken communication or a missing source, so that a newer generation decides again."""
         if self.in_group():
             self.broken = True
             self.say(Suspect(self.protocol.current, what))
@@ -227,7 +227,7 @@ class Process(Client):
             assert self.rank in self.world.layers.peers(form.partition, peer), f"{self.world}: {peer} is no peer"
             self.live = form.resume_step
             self.restored(form)
-        else:  # it may not have heard of the generation yet
+        else:  # it may not have received the Form yet
             self.world.after(50 * MS, lambda: self.from_peer(form, peer))
 
     def rebuild(self, form: Form, slots: list[int]) -> None:
@@ -264,7 +264,7 @@ class Process(Client):
         if not self.in_group() or self.form is not form:
             return
         if not all(self.machine.has(slot, form.resume_step, form.kept.number) for slot in self.keepers(form)):
-            self.fail("no whole snapshot")
+            self.fail("no complete snapshot")
             return
         self.live = form.resume_step
         self.restored(form)
@@ -277,9 +277,9 @@ class Process(Client):
         self.world.barrier(self, "gate", self.resumed)
 
     def resumed(self, kept: Durability) -> None:
-        """The gate of a generation: all know what all keep; forget what is newer, keep this step if nobody does.
+        """Pass a generation's first barrier: drop newer snapshots, and snapshot this step if it is not held.
 
-        As Snapshots.resumed: what it went over from stays until all hold a step under the new partition.
+        As in Snapshots.resumed, the previous partition's snapshot stays until all ranks hold a step under the new one.
         """
         assert self.form is not None
         self.kept, before, now = kept, self.form.kept.number, self.partition.number
@@ -294,7 +294,7 @@ class Process(Client):
     # ---- steps
 
     def steps(self) -> list[int]:
-        """What its halves hold under its partition."""
+        """The steps in its buffers under its current partition."""
         now = self.partition.number
         return [step if under == now else NO_STEP for step, under in zip(self.halves, self.under, strict=True)]
 
@@ -333,7 +333,7 @@ class Process(Client):
         self.step()
 
     def heard(self, kept: Durability) -> None:
-        """A barrier told what all hold."""
+        """Apply a barrier's report of what all ranks hold."""
         self.kept, self.former = kept, self.former if kept.sealed == NO_STEP else None
 
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
@@ -358,7 +358,7 @@ class Process(Client):
         self.world.soon(whole, self.world.copy_ms)
 
     def spares(self) -> dict[int, int]:
-        """The step in each spare that its machine has memory for: machines differ in that."""
+        """The step in each spare buffer that its machine has memory for. Machines differ in their number of spares."""
         held = self.machine.slots.get(self.rank)
         count = min(len(SPARES), (self.world.seed + self.machine.number * (self.world.seed % 2)) // 2 % 4)
         return {spare: held[spare] if held else NO_STEP for spare in SPARES[:count] if self.world.has_spare_buffers}
@@ -369,7 +369,7 @@ class Process(Client):
                 self.machine.put(self.rank, spare, NO_STEP)
 
     def overflow(self, kept: Durability) -> None:
-        """Both halves are needed (Snapshots._start_spare)."""
+        """Use a spare buffer, because both regular ones are needed (Snapshots._start_spare)."""
         spare, step, under = choose_spare(self.spares(), kept), self.live, self.partition.number
         if spare is None:
             self.world.skipped += 1
@@ -387,7 +387,7 @@ class Process(Client):
         self.world.soon(whole, self.world.copy_ms)
 
     def finish(self, kept: Durability) -> None:
-        """Nobody leaves before the last state is kept everywhere, with parity."""
+        """Leave only once the last state is snapshotted on all ranks and has parity."""
         self.heard(kept)
         if kept.sealed != UNTIL and self.tries < 3:
             self.tries += 1
@@ -408,10 +408,10 @@ class Process(Client):
         self.world.happens("goodbye", self.machine)
         self.world.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
 
-    # ---- its end
+    # ---- exit
 
     def end(self, *, finished: bool = False, power: bool = True) -> None:
-        """Its process is gone; with `power`, its kernel tells whoever it was connected to."""
+        """End the process. With `power`, its kernel notifies the other ends of its connections."""
         if not self.alive:
             return
         self.alive = False

@@ -1,4 +1,4 @@
-"""What befalls a simulated job."""
+"""Describes a simulated job and its faults."""
 
 from __future__ import annotations
 
@@ -7,23 +7,24 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What happens: at `ns` of the simulation, or `ns` after the nth time that `on` happens, if `safe` only once
-    redundancy is whole again."""
+    """A fault at simulated time `ns`, or `ns` after the nth occurrence of `on`. With `safe`, it waits until redundancy
+    is complete again.
+    """
 
-    kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; of elastic jobs gone, drain, back, notice
+    kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; elastic jobs: gone, drain, back, notice
     ns: int
     on: str = ""
     nth: int = 1
-    count: int = 1  # hosts
-    lasts_ns: int = 0  # of a cut; until a killed host is back (0: never)
-    leader: bool = False  # the one in charge is among them
+    count: int = 1  # number of hosts
+    lasts_ns: int = 0  # duration of a cut, or until a killed host returns (0: never)
+    leader: bool = False  # the leader's host is one of the victims
     safe: bool = False
-    hosts: tuple[int, ...] = ()  # these machines, not just any
+    hosts: tuple[int, ...] = ()  # specific machines instead of random ones
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A job, and what befalls it."""
+    """A job and its faults."""
 
     hosts: int = 3
     per_host: int = 1
@@ -33,12 +34,12 @@ class Scenario:
     spread: bool = True
     min_ranks: int = 0
     max_ranks: int = 0
-    comes_ns: tuple[int, ...] = ()  # when each spare comes; else after 0.2 s
+    comes_ns: tuple[int, ...] = ()  # when each spare joins; by default after 0.2 s
     zero: bool = False
-    alike: bool = False  # the state of step 0 is the same wherever it is made
-    start_ns: int = 0  # longest that each stage of the start-up takes: a host's services, its ranks, their script
-    uneven: bool = False  # each host encodes slower than the one before, so that they leave out different steps
-    until_ns: int = 200_000_000_000  # after which it hangs, if it has not ended
+    alike: bool = False  # every process builds the same state for step 0
+    start_ns: int = 0  # upper bound for each startup phase: a host's services, its ranks, their script
+    uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
+    until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
     faults: tuple[Fault, ...] = ()
 
     @property

@@ -1,7 +1,7 @@
-"""A host's agent and coordinator: the launcher's own protocols, carried by the world's clock and network.
+"""A simulated host's agent and coordinator, which run the real protocols on the simulated clock and network.
 
-Starting a process takes time, and the kernel tells of its end (supervisor.py); connecting takes time (session.py,
-coordinator/server.py). All else is AgentProtocol and CoordinatorProtocol.
+Only I/O is modelled: starting a process and connecting take time, and the kernel reports a process's exit. Everything
+else is AgentProtocol and CoordinatorProtocol.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Agent(Client):
     """One host's agent, and the processes that it has started."""
 
     def __init__(self, machine: Machine, index: int, leader: str, capacity: int, delay_ns: int = 0) -> None:
-        """`delay_ns`: until its services are up."""
+        """`delay_ns` is the time until its services are up."""
         super().__init__(machine)
         me = Host(
             index,
@@ -58,13 +58,13 @@ class Agent(Client):
             capacity=capacity,
             domain=f"d{machine.number}",
         )
-        self.site = self.voted = index  # the latter: its number in the newest membership that did anything
+        self.site = self.voted = index  # `voted` is its number in the newest membership that ranks acted on
         self.protocol = AgentProtocol(me, self.world.size, self.world.chance.random)
         self.protocol.address = leader
         self.running: dict[int, Process] = {}
         self.slots: dict[int, int] = {}  # rank -> incarnation
-        self.capacity, self.broken = capacity, 0  # places, and those whose device is gone
-        self.drained = 0  # places that are wanted elsewhere
+        self.capacity, self.broken = capacity, 0  # its places, and how many of them have lost their device
+        self.drained = 0  # places that are needed elsewhere
         self.early: list[Adopt] | None = None  # orders that wait until it supervises its ranks (Supervisor._obey)
         self.attached = True
         self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
@@ -81,7 +81,7 @@ class Agent(Client):
     # ---- its stream
 
     def go_on(self, there: bool | None = None) -> None:
-        """Take the next step to a coordinator; `there` answers the last one."""
+        """Take the next step in connecting to a coordinator. `there` is the result of the previous one."""
         if not self.alive:
             return
         match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
@@ -162,13 +162,13 @@ class Agent(Client):
             self.start(rank, 0)
 
     def supervise(self) -> None:
-        """A rank has said hello, here or elsewhere."""
+        """Begin to supervise, because a rank has connected on this host or another."""
         if self.early is not None and self.attached:
             early, self.early = self.early, None
             self.do(early)
 
     def give_up(self, reason: str) -> None:
-        """It exits, with a reason."""
+        """Exit with a reason."""
         self.world.exits.append(reason)
         self.world.lose(self.machine, power=True)
 
@@ -179,16 +179,16 @@ class Agent(Client):
         self.running[rank] = process = Process(self, rank, incarnation)
         self.say(RankStarted(rank, incarnation, 1, "fresh"))
         if self.broken and len(self.running) > self.capacity - self.broken:
-            self.broken -= 1  # it has got that place, and finds out
+            self.broken -= 1  # this process gets the broken place, and will fail
             self.world.soon(lambda: self.fails(process), 100.0)
 
     def fails(self, process: Process) -> None:
-        """It has no device."""
+        """Fail a process that has no device."""
         process.end()
         self.rank_died(process, gone=True)
 
     def rank_died(self, process: Process, *, gone: bool = False) -> None:
-        """The kernel says so. `gone`: its device is, too."""
+        """Handle a rank's exit. With `gone`, its device is lost too."""
         if not self.alive or self.running.get(process.rank) is not process:
             return
         if self.early is not None:
@@ -205,7 +205,7 @@ class Agent(Client):
         return tuple(HeldBefore(number, slots) for number, slots in self.machine.held().items())
 
     def retire(self, rank: int) -> None:
-        """The job goes on without it."""
+        """End a rank that the job continues without."""
         self.world.happens("retire", self.machine)
         process = self.running.pop(rank, None)
         del self.slots[rank]
@@ -217,7 +217,7 @@ class Agent(Client):
             self.say(RankExited(process.rank, process.incarnation, "exit 0", self.world.now_ns, finished=True))
 
     def fence(self) -> None:
-        """This host was given up, or cannot know: its ranks end."""
+        """Terminate all ranks, because this host was declared lost or cannot rule that out."""
         if not self.attached:
             return
         for process in self.running.values():
@@ -250,7 +250,7 @@ class Coordinator:
         self.alive = True
         self.protocol = CoordinatorProtocol(self.world.size, job, self.world.options)
         self.protocol.address = machine.address
-        self.pipes: dict[Pipe, None] = {}  # in order: a seed is to give the same history again
+        self.pipes: dict[Pipe, None] = {}  # ordered, so that a seed always gives the same history
         self.due_ns = inf
 
     @property
@@ -262,7 +262,7 @@ class Coordinator:
             self.pipes[pipe] = None
             self.carry(self.protocol.on_message(self.world.now_ns, pipe, message))
         else:
-            pipe.close(SERVER)  # its kernel resets what was on its way to it
+            pipe.close(SERVER)  # its kernel resets connections with data in flight
 
     def ended(self, pipe: Pipe) -> None:
         if self.alive:

@@ -1,4 +1,4 @@
-"""The world of the simulation: clock, network, machines, groups of ranks, and the faults that befall them."""
+"""The simulated world: clock, network, machines, groups of ranks, and faults."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
 
 @dataclass(eq=False)
 class Barrier:
-    """Who has arrived, with what, and how each goes on."""
+    """The ranks that have arrived at a barrier, their values, and their continuations."""
 
     waiting: dict[int, tuple[Process, Holdings, Callable[[Durability], None]]] = field(default_factory=dict)
 
 
 class World(Oracle):
-    """Clock, network, machines, and what must never happen."""
+    """Clock, network and machines, checked by the oracle."""
 
     def __init__(self, seed: int, scenario: Scenario, *, spares: bool = True) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class World(Oracle):
         self.holders: dict[tuple[int, int], set[Machine]] = {}
         self.barriers: dict[tuple[int, str], Barrier] = {}
         self.fired: list[str] = []
-        self.exits: list[str] = []  # why agents gave up by themselves
+        self.exits: list[str] = []  # the reasons of agents that exited by themselves
         self.seen: dict[str, int] = {}
         self.faults = list(scenario.faults)
         self.self_fenced = self.rebuilt = self.skipped = self.spared = self.released = 0
@@ -138,21 +138,21 @@ class World(Oracle):
             self.layouts[text] = placement_of(message)
         return self.layouts[text]
 
-    # ---- what is held
+    # ---- snapshots
 
     def holds(self, slot: int, step: int, among: set[Machine], under: int | None = None) -> bool:
-        """`under`: number of the partition under which it must have been kept; None: any."""
+        """`under` is the partition under which the snapshot must have been made; None accepts any."""
         found = self.holders.get((slot, step), ())
         if under is None:
             return not among.isdisjoint(found)
         return any(machine in among and machine.has(slot, step, under) for machine in found)
 
     def size_of(self, slot: SlotInfo, under: int) -> int:
-        """Of a snapshot that was made under that partition."""
+        """The size of a snapshot that was made under that partition."""
         return self.layers.image_bytes(self.partitions[under], slot.slot)
 
     def common_step(self, homes: Mapping[int, Machine]) -> int:
-        """The newest that each of these slots has in a half on its machine."""
+        """The newest step that each of these slots has in a buffer on its machine."""
         steps = set.intersection(*(set(machine.slots.get(slot, ())[:2]) for slot, machine in homes.items()))
         return max(steps, default=-1)
 
@@ -197,7 +197,7 @@ class World(Oracle):
             self.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
 
     def pass_barrier(self, process: Process, form: Form, members: list[Machine], go_on: Call) -> None:
-        """What the others sent has come; what kernels hold back comes when a cut is healed."""
+        """Continue once the other ranks' messages have arrived. Messages across a cut arrive when it heals."""
         if not process.in_group() or process.form is not form:
             return
         if all(self.reach(process.machine, m) for m in members if m.up):
@@ -218,7 +218,7 @@ class World(Oracle):
         return max(led, key=lambda c: (len(c.protocol.agents), -c.machine.number), default=None)
 
     def tolerates(self) -> int:
-        """Hosts that may be lost now, by what the job says it has protected and by those who really live."""
+        """How many hosts may be lost now, given the job's reported protection and the hosts that really live."""
         leader = self.leader()
         placement = leader.job.parity.current if leader is not None and leader.job is not None else None
         if (
@@ -252,7 +252,8 @@ class World(Oracle):
             return
         kind = "kill" if fault.safe and fault.kind == "power" and not self.keeps_quorum(victims) else fault.kind
         if fault.safe and kind == "kill" and not self.keeps_quorum(victims, proven=True):
-            self.after(100 * MS, lambda: None if self.left else self.strike(fault))  # until a silent host is given up
+            # wait until a silent host is declared lost
+            self.after(100 * MS, lambda: None if self.left else self.strike(fault))
             return
         self.fired.append(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
         if kind == "cut":
@@ -270,7 +271,7 @@ class World(Oracle):
                 self.kill_rank(machine, gone=kind == "gone")
 
     def keeps_quorum(self, victims: list[Machine], *, proven: bool = False) -> bool:
-        """Whether the others are a majority without these; `proven`: their death will be certain."""
+        """Whether the other hosts are a majority without these. With `proven`, their death will be certain."""
         leader = self.leader()
         if leader is None or leader.job is None:
             return False
@@ -297,7 +298,7 @@ class World(Oracle):
         self.poke()
 
     def lose(self, machine: Machine, *, power: bool) -> None:
-        """Its processes and its memory are gone; without power its kernel too, which would have told."""
+        """Destroy a machine's processes and memory. Without `power`, no kernel is left to reset its connections."""
         agent, coordinator = machine.agent, machine.coordinator
         machine.up = power
         machine.agent = machine.coordinator = None
@@ -310,7 +311,7 @@ class World(Oracle):
         self.poke()
 
     def back(self, machine: Machine) -> None:
-        """Somebody starts the host again, as a spare, and tells it where the job is."""
+        """Restart the host as a spare, with the job's current address."""
         leader = self.leader()
         if machine.agent is not None:
             return
@@ -324,7 +325,7 @@ class World(Oracle):
         self.flush()
 
     def order(self, what: str, hosts: list[Machine]) -> None:
-        """Somebody has ranks or a host leave, or come back, whose devices may have been repaired."""
+        """As an operator, drain ranks or a host, or undo that after their devices may have been repaired."""
         leader = self.leader()
         if leader is None:
             return
@@ -337,14 +338,14 @@ class World(Oracle):
                 machine.agent.broken = self.chance.choice((0, machine.agent.broken))
             refused, told = leader.drain(target, undo=what == "back")
             if not refused and what == "drain":
-                machine.agent.drained += told.count(",") + 1  # the ranks that it names: some may not have started yet
+                machine.agent.drained += told.count(",") + 1  # count the listed ranks; some may not have started yet
             for other in self.machines if what == "back" else ():
                 if other.agent is not None and other.agent.protocol.me.name in told:
                     other.agent.drained = 0
             self.fired.append(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
 
     def restart_coordinator(self, machine: Machine, frozen_ns: int = 0) -> None:
-        """`frozen_ns`: it is silent for so long first, until its agent ends it."""
+        """Restart a coordinator. It is first silent for `frozen_ns`, until its agent kills it."""
         old = machine.coordinator
         if old is None:
             return
@@ -361,7 +362,7 @@ class World(Oracle):
         self.after(frozen_ns + 300 * MS + self.chance.randrange(700 * MS), again)
 
     def logged(self) -> Job:
-        """The job as the first coordinator's log tells of it."""
+        """The job as restored from the first coordinator's event log."""
         generation, members = last_generation(self.log)
         job = Job(self.size, generation=generation, members=members, **self.options)  # type: ignore[arg-type]
         job.book.reserved = self.scenario.hosts

@@ -1,4 +1,4 @@
-"""HOST:PORT as text, and what listens there."""
+"""Parsing and formatting HOST:PORT, and listening on such addresses."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def test_an_address_is_read_and_written(text: str, host: str, port: int) -> None
 
 
 @pytest.mark.parametrize("text", ["", "host", ":1", "host:", "host:x", "host:65536", "host:-1", "[::1]", "[]:1", "a:²"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_an_invalid_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
         split(text)
 
 
-def test_a_port_may_be_left_out_where_there_is_a_usual_one() -> None:
+def test_the_port_is_optional_if_there_is_a_default() -> None:
     assert [split(text, 29400) for text in ("host0", "[::1]", "[::1]:5", "host0:5")] == [
         ("host0", 29400),
         ("::1", 29400),
@@ -46,10 +46,10 @@ def test_both_families_can_be_listened_on_and_reached(host: str) -> None:
         assert own_address("", address) in ("127.0.0.1", "::1")
 
 
-def test_an_address_that_was_given_may_stand_in_brackets() -> None:
+def test_a_given_address_may_be_in_brackets() -> None:
     assert own_address("[fe80::1]", "") == "fe80::1"
 
 
-def test_an_endpoint_that_is_none_is_said_to_be() -> None:
+def test_an_invalid_endpoint_is_reported() -> None:
     with pytest.raises(ConfigError, match="cannot tell which address reaches host:x"):
         own_address("", "host:x")

@@ -1,4 +1,4 @@
-"""A call ends when its server goes, however it goes: what gRPC's own retries break."""
+"""A call ends however its server goes away, which gRPC's own retries would prevent."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LAST_WORDS: Final[dict[str, Callable[[int], bytes]]] = {
 
 
 class Leaving:
-    """A server of HTTP/2 that reads a call's headers, says its last words and is gone: nobody listens there again."""
+    """An HTTP/2 server that reads a call's headers, sends its final frames, and stops listening for good."""
 
     def __init__(self, last_words: Callable[[int], bytes]) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))

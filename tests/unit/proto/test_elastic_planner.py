@@ -45,7 +45,7 @@ def test_one_rank_less_costs_little_more_than_its_share(
     assert makespan(full) / makespan(found) >= least
 
 
-def test_who_is_far_from_a_loss_keeps_what_it_has() -> None:
+def test_ranks_far_from_a_loss_keep_their_layers() -> None:
     full = grid(128, 16, 64, 4096)
     members = set(range(1024)) - {3}
     found = repartition(full, members, alike(128), room=dict.fromkeys(members, 16))
@@ -56,7 +56,7 @@ def test_who_is_far_from_a_loss_keeps_what_it_has() -> None:
     assert sum(moved.values()) < 0.02 * 128 * 64
 
 
-def test_the_microbatches_of_the_lost_go_to_the_others_of_their_stage() -> None:
+def test_a_lost_ranks_microbatches_go_to_the_others_of_its_stage() -> None:
     full = grid(4, 2, 3, 6)
     assert reroute(full, {0, 1, 2, 4, 5}) == (Stage(2, (0, 2, 4), (2, 2, 2)), Stage(2, (1, 5), (3, 3)))
     assert reroute(full, {0, 1, 2, 3, 4, 5}, speeds={0: 0.5, 2: 0.5}) == (
@@ -66,7 +66,7 @@ def test_the_microbatches_of_the_lost_go_to_the_others_of_their_stage() -> None:
     assert reroute(full, {0, 2, 4}) is None
 
 
-def test_a_rank_that_comes_takes_the_place_of_the_lost_and_nobody_else_moves() -> None:
+def test_a_new_rank_takes_the_place_of_the_lost_one_and_no_other_moves() -> None:
     full = grid(8, 4, 1, 16)
     found = repartition(full, {0, 1, 3, 9}, alike(8), room=dict.fromkeys(range(10), 2))
     assert found == (Stage(2, (0,), (16,)), Stage(2, (1,), (16,)), Stage(2, (9,), (16,)), Stage(2, (3,), (16,)))
@@ -87,8 +87,8 @@ def test_no_plan_where_the_state_has_no_room() -> None:
     assert repartition(full, (), alike(8)) is None
 
 
-def test_nothing_moves_where_who_is_left_fits_the_cut() -> None:
-    costs = Costs((0.0, *(1.0,) * 8, 4.0), (5, *(1,) * 8, 5))  # an embedding that is looked up, a dear head
+def test_nothing_moves_if_the_remaining_ranks_fit_the_cut() -> None:
+    costs = Costs((0.0, *(1.0,) * 8, 4.0), (5, *(1,) * 8, 5))  # a cheap embedding, an expensive head
     full = grid(10, 2, 2, 32)
     assert repartition(full, {0, 1, 3}, costs, room=dict.fromkeys(range(4), 10)) == reroute(full, {0, 1, 3})
 
@@ -96,7 +96,7 @@ def test_nothing_moves_where_who_is_left_fits_the_cut() -> None:
 # ---- holdfast plan ------------------------------------------------------------------------------------------
 
 
-def test_holdfast_plan_says_who_does_what_and_what_it_costs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_holdfast_plan_shows_the_assignment_and_its_cost(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["plan", "--layers", "32", "--stages", "4", "--replicas", "2", "--lost", "3"]
     assert main(arguments) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -135,7 +135,7 @@ def test_holdfast_plan_takes_measured_costs(tmp_path: Path, capsys: pytest.Captu
         ("--costs nowhere.json --stages 2", "nowhere.json"),
     ],
 )
-def test_what_cannot_be_planned_is_said_in_one_line(
+def test_an_impossible_plan_is_reported_in_one_line(
     arguments: str, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["plan", *arguments.split()]) == 2

@@ -1,4 +1,4 @@
-"""What goes over the control plane: every value as its message, and back."""
+"""Every control-plane value survives the round trip through its protobuf message."""
 
 from __future__ import annotations
 
@@ -99,18 +99,18 @@ FORM = Form(3, (Participant(0, 0, 0, Source("live")), Participant(1, 2, 1, Sourc
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_is_read_is_what_was_written(kind: Any, kinds: Any, value: object) -> None:
+def test_a_decoded_value_equals_the_encoded_one(kind: Any, kinds: Any, value: object) -> None:
     sent = kind.FromString(envelope(kind, value).SerializeToString())
     assert body_of(kinds, sent) == value
 
 
-def test_to_whom_a_message_goes_is_not_in_it() -> None:
+def test_recipients_are_not_sent() -> None:
     sent = envelope(pb.RankOrder, Fence(3, "rank 1 lost", ranks=(0, 2)))
     assert body_of(RankOrder, sent) == Fence(3, "rank 1 lost")
     assert body_of(AgentOrder, envelope(pb.AgentOrder, StopJob(1, "no room", but=2))).but == -1
 
 
-def test_a_message_that_says_nothing_is_none() -> None:
+def test_an_empty_message_decodes_to_none() -> None:
     assert body_of(RankOrder, pb.RankOrder()) is None
 
 
@@ -128,12 +128,12 @@ def test_a_placement_comes_back_from_its_message() -> None:
     assert placement_of(placement_message(PLACEMENT)) == PLACEMENT
 
 
-def test_a_status_is_shown_with_all_that_the_job_says_in_its_order() -> None:
+def test_the_status_reply_has_all_fields_of_the_job_in_order() -> None:
     job = Job(2)
     job.on_agent_hello(1, Host(-1, "a", domain="rack"), [(0, 0, 5), (1, 0, 6)])
     state = job.status()
     shown = state_of(pb.StatusReply(job="j", **state))
-    del shown["loss"], state["loss"]  # not a number yet, which is equal to nothing
+    del shown["loss"], state["loss"]  # still NaN, which equals nothing
     assert shown == {"job": "j", **state}
     assert list(shown) == ["job", *state]
     assert state_of(pb.StatusReply(job="j", standby=True)) == {"job": "j", "standby": True}
@@ -144,7 +144,7 @@ def test_a_coordinator_starts_without_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_an_agent_that_was_told_a_state_needs_only_what_has_changed_since() -> None:
+def test_an_agent_that_has_a_cluster_state_needs_only_the_changes() -> None:
     host = Host(2, "c", "10.0.0.3")
     later = replace(CLUSTER, number=9, step=42, members={0: 0, 2: 2}, incarnations={0: 3, 1: 1}, before=())
     later = replace(later, hosts=(*CLUSTER.hosts, host))

@@ -19,7 +19,7 @@ def sizes(parts: tuple[tuple[int, int], ...]) -> list[int]:
 
 @settings(derandomize=True, deadline=None, max_examples=300)
 @given(st.lists(st.sampled_from([0, 1, 2, 4, 5, 8, 16]), min_size=1, max_size=9), st.data())
-def test_no_other_cut_has_a_smaller_largest_part_nor_as_small_a_one_and_evener_counts(
+def test_no_other_cut_has_a_smaller_largest_part_or_an_equal_one_with_more_even_counts(
     costs: list[int], data: st.DataObject
 ) -> None:
     stages = data.draw(st.integers(1, len(costs)))
@@ -38,16 +38,16 @@ def test_equal_layers_are_cut_as_evenly_as_they_can_be_longer_runs_first() -> No
     assert sizes(partition([0.0] * 8, 3)) == [3, 3, 2]
 
 
-def test_whole_costs_with_equal_sums_are_a_tie() -> None:
+def test_integer_costs_with_equal_sums_are_a_tie() -> None:
     assert sizes(partition([2, 2, 2, 4, 2, 5], 4)) == [2, 2, 1, 1]
 
 
 def test_sums_of_equal_floats_are_equal_whatever_their_place() -> None:
-    # 0.1 added up has another last bit than the difference of two such sums: floats would cut 2/3/3/2.
+    # Sums of 0.1 differ in the last bit from differences of such sums, so floats would cut 2/3/3/2.
     assert sizes(partition([0.1] * 10, 4)) == [3, 3, 2, 2]
 
 
-def test_a_dear_layer_gets_a_stage_of_its_own() -> None:
+def test_an_expensive_layer_gets_a_stage_of_its_own() -> None:
     assert partition([1, 1, 1, 9, 1, 1], 3) == ((0, 3), (3, 4), (4, 6))
 
 
@@ -64,7 +64,7 @@ def test_more_stages_than_layers_are_refused_with_both_numbers() -> None:
 
 
 @pytest.mark.parametrize("cost", [-1.0, float("nan"), float("inf")])
-def test_a_cost_that_is_no_cost_is_refused_by_its_index(cost: float) -> None:
+def test_an_invalid_cost_is_refused_with_its_index(cost: float) -> None:
     with pytest.raises(ConfigError, match="index=1"):
         partition([1.0, cost, 1.0], 2)
 
@@ -107,7 +107,7 @@ def test_a_grid_that_does_not_fit_is_refused_with_one_that_does(
     assert str(refused.value) == sentence
 
 
-def test_replicas_lie_one_after_another_and_take_blocks_of_microbatches() -> None:
+def test_replicas_are_consecutive_and_take_blocks_of_microbatches() -> None:
     plan = grid_plan(units=5, stages=2, replicas=2, microbatches=3)
     first, second = (Path((Hop(r, (0, 1, 2)), Hop(r + 1, (3, 4)))) for r in (0, 2))
     assert plan.world_size == 4
@@ -132,19 +132,19 @@ def test_layers_are_cut_by_cost_or_by_an_explicit_split() -> None:
 @pytest.mark.parametrize(
     ("wrong", "sentence"),
     [
-        ({"split": [2, 2, 2]}, "split names 3 parts, the plan has 2"),
+        ({"split": [2, 2, 2]}, "split has 3 parts, but the plan has 2"),
         ({"split": [6, 0]}, "split leaves a part without layers"),
         ({"split": [3, 4]}, "split adds up to 7 layers, the model has 6"),
-        ({"costs": [1.0] * 5}, "5 costs for 6 layers: one each is needed"),
-        ({"costs": [1.0] * 6, "split": [3, 3]}, "costs and split both say how to cut the layers"),
+        ({"costs": [1.0] * 5}, "5 costs for 6 layers: pass one cost per layer"),
+        ({"costs": [1.0] * 6, "split": [3, 3]}, "costs and split both specify how to cut the layers"),
         ({"stages": 1, "interleave": 2}, "interleave needs at least 2 stages"),
         ({"interleave": 4}, "8 stages need at least 8 layers, the model has 6"),
         ({"interleave": 0}, "interleave must be at least 1, not 0"),
-        ({"schedule": "zero-bubble"}, "there is no schedule 'zero-bubble'"),
+        ({"schedule": "zero-bubble"}, "unknown schedule 'zero-bubble'"),
         ({"replicas": 5}, "5 replicas need at least 5 microbatches"),
     ],
 )
-def test_a_plan_that_cannot_be_is_refused_in_one_sentence(wrong: dict[str, object], sentence: str) -> None:
+def test_an_impossible_plan_is_refused_in_one_sentence(wrong: dict[str, object], sentence: str) -> None:
     asked: dict[str, object] = {"units": 6, "stages": 2, "replicas": 1, "microbatches": 4} | wrong
     with pytest.raises(ConfigError) as refused:
         grid_plan(**asked)  # type: ignore[arg-type]
@@ -152,6 +152,6 @@ def test_a_plan_that_cannot_be_is_refused_in_one_sentence(wrong: dict[str, objec
     assert "\n" not in str(refused.value)
 
 
-def test_the_same_question_gives_the_same_plan_and_another_one_another() -> None:
+def test_the_plan_depends_only_on_the_arguments() -> None:
     plans = [grid_plan(units=7, stages=3, replicas=2, microbatches=m, costs=[3, 1, 1, 1, 2, 2, 2]) for m in (8, 8, 9)]
     assert plans[0].digest() == plans[1].digest() != plans[2].digest()

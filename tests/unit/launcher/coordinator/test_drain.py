@@ -27,7 +27,7 @@ def test_rank_0_moves_when_it_is_drained_and_the_undo_frees_the_host_that_it_lef
     job = drained("0").job
     assert job.ranks[0].host == 3
     actions, refused, told = job.on_drain(S, "0", undo=True)
-    assert (refused, told) == ("", "host0 is used again")
+    assert (refused, told) == ("", "host0 is available again")
     assert [(order.host, order.rank) for order in of(Adopt, actions)] == [(0, 3)]
 
 
@@ -41,12 +41,12 @@ def test_an_undo_leaves_other_drains_in_place(target: str, left: list[str]) -> N
 def test_the_next_coordinator_can_undo_it() -> None:
     job = Job.from_cluster(4, state_told([drained("0", "1").job.publisher.publish()]), S, min_ranks=1)
     job.on_agent_hello(S, host(0), [])
-    assert job.on_drain(S, "0", undo=True)[2] == "host0 is used again"
+    assert job.on_drain(S, "0", undo=True)[2] == "host0 is available again"
     assert unused(job) == ["host1"]
 
 
 @pytest.mark.parametrize("target", ["hots2", "4", "-1"])
 def test_an_unknown_target_is_refused_and_undoes_nothing(target: str) -> None:
     job = drained("2").job
-    assert "no rank and no host" in job.on_drain(S, target, undo=True)[1]
+    assert "is not a rank or host" in job.on_drain(S, target, undo=True)[1]
     assert unused(job) == ["host2"]

@@ -1,4 +1,4 @@
-"""A run that is not exact any more says so, until all of it is again; and the options that may lead there."""
+"""An inexact run is reported as such until it is exact again. Also covers the options that allow inexact recovery."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lossy(step: int) -> Resume:
     return Resume(step, sources={0: Source("live"), 1: Source("stale", step=step - 3), 2: Source("neighbours")})
 
 
-def test_what_was_not_exact_is_said_with_stages_and_ages_and_remembered() -> None:
+def test_inexact_recoveries_are_described_with_stages_and_ages_and_remembered() -> None:
     exactness = Exactness()
     formation = exactness.formed(lossy(8), EXACT, STAGES)
     assert formation.told == "stage 1 went back alone to step 5 (3 steps old); stage 2 rebuilt from its neighbours"
@@ -36,7 +36,7 @@ def test_what_was_not_exact_is_said_with_stages_and_ages_and_remembered() -> Non
     exactness.formed(lossy(8), EXACT, STAGES)
     exactness.recovered(formation)
     exactness.formed(Resume(9, sources={0: Source("live")}), {0: 9}, STAGES)
-    assert exactness.last_line() == f"done, NOT exact since step 9; 1 recoveries were not, the last: {formation.told}"
+    assert exactness.last_line() == f"done, NOT exact since step 9; inexact recoveries: 1, the last: {formation.told}"
 
 
 def test_a_rank_that_was_rebuilt_before_the_recovery_broke_off_is_live_and_still_not_exact() -> None:
@@ -53,13 +53,13 @@ def test_a_rank_that_was_rebuilt_before_the_recovery_broke_off_is_live_and_still
     assert third.since == 9
 
 
-def test_an_exact_run_has_nothing_to_say() -> None:
+def test_an_exact_run_has_no_last_line() -> None:
     exactness = Exactness()
     assert exactness.formed(Resume(3, sources={0: Source("ready")}), EXACT, STAGES).told == ""
     assert exactness.last_line() == ""
 
 
-def test_a_new_coordinator_and_a_resumed_run_hear_of_it_from_the_ranks() -> None:
+def test_a_new_coordinator_and_a_resumed_run_learn_the_inexact_step_from_the_ranks() -> None:
     exactness = Exactness()
     exactness.heard(0)
     exactness.heard(7)
@@ -72,7 +72,7 @@ def test_back_at_a_checkpoint_from_before_the_run_is_exact_again() -> None:
     exactness.formed(lossy(8), EXACT, STAGES)
     carried = dict.fromkeys(STAGES, 9)
     exactness.formed(Resume(10, sources={rank: Source("disk") for rank in STAGES}), carried, STAGES)
-    assert exactness.since == 9, "that checkpoint is of the run that is not exact"
+    assert exactness.since == 9, "that checkpoint comes from the inexact run"
     exactness.formed(Resume(8, sources={rank: Source("live") for rank in STAGES}), carried, STAGES)
     assert exactness.since == 9, "these states are from before the loss, but they carry it"
     exactness.formed(Resume(8, sources={rank: Source("disk") for rank in STAGES}), carried, STAGES)
@@ -142,6 +142,6 @@ def test_each_mode_takes_the_snapshots_that_it_needs() -> None:
         ({"recovery": "stale", "snapshots": "off"}, "goes back to snapshots: leave out --snapshots off"),
     ],
 )
-def test_what_makes_no_sense_together_is_refused_with_a_line(given: dict[str, object], line: str) -> None:
+def test_contradictory_options_are_refused_in_one_line(given: dict[str, object], line: str) -> None:
     with pytest.raises(ConfigError, match=line):
         asked(**given)

@@ -1,4 +1,4 @@
-"""What a coordinator tells each rank of a generation: enough for its part in it, and no more."""
+"""Each rank's Form contains what it needs for its part in the generation, and no more."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from itertools import permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.launcher.coordinator.fanout import AddressBook, links, spans, told
+from holdfast.launcher.coordinator.fanout import AddressBook, links, rank_messages, spans
 from holdfast.proto.codec import body_of
 from holdfast.proto.messages import Addresses, Form, Join, Participant, RankOrder, Source
 
 
 def formed(sources: dict[int, Source], ranks: range = range(64), **more: object) -> dict[int, Form]:
-    """What each rank reads."""
+    """The Form that each rank receives."""
     members = tuple(Participant(rank, 0, rank // 8, sources.get(rank, Source("live"))) for rank in ranks)
-    return {rank: body_of(RankOrder, order) for rank, order in told(Form(3, members, 7, **more))}  # type: ignore[arg-type]
+    return {rank: body_of(RankOrder, order) for rank, order in rank_messages(Form(3, members, 7, **more))}  # type: ignore[arg-type]
 
 
-def test_who_gives_and_who_takes_state_know_of_each_other_and_the_others_of_neither() -> None:
+def test_only_the_sender_and_the_receiver_of_state_are_listed_to_each_other() -> None:
     forms = formed({5: Source("peer", peer=9), 11: Source("snapshot")})
     assert forms[5].sources[5] == forms[9].sources[5] == Source("peer", peer=9)
     assert forms[11].sources[11].rung == "snapshot"
@@ -27,7 +27,7 @@ def test_who_gives_and_who_takes_state_know_of_each_other_and_the_others_of_neit
     assert all(form.ranks == tuple(range(64)) for form in forms.values())
 
 
-def test_all_are_told_that_one_waits_for_what_the_barrier_told() -> None:
+def test_all_ranks_learn_that_one_needs_the_barrier_result() -> None:
     forms = formed({3: Source("ready"), 4: Source("ready")})
     assert all("ready" in {source.rung for source in form.sources.values()} for form in forms.values())
     assert forms[4].sources[4].rung == forms[3].sources[3].rung == "ready"
@@ -40,14 +40,14 @@ def test_all_know_all_sources_when_stages_are_rebuilt_from_others() -> None:
 
 
 def joins(talked: dict[int, tuple[tuple[int, ...], int, int]]) -> dict[int, Join]:
-    """Of rank -> its links, the first and the last Form that it got."""
+    """Joins from a mapping of rank -> its links, and the first and the last Form that it received."""
     return {
         rank: Join(rank, 7, (rank,), {}, links=others, address_since=since, last_form=last)
         for rank, (others, since, last) in talked.items()
     }
 
 
-def test_a_rank_is_told_the_addresses_of_those_that_it_talked_to_and_of_those_that_talked_to_its_place() -> None:
+def test_a_rank_gets_the_addresses_of_its_links_and_of_the_ranks_that_link_to_it() -> None:
     wanted = links(joins({0: ((1, 2), 0, 0), 1: ((0,), 0, 0), 2: ((), 0, 0)}))  # 2 is a new process
     assert wanted == {0: {1, 2}, 1: {0}, 2: {0}}
     where = {rank: bytes([rank]) for rank in wanted}
@@ -59,11 +59,11 @@ def test_a_rank_is_told_the_addresses_of_those_that_it_talked_to_and_of_those_th
     }
 
 
-def test_an_address_that_a_rank_has_is_not_told_again() -> None:
+def test_an_address_that_a_rank_has_is_not_sent_again() -> None:
     assert links(joins({0: ((1, 2), 1, 4), 1: ((0,), 4, 4), 2: ((), 0, 0)})) == {0: {2}, 2: {0}}
 
 
-def test_a_rank_that_missed_a_form_is_told_who_came_with_it() -> None:
+def test_a_rank_that_missed_a_form_gets_the_addresses_that_came_with_it() -> None:
     assert links(joins({0: ((1, 2), 1, 3), 1: ((), 4, 4), 2: ((0, 1), 1, 4)})) == {0: {1}}
 
 
@@ -71,7 +71,7 @@ FORMS = st.tuples(st.integers(0, 3), st.integers(0, 3))
 
 
 @given(st.dictionaries(st.integers(0, 5), st.tuples(st.lists(st.integers(0, 6)).map(tuple), FORMS), min_size=1))
-def test_an_address_is_told_exactly_if_one_of_the_two_names_the_other_and_it_is_new(
+def test_an_address_is_sent_exactly_if_one_of_the_two_ranks_lists_the_other_and_it_is_new(
     talked: dict[int, tuple[tuple[int, ...], tuple[int, int]]],
 ) -> None:
     joined = joins({rank: (others, *forms) for rank, (others, forms) in talked.items()})
@@ -83,11 +83,11 @@ def test_an_address_is_told_exactly_if_one_of_the_two_names_the_other_and_it_is_
     }
 
 
-def test_absent_ranks_are_in_no_run() -> None:
+def test_spans_leave_out_absent_ranks() -> None:
     assert spans((0, 1, 2, 5, 7, 8)) == (0, 2, 5, 5, 7, 8)
 
 
-def test_an_address_that_is_asked_for_is_told_when_it_is_known() -> None:
+def test_a_requested_address_is_sent_once_it_is_known() -> None:
     book = AddressBook(3, {1: b"one"})
     assert book.on_question(0, (1, 2)) == [Addresses(3, {1: b"one"}, (0,))]
     assert book.on_address(2, b"two") == [Addresses(3, {2: b"two"}, (0,))]

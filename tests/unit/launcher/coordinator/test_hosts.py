@@ -1,4 +1,4 @@
-"""Hosts by themselves: who takes over ranks, leases and liveness ports by a clock that the test moves."""
+"""The assignment of lost ranks to hosts, and leases and liveness ports under a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def hosts(*capacities: int) -> dict[int, Host]:
     return {index: Host(index, capacity=capacity) for index, capacity in enumerate(capacities)}
 
 
-# ---- who takes over -------------------------------------------------------------------------------------------
+# ---- assigning ranks ------------------------------------------------------------------------------------------
 
 
 def test_a_spare_takes_all_ranks_of_a_lost_host() -> None:
@@ -27,22 +27,22 @@ def test_of_several_spares_the_one_that_fits_best_is_taken() -> None:
     assert assign({4, 5}, {0: 0, 1: 0}, hosts(2, 4, 2), spread=True) == {4: 2, 5: 2}
 
 
-def test_without_a_host_that_takes_all_of_them_the_room_there_is_gets_used_first() -> None:
+def test_free_places_are_used_first_if_no_host_can_take_all_ranks() -> None:
     placed = assign({4, 5, 6}, {0: 0}, hosts(2, 2, 0), spread=True)
     assert sorted(placed.values()) == [0, 1, 1]
 
 
-def test_without_room_ranks_go_where_the_least_work_is_for_what_a_host_is_meant_for() -> None:
+def test_without_room_ranks_go_to_the_host_with_the_least_load_for_its_capacity() -> None:
     assert assign({6}, {0: 0, 1: 0, 2: 1, 3: 1, 4: 1, 5: 1}, hosts(2, 4), spread=True) == {6: 0}
     assert assign({6, 7}, {0: 0, 1: 0, 2: 1, 3: 1}, hosts(2, 2), spread=True) == {6: 0, 7: 1}
 
 
-def test_ranks_without_room_wait_where_they_are_not_to_be_spread() -> None:
+def test_without_spread_ranks_wait_for_room() -> None:
     assert assign({2, 3}, {0: 0, 1: 0}, hosts(2), spread=False) == {}
     assert assign({2, 3}, {0: 0, 1: 0}, hosts(2, 1), spread=False) == {2: 1}
 
 
-def test_without_any_host_nobody_is_placed() -> None:
+def test_without_any_host_no_rank_is_placed() -> None:
     assert assign({0, 1}, {}, {}, spread=True) == {}
 
 
@@ -51,7 +51,7 @@ def test_without_any_host_nobody_is_placed() -> None:
     st.sets(st.integers(0, 9), min_size=1),
     st.data(),
 )
-def test_spread_leaves_nobody_out_and_waiting_fills_no_host_beyond_its_room(
+def test_spread_places_every_rank_and_waiting_overfills_no_host(
     capacities: dict[int, int], lost: set[int], data: st.DataObject
 ) -> None:
     able = {index: Host(index, capacity=capacity) for index, capacity in capacities.items()}
@@ -84,7 +84,7 @@ def book(count: int = 2) -> HostBook:
     return found
 
 
-def test_a_new_host_gets_a_number_that_nobody_ever_had() -> None:
+def test_a_new_host_gets_an_unused_number() -> None:
     found = book()
     found.all[1].lost = "silent"
     new = found.hello(1, Host(-1, liveness_port="new"))
@@ -92,7 +92,7 @@ def test_a_new_host_gets_a_number_that_nobody_ever_had() -> None:
     assert new.index == 2
 
 
-def test_a_host_that_was_given_up_is_refused_under_its_number() -> None:
+def test_a_lost_host_is_refused_under_its_old_number() -> None:
     found = book()
     found.all[1].lost = "silent"
     assert found.hello(1, Host(1, liveness_port="door-1")) is None
@@ -113,11 +113,11 @@ def test_a_host_counts_as_heard_while_it_is_connected_and_speaks() -> None:
     assert found.heard(BEAT_NS) == {0, 1}
     found.all[1].connected = False
     assert found.heard(BEAT_NS) == {0}
-    assert found.heard(LEASE_NS) == set(), "long before its lease has run out nobody counts on it"
+    assert found.heard(LEASE_NS) == set(), "it stops counting long before its lease expires"
 
 
-def test_hosts_that_fell_silent_together_do_not_vote_for_giving_up_one_another() -> None:
-    """Their leases end a beat apart: the last of them to be heard is no voter when the first one's ends."""
+def test_hosts_that_fell_silent_together_do_not_vote_to_evict_one_another() -> None:
+    """Their leases expire a heartbeat apart. The last one must not count as a voter when the first one's expires."""
     found = book(4)
     for index, last_ns in enumerate((LEASE_NS, LEASE_NS, 0, BEAT_NS)):
         found.beat(last_ns, index)
@@ -132,7 +132,7 @@ def test_a_lease_ends_after_it_and_not_at_it() -> None:
     assert [host.index for host in found.expired(LEASE_NS + 1)] == [0]
 
 
-def test_a_silent_host_is_asked_again_and_again_but_not_all_the_time() -> None:
+def test_a_silent_host_is_probed_repeatedly_at_intervals() -> None:
     found = book(1)
     assert found.to_ask(SILENT_NS) == []
     assert len(found.to_ask(SILENT_NS + 1)) == 1
@@ -140,20 +140,20 @@ def test_a_silent_host_is_asked_again_and_again_but_not_all_the_time() -> None:
     assert len(found.to_ask(SILENT_NS + 1 + PROBE_NS)) == 1
 
 
-def test_a_host_whose_stream_ended_is_asked_at_once() -> None:
+def test_a_host_whose_stream_ended_is_probed_at_once() -> None:
     found = book(1)
     found.all[0].connected = False
     assert len(found.to_ask(PROBE_NS)) == 1
 
 
-def test_a_host_that_was_given_up_is_neither_asked_nor_expired() -> None:
+def test_a_lost_host_is_neither_probed_nor_expired() -> None:
     found = book(1)
     found.all[0].lost = "gone"
     assert found.to_ask(10 * LEASE_NS) == found.expired(10 * LEASE_NS) == []
     assert found.next_tick_ns() is None
 
 
-def test_only_a_proven_death_is_called_one() -> None:
+def test_only_proven_deaths_count_as_dead() -> None:
     found = book()
     found.all[0].lost = "silent"
     found.all[1].lost, found.all[1].proven = "its agent is gone", True
@@ -168,9 +168,9 @@ def test_the_next_tick_is_never_after_the_time_at_which_something_is_due() -> No
         assert due is not None
         now_ns, ticks = max(due, now_ns + 1_000_000), ticks + 1
         asked += len(found.to_ask(now_ns))
-    assert found.expired(now_ns), "the lease's end is not slept through"
+    assert found.expired(now_ns), "the timer does not miss the lease's expiry"
     assert asked >= 2 * ((LEASE_NS - SILENT_NS) // PROBE_NS - 1)
-    assert ticks < 100, "a timer that rests in between"
+    assert ticks < 100, "the timer sleeps between deadlines"
 
 
 # ---- the cluster state -----------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Single decisions about the job over all its hosts; whole histories are in sim/test_hosts.py."""
+"""Single decisions of a multi-host job. Complete histories are in sim/test_hosts.py."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def topology_of(actions: list[Action], me: int) -> Topology:
 
 
 class Cluster:
-    """A real Job, with hosts that hold what they are told to hold; rank r starts on host r."""
+    """A real Job with scripted hosts, whose snapshots the test sets. Rank r starts on host r."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class Cluster:
         )
 
     def start(self, rank: int) -> None:
-        """The host that was given it starts a process, which says hello."""
+        """Start a process for the rank on its assigned host, and connect it."""
         slot = self.job.ranks[rank]
         self.job.on_rank_started(self.now_ns, rank, slot.incarnation, 7, slot.host, "standby")
         self.rank_hello(rank)
@@ -129,14 +129,14 @@ class Cluster:
         return [*actions, *self.learn()]
 
     def learn(self, *but: int) -> list[Action]:
-        """The agents that are connected get what they were told last, and say so."""
+        """Let the connected agents acknowledge the newest cluster state."""
         actions: list[Action] = []
         for index in [i for i, known in self.job.book.all.items() if known.connected and i not in but]:
             actions += self.job.on_agent_learnt(index, self.job.term, self.job.publisher.number)
         return actions
 
     def kill(self, index: int) -> list[Action]:
-        """Its stream ends, and the kernel refuses its liveness port."""
+        """Kill a host: its stream ends, and its liveness port refuses connections."""
         actions = self.job.on_agent_gone(self.now_ns, index)
         return [*actions, *self.job.on_probe(self.now_ns, index, refused=True)]
 
@@ -145,7 +145,7 @@ class Cluster:
             self.job.book.beat(self.now_ns, index)
 
     def pass_time(self, seconds: float, *beating: int) -> list[Action]:
-        """Time goes by in half seconds; `beating` hosts say something each time."""
+        """Advance the clock in half seconds, with a heartbeat from each of the `beating` hosts."""
         actions: list[Action] = []
         for _ in range(int(2 * seconds)):
             self.now_ns += S // 2
@@ -185,7 +185,7 @@ def test_a_refusal_that_comes_after_the_agent_is_back_proves_nothing() -> None:
     assert cluster.job.on_probe(cluster.now_ns, 2, refused=True) == []
 
 
-def test_a_silent_host_is_asked_and_given_up_when_its_lease_has_run_out_and_not_before() -> None:
+def test_a_silent_host_is_probed_and_declared_lost_only_when_its_lease_expires() -> None:
     cluster = Cluster()
     actions = cluster.pass_time(5.5, 0, 1)
     assert {probe.host for probe in actions if isinstance(probe, Probe)} == {2}
@@ -197,7 +197,7 @@ def test_a_silent_host_is_asked_and_given_up_when_its_lease_has_run_out_and_not_
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
-def test_ranks_that_wait_for_what_a_silent_host_holds_go_on_when_that_host_speaks(hosts: int) -> None:
+def test_ranks_that_wait_for_a_silent_hosts_snapshots_resume_when_it_answers(hosts: int) -> None:
     cluster = Cluster(hosts, redundancy="none")
     job, silent = cluster.job, cluster.job.book.all[0]
     silent.held = (HeldBefore(0, dict.fromkeys(range(hosts), frozenset({6}))),)
@@ -209,7 +209,7 @@ def test_ranks_that_wait_for_what_a_silent_host_holds_go_on_when_that_host_speak
     assert of(Form, [*cluster.pass_time(0.5, *range(hosts)), *cluster.learn()])
 
 
-def test_a_coordinator_that_hears_too_few_steps_down_and_gives_nothing_away() -> None:
+def test_a_coordinator_without_a_quorum_steps_down_and_reassigns_no_rank() -> None:
     cluster = Cluster()
     before = cluster.job.membership.generation
     actions = cluster.pass_time(7, 0)
@@ -218,7 +218,7 @@ def test_a_coordinator_that_hears_too_few_steps_down_and_gives_nothing_away() ->
     assert cluster.job.membership.generation == before
 
 
-def test_hosts_that_are_cut_off_together_are_not_given_up_one_after_the_other() -> None:
+def test_hosts_that_are_cut_off_together_are_not_evicted_one_after_the_other() -> None:
     """The one that spoke last still counted as heard when the first one's lease ended."""
     cluster = Cluster(5)
     cluster.now_ns += S // 10
@@ -230,7 +230,7 @@ def test_hosts_that_are_cut_off_together_are_not_given_up_one_after_the_other() 
     assert kinds[0] is StepDown
 
 
-def test_hosts_that_are_all_proven_dead_are_given_up_together() -> None:
+def test_hosts_that_are_all_proven_dead_are_evicted_together() -> None:
     """Each alone would seem to leave too few others: 2 of 5 that live, with 3 that are dead."""
     cluster = Cluster(5, redundancy="rs:2+3")
     actions: list[Action] = []
@@ -242,8 +242,8 @@ def test_hosts_that_are_all_proven_dead_are_given_up_together() -> None:
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
 
 
-def test_a_host_given_up_for_its_silence_counts_as_dead_once_its_port_refuses() -> None:
-    """It was without power, and is on again: what keeps the others from deciding is gone."""
+def test_a_host_evicted_for_its_silence_counts_as_dead_once_its_port_refuses() -> None:
+    """It lost power and has booted again, so it no longer blocks the quorum of the others."""
     cluster = Cluster(3)
     cluster.pass_time(7, 0, 1)
     assert cluster.job.book.all[2].lost
@@ -256,7 +256,7 @@ def test_a_host_that_comes_back_gets_a_new_number_and_is_refused_under_the_old_o
     cluster.pass_time(7, 0, 1)
     cut_off = host(2, name="host2")
     assert cluster.hello(replace(cut_off), [(2, 0, 102)]) == [WelcomeAgent(2, fenced=True)]
-    assert cluster.job.ranks[2].incarnation == 1, "what it says of its ranks is not believed"
+    assert cluster.job.ranks[2].incarnation == 1, "its report of its ranks is ignored"
     told = replace(cut_off, index=-1)
     actions = cluster.hello(told)
     assert actions[0] == WelcomeAgent(3)
@@ -265,7 +265,7 @@ def test_a_host_that_comes_back_gets_a_new_number_and_is_refused_under_the_old_o
 
 
 def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_lost() -> None:
-    """It had said goodbye: whatever its program does after training has still to be done."""
+    """It had sent Goodbye, but the part of its script after training still has to run."""
     cluster = Cluster()
     for rank in range(3):
         cluster.job.on_goodbye(cluster.now_ns, rank, 0, UNTIL)
@@ -279,12 +279,12 @@ def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_los
     assert form.resume_step == UNTIL
 
 
-def test_the_last_state_is_found_although_those_who_hold_it_have_left() -> None:
+def test_the_last_state_is_found_although_the_ranks_that_hold_it_have_left() -> None:
     cluster = Cluster(3, redundancy="xor")
     for rank in (0, 1):
         cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True))
     cluster.kill(2)
-    cluster.held, cluster.parity = {}, {}  # nobody who joins reports anything
+    cluster.held, cluster.parity = {}, {}  # the joining ranks report no snapshots
     cluster.start(2)
     actions = cluster.join({2: -1})
     assert of(StopJob, actions) == []
@@ -308,9 +308,9 @@ def test_the_job_is_done_when_every_rank_has_ended_wherever_it_ran() -> None:
     assert [len(of(JobDone, actions)) for actions in ended] == [0, 0, 1]
 
 
-def test_a_host_that_cannot_go_on_ends_the_job_with_its_name() -> None:
+def test_a_host_that_cannot_continue_ends_the_job_with_its_name() -> None:
     (told,) = Cluster().job.on_agent_failed(1, "its folder is another", waits=True)
-    assert told == StopJob(1, "host host1: its folder is another", but=-1), "it ends when it is told to, not before"
+    assert told == StopJob(1, "host host1: its folder is another", but=-1), "it exits only when it gets the order"
     (stop,) = Cluster().job.on_agent_failed(1, "rank 1 died 3 times at step 4")
     assert isinstance(stop, StopJob)
     assert stop.reason == "host host1: rank 1 died 3 times at step 4"
@@ -330,24 +330,24 @@ def test_ranks_wait_for_a_host_with_room_if_that_is_asked_for() -> None:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_a_host_that_never_comes_ends_the_job_at_its_deadline(ranks: int) -> None:
-    """Also where one host alone is left, of which there is nothing else to watch."""
+    """This also holds with a single surviving host, when no lease needs a timer."""
     cluster = Cluster(ranks, spread=False, wait_ns=20 * S)
     cluster.kill(ranks - 1)
     others = range(ranks - 1)
     assert of(StopJob, cluster.pass_time(19, *others)) == []
     due = cluster.job.next_tick_ns()
     assert due is not None
-    assert due > cluster.now_ns, "a timer that rests until then"
+    assert due > cluster.now_ns, "the timer sleeps until then"
     stops = of(StopJob, cluster.pass_time(2, *others))
     assert stops
     assert isinstance(stops[0], StopJob)
-    assert stops[0].reason == f"no host came for the ranks {ranks - 1} of lost hosts"
+    assert stops[0].reason == f"no host became available for rank {ranks - 1}; add one or raise --host-wait"
 
 
 # ---- messages that come late ------------------------------------------------------------------------------------
 
 
-def test_what_processes_of_older_incarnations_say_changes_nothing() -> None:
+def test_messages_from_older_incarnations_change_nothing() -> None:
     cluster = Cluster()
     cluster.kill(2)
     cluster.start(2)
@@ -365,7 +365,7 @@ def test_what_processes_of_older_incarnations_say_changes_nothing() -> None:
 
 
 def test_a_join_of_a_generation_that_another_coordinator_began_begins_a_newer_one() -> None:
-    """That coordinator is gone, and nobody else knew of it: the rank would wait for its Form for ever."""
+    """That coordinator is gone and only the rank saw the generation, so it would wait for its Form forever."""
     cluster = Cluster()
     job = cluster.job
     actions = job.on_join(cluster.now_ns, 1, 7, cluster.joined(1, 5))
@@ -375,10 +375,10 @@ def test_a_join_of_a_generation_that_another_coordinator_began_begins_a_newer_on
     assert job.membership.state is State.FORMING
 
 
-# ---- what others must know before ranks act on it ------------------------------------------------------------------
+# ---- committing a membership change before ranks act on it ---------------------------------------------------------
 
 
-def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_learnt_of_it() -> None:
+def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknowledged_it() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     cluster.kill(3)
     cluster.start(3)
@@ -389,11 +389,11 @@ def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_lea
     assert of(Form, actions) == []
     told = state_told(actions)
     assert (told.incarnations[3], told.members[3]) == (1, 0)
-    assert told.before == ({0: 0, 1: 1, 2: 2, 3: 3},), "who hears of it must ask those before it too"
+    assert told.before == ({0: 0, 1: 1, 2: 2, 3: 3},), "an election needs a quorum of the previous members too"
     assert len(told.placements) == 2
     laid = topology_of(actions, 0).placement
     assert laid is not None
-    assert laid.number == 1, "the old parity is what is rebuilt from: nothing may take its place yet"
+    assert laid.number == 1, "the rebuild needs the old parity, so it must not be replaced yet"
     assert of(Form, cluster.learn(1)) == [], "one of them is missing"
     stale = cluster.job.on_agent_learnt(1, cluster.job.term, told.number - 1)
     foreign = cluster.job.on_agent_learnt(1, Term(3, "another"), told.number)
@@ -407,7 +407,7 @@ def test_a_generation_on_other_hosts_waits_until_every_agent_that_counts_has_lea
     assert of(Form, cluster.learn()) == [], "once"
 
 
-def test_a_lost_rank_that_starts_again_on_its_host_waits_for_nobody() -> None:
+def test_a_rank_that_restarts_on_its_own_host_needs_no_acknowledgements() -> None:
     cluster = Cluster(3, redundancy="xor")
     cluster.job.on_rank_exited(cluster.now_ns, RankExited(2, 0, "SIGKILL"))
     cluster.job.on_rank_started(cluster.now_ns, 2, 1, 7, 2, "standby")
@@ -418,7 +418,7 @@ def test_a_lost_rank_that_starts_again_on_its_host_waits_for_nobody() -> None:
     assert len(of(Form, actions)) == 1, "no round trip more than the joins"
 
 
-def test_a_host_that_is_lost_before_it_has_learnt_is_not_waited_for_and_nobody_acts_on_the_old_form() -> None:
+def test_a_host_lost_before_it_acknowledged_is_not_waited_for_and_the_old_form_is_never_sent() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     cluster.kill(3)
     cluster.start(3)
@@ -433,7 +433,7 @@ def test_a_host_that_is_lost_before_it_has_learnt_is_not_waited_for_and_nobody_a
     assert form.generation == 3
 
 
-def test_a_coordinator_that_takes_over_in_between_asks_both_memberships_until_the_newer_stands() -> None:
+def test_a_takeover_during_a_change_needs_both_memberships_until_the_newer_is_committed() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     cluster.kill(3)
     cluster.start(3)
@@ -441,20 +441,20 @@ def test_a_coordinator_that_takes_over_in_between_asks_both_memberships_until_th
     for rank in range(4):
         told += cluster.job.on_join(cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
     job = Job.from_cluster(4, state_told(told), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
-    assert job.quorum.standing == ({0: 0, 1: 1, 2: 2, 3: 3}, {0: 0, 1: 1, 2: 2, 3: 0})
+    assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 3}, {0: 0, 1: 1, 2: 2, 3: 0})
     actions: list[Action] = []
     for index in (0, 1, 2):
         actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 1)])
     number = state_told(actions).number
-    assert number > 1 << 32, "later than whatever its predecessor told, and nobody here heard"
+    assert number > 1 << 32, "higher than any number that its predecessor may have sent"
     for index in (0, 1, 2):
         actions = job.on_agent_learnt(index, job.term, number)
-    assert job.quorum.standing == ({0: 0, 1: 1, 2: 2, 3: 0},)
+    assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 0},)
     assert state_told(actions).before == ()
 
 
-def test_before_the_first_generation_stands_its_members_have_a_say_already() -> None:
-    """Another coordinator may be elected by them from the moment they are told."""
+def test_the_first_members_are_voters_before_their_generation_is_committed() -> None:
+    """They may elect another coordinator as soon as they have received the cluster state."""
     job = Job(3, lease_ns=LEASE_NS)
     for index in range(3):
         job.on_agent_hello(S, host(index), [(index, 0, 1)])
@@ -469,17 +469,17 @@ def test_before_the_first_generation_stands_its_members_have_a_say_already() -> 
 # ---- hosts that ended their ranks themselves ----------------------------------------------------------------------
 
 
-def test_a_host_that_comes_back_without_its_ranks_is_given_up_under_its_old_number_at_once() -> None:
+def test_a_host_that_returns_without_its_ranks_is_evicted_under_its_old_number_at_once() -> None:
     cluster = Cluster()
     back = replace(host(2), index=-1)
     actions = cluster.hello(back)
     assert of(WelcomeAgent, actions) == [WelcomeAgent(3)]
-    assert event(actions, "host_lost")["reason"] == "host host2 lost: it ended its ranks itself"
+    assert event(actions, "host_lost")["reason"] == "host host2 lost: it terminated its own ranks"
     assert of(Adopt, actions) == [Adopt(3, 2, 1)], "it has room again"
-    assert cluster.job.book.heard(cluster.now_ns) == {0, 1, 2, 3}, "its say it has under both"
+    assert cluster.job.book.heard(cluster.now_ns) == {0, 1, 2, 3}, "it votes under both numbers"
 
 
-def test_all_hosts_that_ended_their_ranks_go_on_together_under_the_next_coordinator() -> None:
+def test_hosts_that_all_ended_their_ranks_resume_together_under_the_next_coordinator() -> None:
     cluster = Cluster(3, redundancy="xor")
     job = Job.from_cluster(3, state_told(cluster.formed), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
     actions: list[Action] = []
@@ -488,14 +488,14 @@ def test_all_hosts_that_ended_their_ranks_go_on_together_under_the_next_coordina
     assert of(StepDown, actions) == []
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
     assert topology_of(actions, 5).protectors == {n: f"host{n % 3}:3" for n in range(6)}, (
-        "what a host keeps is asked for under the number that a placement knows it by"
+        "a host's shards are requested under the number that the placement has for it"
     )
 
 
 # ---- placements -------------------------------------------------------------------------------------------------
 
 
-def test_the_first_generation_gets_a_placement_and_every_host_is_told() -> None:
+def test_the_first_generation_gets_a_placement_that_is_sent_to_every_host() -> None:
     cluster = Cluster(3, redundancy="xor")
     (form,) = of(Form, cluster.formed)
     assert isinstance(form, Form)
@@ -505,7 +505,7 @@ def test_the_first_generation_gets_a_placement_and_every_host_is_told() -> None:
         assert told.protectors == {h: f"host{h}:3" for h in range(3)}
         assert told.placement == state_told(cluster.formed).placements[0]
     order = [type(action) for action in cluster.formed]
-    assert order.index(Tell) < order.index(Form), "hosts know the layout before the ranks go on"
+    assert order.index(Tell) < order.index(Form), "hosts get the placement before the ranks resume"
 
 
 def test_a_placement_stays_while_hosts_and_sizes_do_and_then_gets_a_higher_number() -> None:
@@ -547,7 +547,7 @@ def test_only_so_many_old_placements_are_kept() -> None:
     assert numbers == sorted(set(numbers))
 
 
-def test_one_host_that_is_left_alone_has_no_parity_and_goes_on() -> None:
+def test_a_single_surviving_host_continues_without_parity() -> None:
     cluster = Cluster(2, redundancy="mirror")
     cluster.kill(1)
     cluster.start(1)
@@ -583,7 +583,7 @@ def test_with_stale_copies_auto_is_a_mirror_unless_any_two_hosts_may_be_lost(tex
     assert str(fitting(text, hosts, "stale")) == code
 
 
-def test_copies_of_stages_lie_on_hosts_without_an_adjacent_stage() -> None:
+def test_copies_of_stages_are_stored_on_hosts_without_an_adjacent_stage() -> None:
     cluster = Cluster(4, redundancy="auto", recovery="stale", stage_of={0: 2, 1: 3, 2: 0, 3: 1})
     placement = cluster.job.parity.current
     assert placement is not None
@@ -612,7 +612,7 @@ def test_status_promises_nothing_before_parity_is_there() -> None:
     assert cluster.job.on_protected(1, 6) == [], "once a placement"
 
 
-def test_status_counts_lost_hosts_until_redundancy_is_whole_again() -> None:
+def test_status_counts_lost_hosts_until_redundancy_is_complete_again() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     cluster.job.on_protected(1, 5)
     cluster.kill(3)
@@ -629,7 +629,7 @@ def test_status_counts_lost_hosts_until_redundancy_is_whole_again() -> None:
     assert (status["code"], status["placement"], status["protected_step"]) == ("rs:1+2", 2, 6)
 
 
-def test_status_says_so_when_parity_lags_too_far_behind_to_protect_anything() -> None:
+def test_status_shows_when_parity_lags_too_far_behind_to_protect_anything() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     cluster.job.on_protected(1, 5)
     cluster.job.on_protected(0, -1)
@@ -668,7 +668,7 @@ def test_parity_of_another_step_does_not_help() -> None:
     assert isinstance(stop, StopJob)
 
 
-def test_what_cannot_be_survived_is_one_line_that_names_what_is_missing() -> None:
+def test_an_unsurvivable_loss_gives_one_line_that_names_the_missing_state() -> None:
     cluster = Cluster(4, redundancy="xor")
     cluster.kill(2)
     cluster.kill(3)
@@ -678,12 +678,12 @@ def test_what_cannot_be_survived_is_one_line_that_names_what_is_missing() -> Non
     assert isinstance(stop, StopJob)
     assert stop.exit_code == 1
     assert "\n" not in stop.reason
-    for part in ("rank 2, 3", "after step 5", "2 hosts were lost (host2, host3)", "rs:3+1", "too few shards"):
+    for part in ("rank 2, 3", "after step 5", "2 hosts were lost (host2, host3)", "rs:3+1", "too few parity shards"):
         assert part in stop.reason
 
 
-def test_a_rebuild_that_fails_every_time_ends_the_job_and_does_not_go_on_for_ever() -> None:
-    """The shards are reported, and yet nobody gets at them: a protector that is dead, say."""
+def test_a_rebuild_that_always_fails_ends_the_job() -> None:
+    """The shards are reported but unreachable, for example because a parity service is dead."""
     cluster = Cluster(3, redundancy="xor")
     cluster.kill(2)
     cluster.start(2)
@@ -697,11 +697,11 @@ def test_a_rebuild_that_fails_every_time_ends_the_job_and_does_not_go_on_for_eve
     assert "rank 2 after step 5" in stop.reason
 
 
-def test_what_is_said_of_lost_state_is_of_the_placement_that_had_parity() -> None:
+def test_the_message_about_lost_state_names_the_placement_that_had_parity() -> None:
     cluster = Cluster(3, redundancy="rs:2+1")
     cluster.job.on_protected(1, 5)
     cluster.kill(1)
-    # The first loss was met with another placement, which the second did not leave the time for parity.
+    # The first loss led to a new placement, and the second came before that had any parity.
     cluster.job.ranks[1].host = 2
     cluster.job.parity._place({rank: cluster.joined(rank, 5) for rank in range(3)})
     assert cluster.job.parity.current is not None
@@ -709,10 +709,10 @@ def test_what_is_said_of_lost_state_is_of_the_placement_that_had_parity() -> Non
     cluster.kill(2)
     line = cluster.job.parity.why_lost(Impossible(5, (1, 2)))
     assert "2 hosts were lost" in line
-    assert "redundancy rs:2+1 makes up for 1 at a time" in line
+    assert "redundancy rs:2+1 tolerates 1 at a time" in line
 
 
-def test_warnings_of_a_placement_are_said_once() -> None:
+def test_warnings_of_a_placement_are_printed_once() -> None:
     cluster = Cluster(3)
     job = cluster.job
     crowded = [replace(h, domain="rack") for h in job.book.all.values()]
@@ -726,14 +726,14 @@ def test_warnings_of_a_placement_are_said_once() -> None:
     assert all("failure domain" in line.line for line in said if isinstance(line, Announce))
 
 
-# ---- another coordinator goes on --------------------------------------------------------------------------------
+# ---- takeover by another coordinator ------------------------------------------------------------------------------
 
 
 def successor(cluster: Cluster, actions: list[Action]) -> Job:
     return Job.from_cluster(cluster.ranks, state_told(actions), cluster.now_ns, lease_ns=LEASE_NS, redundancy="xor")
 
 
-def test_a_healthy_job_is_taken_over_without_anybody_noticing() -> None:
+def test_a_healthy_job_is_taken_over_without_a_new_generation() -> None:
     cluster = Cluster(3, redundancy="xor")
     job = successor(cluster, cluster.formed)
     assert (job.membership.generation, job.membership.state, job.membership.step, job.parity.number) == (
@@ -759,7 +759,7 @@ def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() 
     cluster.start(2)
     actions = cluster.join({0: 5, 1: 5, 2: -1})
     job = successor(cluster, actions)
-    assert job.quorum.standing == ({0: 0, 1: 1, 2: 0},)
+    assert job.quorum.committed == ({0: 0, 1: 1, 2: 0},)
     assert [placement.number for placement in job.parity.recent] == [1, 2]
     assert [slot.incarnation for slot in job.ranks.values()] == [0, 0, 1]
     assert job.book.all[2].lost
@@ -767,7 +767,7 @@ def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() 
     assert job.on_agent_hello(cluster.now_ns, host(2), [])[0] == WelcomeAgent(2, fenced=True)
 
 
-def test_hosts_that_say_nothing_to_the_next_coordinator_are_lost_when_their_lease_ends_anew() -> None:
+def test_hosts_that_stay_silent_after_a_takeover_are_lost_after_a_fresh_lease() -> None:
     cluster = Cluster(3)
     cluster.now_ns += 20 * S
     job = successor(cluster, cluster.formed)
@@ -785,7 +785,7 @@ def test_hosts_that_say_nothing_to_the_next_coordinator_are_lost_when_their_leas
 
 
 def test_a_rank_that_was_on_its_way_to_a_host_that_is_lost_too_gets_another_place() -> None:
-    """Rank 2 was given to host 0, whose coordinator then died with the host: only the cluster state knows."""
+    """Rank 2 was assigned to host 0, which then died with the leader. Only the cluster state records that."""
     cluster = Cluster(3)
     told = cluster.kill(2)
     assert state_told(told).holders[2] == 0
@@ -797,7 +797,7 @@ def test_a_rank_that_was_on_its_way_to_a_host_that_is_lost_too_gets_another_plac
     assert all(adopt.host == 1 for adopt in adopted if isinstance(adopt, Adopt))
 
 
-def test_a_rank_that_waited_for_a_host_goes_on_waiting_under_the_next_coordinator() -> None:
+def test_a_rank_that_waited_for_a_host_keeps_waiting_under_the_next_coordinator() -> None:
     cluster = Cluster(3, spread=False)
     told = cluster.kill(2)
     job = Job.from_cluster(3, state_told(told), cluster.now_ns, lease_ns=LEASE_NS, spread=False, wait_ns=5 * S)
@@ -806,7 +806,7 @@ def test_a_rank_that_waited_for_a_host_goes_on_waiting_under_the_next_coordinato
     job.on_agent_hello(cluster.now_ns, host(0), [(0, 0, 1)])
     (adopt,) = of(Adopt, job.on_agent_hello(cluster.now_ns, host(-1, name="spare"), []))
     assert isinstance(adopt, Adopt)
-    assert adopt.incarnation > 1, "whoever was given it meanwhile is not known here"
+    assert adopt.incarnation > 1, "the rank may have been assigned since, to an unknown host"
 
 
 def test_an_order_to_start_a_rank_that_was_lost_with_the_stream_is_given_again() -> None:
@@ -817,12 +817,12 @@ def test_an_order_to_start_a_rank_that_was_lost_with_the_stream_is_given_again()
     assert of(Adopt, cluster.hello(host(0), [(0, 0, 100), (2, 1, 7)])) == []
 
 
-def test_a_host_that_starts_up_is_not_told_to_start_what_it_is_about_to_start() -> None:
+def test_a_starting_host_gets_no_order_for_the_ranks_that_it_is_about_to_start() -> None:
     job = Job(2, lease_ns=LEASE_NS)
     assert of(Adopt, job.on_agent_hello(S, host(0), [])) == []
 
 
-def test_a_timer_of_a_job_with_one_host_rests() -> None:
+def test_a_job_with_one_host_needs_no_timer() -> None:
     cluster = Cluster(2)
     cluster.kill(1)
     cluster.now_ns += 3 * SILENT_NS

@@ -1,4 +1,4 @@
-"""Single decisions about hosts that leave an elastic job or come to it; whole histories are in sim/test_elastic.py."""
+"""Single decisions about hosts that leave or join an elastic job. Complete histories are in sim/test_elastic.py."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_rank_leaves_only_once_its_last_step_is_in_a_snapshot_which_the_next_c
     assert [one.resume_step for one in cluster.join(dict.fromkeys(range(3), 7)) if isinstance(one, Form)] == [7]
 
 
-def test_a_job_is_not_given_up_while_a_rank_starts_on_a_host_that_may_hold_the_missing_state() -> None:
+def test_a_job_is_not_stopped_while_a_rank_starts_on_a_host_that_may_hold_the_missing_state() -> None:
     cluster = Paced(CHAIN)
     cluster.kill(3)
     cluster.hello(host(4))

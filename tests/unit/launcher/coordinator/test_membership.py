@@ -1,4 +1,4 @@
-"""Single decisions of the coordinator's mind; whole histories are in sim/test_membership.py."""
+"""Single decisions about generations. Complete histories are in sim/test_membership.py."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def replace(job: Job, rank: int, incarnation: int = 1) -> list[Action]:
     return job.on_rank_hello(12, Hello(rank, incarnation, 200 + rank, "h", job.membership.world_size, 0, -1))
 
 
-def test_a_lost_rank_begins_a_new_generation_and_its_replacement_is_told_to_join_it() -> None:
+def test_a_lost_rank_begins_a_new_generation_that_its_replacement_is_ordered_to_join() -> None:
     job = formed()
     (fence,) = of(Fence, lose(job, 1))
     assert isinstance(fence, Fence)
@@ -105,8 +105,8 @@ def test_nothing_left_after_training_began_is_a_failure_and_never_a_silent_resta
     assert stop.exit_code == 1
 
 
-def test_a_job_is_not_given_up_for_what_ranks_reported_long_ago_but_after_they_were_asked_once_more() -> None:
-    """While they waited for a host, parity may have become whole."""
+def test_ranks_with_old_reports_are_asked_once_more_before_the_job_is_stopped() -> None:
+    """Parity may have been completed while they waited for a host."""
     job = formed(held={})
     job.on_committed(0, 1, 6, 5, 1.0, False)
     for rank in (0, 1):
@@ -122,7 +122,7 @@ def test_a_job_is_not_given_up_for_what_ranks_reported_long_ago_but_after_they_w
     assert of(StopJob, job.on_join(2 * now_ns, 1, generation + 1, lost[1])), "once"
 
 
-def test_a_recovery_ends_with_the_first_commit_and_says_its_spans() -> None:
+def test_a_recovery_ends_with_the_first_commit_and_reports_its_spans() -> None:
     job = formed()
     lose(job, 1)
     replace(job, 1)
@@ -142,7 +142,7 @@ def test_a_recovery_ends_with_the_first_commit_and_says_its_spans() -> None:
 
 @pytest.mark.parametrize("left", ["nobody", "the other", "both"])
 def test_a_recovery_at_the_last_step_ends_when_its_members_leave(left: str) -> None:
-    """No commit follows. `left`: who had passed the last barrier when rank 1 died."""
+    """No commit follows. `left` lists the ranks that had passed the final barrier when rank 1 died."""
     job = formed()
     leaving = {"nobody": (), "the other": (0,), "both": (0, 1)}[left]
     assert [job.on_goodbye(9, rank, 0, 5) for rank in leaving] == [[]] * len(leaving)
@@ -154,7 +154,7 @@ def test_a_recovery_at_the_last_step_ends_when_its_members_leave(left: str) -> N
     job.on_restored(1, Restored(2, 5, (Fetched("snapshot", 10, 1),), restored_ns=3_000_010))
     if left == "nobody":
         assert job.on_goodbye(4_000_010, 0, 0, 5) == []
-    # The agent's word of its end may come before its own.
+    # The agent's report of the exit may arrive before the rank's own Goodbye.
     exited = job.on_rank_exited(5000010, RankExited(1, 1, "exit 0", finished=True))
     (recovery,) = [one.event for one in exited if isinstance(one, Record) and one.event["event"] == "recovery"]
     assert (recovery["resume_step"], recovery["first_step"], recovery["resume_ms"]) == (5, None, 2.0)
@@ -163,7 +163,7 @@ def test_a_recovery_at_the_last_step_ends_when_its_members_leave(left: str) -> N
     assert job.on_goodbye(5_000_020, 1, 1, 5) == [], "once"
 
 
-def test_the_event_record_tells_a_restarted_coordinator_what_stood() -> None:
+def test_a_restarted_coordinator_reads_the_current_generation_from_the_event_log() -> None:
     lines = [
         '{"event":"fence","generation":1}',
         '{"event":"formed","generation":1,"members":{"0":0,"1":0}}',
@@ -175,7 +175,7 @@ def test_the_event_record_tells_a_restarted_coordinator_what_stood() -> None:
 
 
 def test_a_rank_that_another_coordinator_put_into_this_generation_begins_a_newer_one() -> None:
-    """It will not join a generation that it is in, and those who wait to join are not in it."""
+    """It will not join a generation that it is already in, and the ranks that are waiting are not members of it."""
     job = formed()
     lose(job, 1)
     assert job.membership.generation == 2
@@ -184,7 +184,7 @@ def test_a_rank_that_another_coordinator_put_into_this_generation_begins_a_newer
     assert fence.generation == 3
     (again,) = of(Fence, job.on_rank_hello(15, Hello(0, 0, 1, 0, job.membership.world_size, 2, 5)))
     assert isinstance(again, Fence)
-    assert (again.generation, again.ranks) == (3, (0,)), "of an older one it joins like everybody"
+    assert (again.generation, again.ranks) == (3, (0,)), "a rank from an older generation joins as usual"
 
 
 def test_the_loss_in_the_status_is_rank_0s_of_the_step_beside_it_also_after_a_rollback() -> None:

@@ -19,7 +19,7 @@ def mirror(nbytes=4096):
 def events(
     steps, *, sealed, protected=lambda step: -1, due=lambda step: step - 1, step_s=1.0, placement=None, alone=False
 ):
-    """What is recorded if rank 0 reports these steps."""
+    """The events that are logged when rank 0 reports these steps."""
     monitor, found = ProtectionMonitor(), []
     for step in steps:
         report = Committed(1, step, 0.0, False, 1, protected(step), sealed_step=sealed(step), due_step=due(step))
@@ -51,7 +51,7 @@ def test_snapshots_that_never_complete_on_one_host_are_reported():
     assert events(range(8, 200, 8), sealed=lambda step: -1) == [("protection_missing", "snapshots", 32, -1)]
 
 
-def test_a_job_that_has_only_one_host_left_is_told_so():
+def test_a_job_with_only_one_host_left_gets_a_warning():
     found = events(range(1, 40), sealed=previous, placement=mirror(), alone=True)
     assert found == [("protection_missing", "hosts", 22, -1)]
 

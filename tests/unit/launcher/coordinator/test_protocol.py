@@ -1,6 +1,7 @@
-"""How a coordinator comes to be in charge, and how it ends: election, promises, liveness ports, stepping down.
+"""How a coordinator gains and loses leadership: elections, promises, liveness ports and stepping down.
 
-The protocol alone, under a clock of our own. The wire is in test_takeover.py, whole histories are in sim/test_hosts.py.
+These tests run only the protocol, under a test clock. test_takeover.py covers gRPC, and sim/test_hosts.py covers
+complete histories.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ S = 1_000_000_000
 
 
 class Stage:
-    """Agents with streams to one coordinator; `cluster` is what all were told by a leader that is gone."""
+    """Agents with streams to one coordinator. `cluster` is the state that they got from a leader that is gone."""
 
     def __init__(self, hosts: int) -> None:
         listed = tuple(Host(i, f"host{i}", liveness_port=f"door{i}", coordinator=f"c{i}") for i in range(hosts))
@@ -76,7 +77,7 @@ class Stage:
                     self.carry(self.protocol.on_probe(self.now_ns, host, refused=host in self.dead))
 
     def run(self, seconds: float, *beating: str) -> None:
-        """Time passes; agents on the streams `beating` say that they are there."""
+        """Advance the clock, with heartbeats from the agents on the streams in `beating`."""
         end_ns = self.now_ns + int(seconds * S)
         while (due_ns := max(self.protocol.next_tick_ns(), self.now_ns + 1_000_000)) <= end_ns:
             self.now_ns = int(due_ns)
@@ -89,7 +90,7 @@ class Stage:
         return [order for order in self.orders[stream] if isinstance(order, kind)]
 
 
-def test_a_standby_takes_over_when_a_majority_asks_it() -> None:
+def test_a_follower_takes_over_when_a_majority_calls_it() -> None:
     stage = Stage(3)
     first = stage.call(1)
     assert stage.orders[first] == []
@@ -102,8 +103,8 @@ def test_a_standby_takes_over_when_a_majority_asks_it() -> None:
     assert stage.protocol.job.membership.generation == 2
 
 
-def test_a_majority_that_does_not_promise_puts_nobody_in_charge_and_hears_no_beat() -> None:
-    """Each of them may have promised somebody else meanwhile; and a beat would keep ranks alive that nobody leads."""
+def test_a_majority_that_does_not_promise_elects_no_leader_and_gets_no_heartbeat() -> None:
+    """Each may have promised another coordinator meanwhile, and a heartbeat would keep leaderless ranks alive."""
     stage = Stage(3)
     stage.promises = False
     streams = [stage.call(1), stage.call(2)]
@@ -115,8 +116,8 @@ def test_a_majority_that_does_not_promise_puts_nobody_in_charge_and_hears_no_bea
     assert [stage.heard(stream, AgentWelcome)[0].term for stream in streams] == [Term(1, "here")] * 2
 
 
-def test_a_leader_says_at_once_when_it_hears_no_quorum_any_more() -> None:
-    """Its agents' leases end before somebody else can have given them up."""
+def test_a_leader_reports_at_once_that_it_has_lost_its_quorum() -> None:
+    """Its agents' leases then expire before another leader can declare them lost."""
     stage = Stage(3)
     streams = [stage.call(1), stage.call(2)]
     stage.run(1, *streams)
@@ -126,7 +127,7 @@ def test_a_leader_says_at_once_when_it_hears_no_quorum_any_more() -> None:
     assert stage.heard(streams[0], Beat)[-1] == Beat(alone=True)
 
 
-def test_what_an_agent_says_before_it_is_led_is_heard_afterwards() -> None:
+def test_an_agents_messages_from_before_the_election_are_processed_afterwards() -> None:
     stage = Stage(3)
     stage.say(stage.call(1), RankExited(1, 0, "SIGKILL"))
     stage.call(2)
@@ -134,8 +135,8 @@ def test_what_an_agent_says_before_it_is_led_is_heard_afterwards() -> None:
     assert {rank for rank, slot in stage.protocol.job.ranks.items() if slot.alive} == {0, 2}
 
 
-def test_a_leader_that_hears_of_a_later_promise_gives_way_and_ends_no_rank() -> None:
-    """Whoever it was given to may be in charge: a quorum finds out, and ranks train on meanwhile."""
+def test_a_leader_that_learns_of_a_later_promise_resigns_and_ends_no_rank() -> None:
+    """The promised coordinator may be the leader. An election decides that, and the ranks keep training meanwhile."""
     stage = Stage(3)
     streams = [stage.call(0), stage.call(1)]
     later = stage.call(2, promised=Term(9, "another"))
@@ -146,7 +147,7 @@ def test_a_leader_that_hears_of_a_later_promise_gives_way_and_ends_no_rank() -> 
     assert [stage.heard(stream, AgentWelcome)[0].term.number for stream in (later, again)] == [10, 10]
 
 
-def test_a_host_under_a_number_that_is_anothers_is_fenced_and_the_other_goes_on() -> None:
+def test_a_host_that_uses_another_hosts_number_is_fenced_and_the_other_continues() -> None:
     stage = Stage(3)
     _, second = stage.call(1), stage.call(2)
     stage.say("stranger", stage.hello(2, host=Host(2, "stranger", liveness_port="elsewhere"), ranks=()))
@@ -172,7 +173,7 @@ def test_a_half_without_the_lowest_rank_waits_until_the_other_halfs_ports_refuse
     agent = stage.call(1)
     stage.run(1)
     assert stage.visits[0] > 1
-    assert stage.orders[agent] == [], "who answers at its liveness port lives"
+    assert stage.orders[agent] == [], "a host whose liveness port accepts connections is alive"
     stage.dead = {0}
     stage.run(1)
     assert stage.heard(agent, Adopt) == [Adopt(1, 0, 1)]
@@ -195,8 +196,8 @@ def test_hosts_that_an_earlier_leader_found_dead_do_not_count_in_the_next_electi
     assert all(stage.heard(stream, AgentWelcome) for stream in streams)
 
 
-def test_before_the_first_generation_no_standby_takes_over() -> None:
-    """Nobody knows who counts: each side of a cut would think itself the job."""
+def test_before_the_first_generation_no_follower_takes_over() -> None:
+    """There are no voters yet, so each side of a network partition would consider itself the job."""
     stage = Stage(2)
     young = ClusterState(number=1, hosts=stage.cluster.hosts)
     streams = [stage.call(index, cluster=young) for index in (0, 1)]
@@ -204,7 +205,7 @@ def test_before_the_first_generation_no_standby_takes_over() -> None:
     assert stage.ended == dict.fromkeys(streams, "")
 
 
-def test_the_newest_of_the_cluster_states_that_are_brought_counts() -> None:
+def test_the_newest_cluster_state_among_the_callers_is_used() -> None:
     stage = Stage(3)
     stage.call(1)
     stage.call(2, cluster=replace(stage.cluster, number=9, generation=4))
@@ -213,7 +214,7 @@ def test_the_newest_of_the_cluster_states_that_are_brought_counts() -> None:
 
 
 def test_ports_of_missing_hosts_are_tried_one_at_a_time_however_long_it_takes() -> None:
-    """Each answer would otherwise ask all others again, twice as many each time."""
+    """Otherwise each result would trigger probes of all other hosts, doubling their number each time."""
     stage = Stage(5)
     stage.call(4)
     stage.run(ELECT_NS / S)
@@ -226,7 +227,9 @@ def test_a_leader_that_hears_too_few_ends_its_agents_ranks_and_its_streams() -> 
     talks, silent = stage.call(0), stage.call(1)
     stage.run(4, talks)
     for stream in (talks, silent):
-        assert stage.heard(stream, AgentWelcome)[-1] == AgentWelcome(-1, True, Term(1, "here")), "else nobody heeds it"
+        assert stage.heard(stream, AgentWelcome)[-1] == AgentWelcome(-1, True, Term(1, "here")), (
+            "agents would ignore an order without the term"
+        )
         assert stage.ended[stream] == ""
     assert stage.protocol.job is None
     again = stage.call(0)
@@ -249,7 +252,7 @@ def test_a_rank_of_another_job_is_refused_and_one_without_a_leader_is_sent_away(
     assert bool(stage.ended["rank"]) == refused
 
 
-def test_a_rank_that_calls_before_anybody_is_in_charge_is_heard_when_somebody_is() -> None:
+def test_a_rank_that_connects_before_the_election_is_admitted_after_it() -> None:
     stage = Stage(3)
     stage.say("rank", Hello(1, 0, 1, 1, 3, generation=2))
     stage.call(1)

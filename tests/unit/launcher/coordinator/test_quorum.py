@@ -1,4 +1,4 @@
-"""Whose say counts: rules of elections and of what may stand, one by one; whole histories are in sim/test_hosts.py."""
+"""The rules for elections and for committing a membership change. Complete histories are in sim/test_hosts.py."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ THREE = {0: 0, 1: 1, 2: 2}
 
 @dataclass
 class Agent:
-    """One that asks."""
+    """An agent that calls a follower."""
 
-    told: Host
+    host: Host
     cluster: ClusterState
     promised: Term = FIRST
     asked: Term = FIRST
@@ -36,12 +36,12 @@ def cluster(count: int = 3, **more: object) -> ClusterState:
 
 
 def agents(*indices: int, known: ClusterState | None = None, fenced: tuple[int, ...] = ()) -> list[Agent]:
-    """`fenced`: they ended their ranks, and have no number any more."""
+    """The agents in `fenced` have terminated their ranks and have no host number."""
     known = known or cluster()
     return [Agent(Host(-1 if index in fenced else index, liveness_port=f"door-{index}"), known) for index in indices]
 
 
-# ---- who may be put in charge -----------------------------------------------------------------------------------
+# ---- elections --------------------------------------------------------------------------------------------------
 
 
 def test_hosts_that_ended_their_ranks_vote_under_the_numbers_that_they_had() -> None:
@@ -50,11 +50,11 @@ def test_hosts_that_ended_their_ranks_vote_under_the_numbers_that_they_had() -> 
 
 
 def test_hosts_that_ended_their_ranks_cannot_speak_for_the_dead() -> None:
-    """{0, 1} may have given up 2, gone on, and died: what they did nobody here would know."""
+    """Hosts 0 and 1 may have evicted host 2, continued, and died. Host 2 would have no record of that."""
     assert has_quorum(THREE, {2}, {0, 1})
-    assert may_elect(THREE, {2}, (), {0, 1}), "that one never missed a thing"
+    assert may_elect(THREE, {2}, (), {0, 1}), "that host has missed nothing"
     assert not may_elect(THREE, (), {2}, {0, 1})
-    assert may_elect(THREE, (), {1, 2}, {0}), "of all three most are here, and one of them would know"
+    assert may_elect(THREE, (), {1, 2}, {0}), "a majority of all three is present, so one of them has seen any change"
 
 
 @given(
@@ -63,10 +63,10 @@ def test_hosts_that_ended_their_ranks_cannot_speak_for_the_dead() -> None:
     st.sets(st.integers(0, 5)),
     st.data(),
 )
-def test_whoever_learnt_of_new_members_is_asked_by_everybody_who_may_elect(
+def test_every_electing_quorum_includes_a_host_that_acknowledged_the_new_members(
     voters: dict[int, int], learnt: set[int], asking: set[int], data: st.DataObject
 ) -> None:
-    """`learnt`: all that lived and were not given up then; who was given up had ended its ranks by then."""
+    """`learnt` holds all hosts that were alive and not evicted then. Evicted hosts had terminated their ranks."""
     dead_then = data.draw(st.sets(st.integers(0, 5))) - learnt - asking
     given_up = set(voters.values()) - learnt - dead_then
     if not has_quorum(voters, learnt, dead_then):
@@ -78,12 +78,12 @@ def test_whoever_learnt_of_new_members_is_asked_by_everybody_who_may_elect(
         assert here & learnt, f"{here} (ended their ranks: {former}) elect and know nothing of what {learnt} learnt"
 
 
-def test_before_the_first_generation_nobody_is_elected() -> None:
+def test_before_the_first_generation_no_leader_is_elected() -> None:
     assert Election("c").next(agents(0, 1, 2, known=ClusterState(number=1, hosts=hosts(3)))) == Try()
     assert configurations(ClusterState()) == ()
 
 
-def test_who_is_missing_is_asked_for_at_its_port_and_refusal_makes_up_for_it() -> None:
+def test_missing_hosts_are_probed_and_a_refusal_removes_them_from_the_count() -> None:
     election = Election("c")
     wanted = election.next(agents(2))
     assert isinstance(wanted, Try)
@@ -105,12 +105,12 @@ def test_a_term_is_later_than_all_that_were_promised_to_others() -> None:
     election, asking = Election("a"), agents(1, 2)
     asking[0].promised = Term(7, "b")
     assert election.next(asking) == Ask(Term(8, "a"), (0, 1))
-    asking[1].promised = Term(8, "z")  # it came here from z meanwhile: who promised us may count for z too
+    asking[1].promised = Term(8, "z")  # it came from z, so agents that promised this coordinator may count for z too
     assert election.next(asking) == Ask(Term(9, "a"), (0, 1))
     assert Election("a").next(agents(1, 2, known=cluster(term=Term(4, "x")))) == Ask(Term(5, "a"), (0, 1))
 
 
-def test_the_newest_cluster_state_of_those_who_ask_counts_and_its_members_must_agree() -> None:
+def test_the_newest_cluster_state_among_the_callers_determines_the_voters() -> None:
     moved = cluster(number=9, generation=3, members={0: 2, 1: 1, 2: 2})
     asking = [*agents(1), *agents(0, known=moved)]
     assert isinstance(Election("c").next(asking[:1] + agents(0)), Ask)
@@ -119,7 +119,7 @@ def test_the_newest_cluster_state_of_those_who_ask_counts_and_its_members_must_a
     assert [host.index for host in wanted.hosts] == [2]
 
 
-def test_while_new_members_may_not_stand_yet_those_before_them_must_agree_too() -> None:
+def test_an_uncommitted_membership_also_needs_a_quorum_of_the_previous_one() -> None:
     """{0, 6, 7} is half of the new members, with the lowest rank; {1, 2, 3} are most of those before them."""
     before = {rank: rank for rank in range(6)}
     members = {0: 0, 1: 1, 2: 2, 3: 3, 4: 6, 5: 7}
@@ -131,34 +131,34 @@ def test_while_new_members_may_not_stand_yet_those_before_them_must_agree_too() 
 
 
 def test_an_agent_is_known_by_its_port_whatever_number_another_coordinator_gave_it() -> None:
-    """Two coordinators gave the number 1 to two hosts: who stands behind it here says the cluster state."""
+    """Two coordinators gave the number 1 to different hosts. The cluster state determines which one counts."""
     stranger = Agent(Host(1, liveness_port="another"), cluster())
     assert isinstance(Election("c").next([*agents(0), stranger]), Try)
     assert isinstance(Election("c").next([*agents(0), *agents(1, fenced=(1,))]), Ask)
 
 
-# ---- when new members stand -------------------------------------------------------------------------------------
+# ---- committing new members -------------------------------------------------------------------------------------
 
 
 def proposal() -> JointQuorum:
-    quorum = JointQuorum(standing=(THREE,))
+    quorum = JointQuorum(committed=(THREE,))
     quorum.propose({0: 0, 1: 1, 2: 4}, 7)
     return quorum
 
 
-def test_new_members_stand_when_all_that_live_know_of_them_those_before_included() -> None:
+def test_new_members_are_committed_when_all_live_hosts_of_both_memberships_acknowledge_them() -> None:
     quorum = proposal()
     quorum.learnt = {0: 7, 1: 6, 4: 8}
     assert quorum.missing({0, 1, 2, 4}) == {1, 2}
     quorum.learnt[1] = 9
-    assert not quorum.is_learnt({0, 1, 2, 4}, quorum.knowing(), ()), "host 2 lives, and most are not all"
-    assert quorum.missing({0, 1, 4}) == set(), "host 2 was given up"
+    assert not quorum.is_learnt({0, 1, 2, 4}, quorum.knowing(), ()), "host 2 is alive, and a majority is not enough"
+    assert quorum.missing({0, 1, 4}) == set(), "host 2 was declared lost"
     assert quorum.is_learnt({0, 1, 4}, quorum.knowing(), ())
-    quorum.settle()
-    assert (quorum.standing, quorum.proposed, quorum.before) == (({0: 0, 1: 1, 2: 4},), None, ())
+    quorum.commit()
+    assert (quorum.committed, quorum.proposed, quorum.before) == (({0: 0, 1: 1, 2: 4},), None, ())
 
 
-def test_what_a_minority_knows_does_not_stand_whoever_was_given_up() -> None:
+def test_a_minority_cannot_commit_whichever_hosts_were_evicted() -> None:
     quorum = proposal()
     quorum.learnt = {0: 7, 4: 7}
     assert quorum.missing({0, 4}) == set()
@@ -166,7 +166,7 @@ def test_what_a_minority_knows_does_not_stand_whoever_was_given_up() -> None:
     assert quorum.is_learnt({0, 4}, {0, 4}, {1, 2})
 
 
-def test_what_was_proposed_and_given_up_has_no_say() -> None:
+def test_a_withdrawn_proposal_has_no_voters() -> None:
     quorum = proposal()
     assert quorum.newest == {0: 0, 1: 1, 2: 4}
     assert quorum.before == (THREE,)
@@ -176,9 +176,9 @@ def test_what_was_proposed_and_given_up_has_no_say() -> None:
     assert not quorum.decides({0, 4}, ())
 
 
-def test_the_first_members_have_a_say_from_the_moment_they_are_told() -> None:
+def test_the_first_members_are_voters_as_soon_as_they_are_proposed() -> None:
     quorum = JointQuorum()
-    assert quorum.decides((), ()), "nobody else may"
+    assert quorum.decides((), ()), "no other coordinator may decide yet"
     quorum.propose(THREE, 1)
     assert not quorum.decides({2}, ())
     assert quorum.before == ()

@@ -1,4 +1,4 @@
-"""Ranks reach the coordinator in charge by the one of their own host, and notice nothing of it."""
+"""Ranks reach the leader transparently through the coordinator of their own host."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def run(work: Any) -> None:
     asyncio.run(asyncio.wait_for(work, DEADLINE_S))
 
 
-def test_ranks_of_a_host_join_by_its_own_coordinator_and_are_missed_when_they_end(tmp_path: Path) -> None:
+def test_ranks_join_through_their_hosts_coordinator_and_their_disconnects_are_noticed(tmp_path: Path) -> None:
     async def work() -> None:
         job = Job(2)
         async with coordinator(tmp_path, job) as leader, coordinator(tmp_path, None) as standby:
@@ -75,7 +75,7 @@ def test_ranks_of_a_host_join_by_its_own_coordinator_and_are_missed_when_they_en
     run(work())
 
 
-def test_a_rank_that_does_not_belong_to_the_job_is_told_so(tmp_path: Path) -> None:
+def test_a_rank_that_does_not_belong_to_the_job_gets_the_refusal(tmp_path: Path) -> None:
     async def work() -> None:
         async with coordinator(tmp_path, Job(2)) as leader, coordinator(tmp_path, None) as standby:
             rank = Rank(5, standby.address, leader.address)
@@ -86,7 +86,7 @@ def test_a_rank_that_does_not_belong_to_the_job_is_told_so(tmp_path: Path) -> No
     run(work())
 
 
-def test_when_the_coordinator_in_charge_is_gone_the_ranks_streams_end(tmp_path: Path) -> None:
+def test_the_ranks_streams_end_when_the_leader_is_gone(tmp_path: Path) -> None:
     async def work() -> None:
         async with coordinator(tmp_path, None) as standby:
             async with coordinator(tmp_path, Job(2)) as leader:

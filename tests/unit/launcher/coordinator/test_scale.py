@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
-from holdfast.launcher.coordinator.fanout import told
+from holdfast.launcher.coordinator.fanout import rank_messages
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, Send
 from holdfast.launcher.coordinator.repartition import Partitioner
@@ -38,7 +38,7 @@ ON_HOST, STEP = 8, 50
 
 
 def counted(work: Callable[..., Any], *arguments: Any) -> tuple[int, Any]:
-    """How many lines it runs, and what it returns."""
+    """Return the number of lines that `work` executes, and its result."""
     lines, before = 0, sys.gettrace()
 
     def count(*_: Any) -> Any:
@@ -80,7 +80,7 @@ class Cluster:
         )
 
     def say(self, said: Iterable[tuple[Any, Any]]) -> None:
-        """These messages on these streams, and all answers to what follows from them."""
+        """Deliver these messages on these streams, and then all replies to the resulting orders."""
         waiting = deque(said)
         while waiting:
             lines, outputs = counted(self.protocol.on_message, 1, *waiting.popleft())
@@ -125,7 +125,7 @@ class Cluster:
 
 
 def growth(lines: Callable[[int], int]) -> float:
-    """Of the work for one rank, from 64 ranks to 512."""
+    """The factor by which the work per rank grows from 64 to 512 ranks."""
     return lines(512) / lines(64) / 8
 
 
@@ -137,13 +137,13 @@ def test_a_loss_costs_the_same_for_each_rank_however_many_there_are() -> None:
     assert growth(lambda ranks: Cluster(ranks).start().lose(5).lines) < 1.1
 
 
-def test_after_a_loss_all_but_the_lost_rank_and_its_links_are_told_one_and_the_same_message() -> None:
-    messages = dict(told(Cluster(64).start().lose(5).form))
+def test_after_a_loss_all_but_the_lost_rank_and_its_links_get_the_same_message() -> None:
+    messages = dict(rank_messages(Cluster(64).start().lose(5).form))
     assert {rank for rank, message in messages.items() if message is not messages[0]} == {4, 5, 13}
     assert not messages[0].form.addresses
 
 
-def test_going_on_without_a_rank_costs_the_same_for_each_of_the_others() -> None:
+def test_continuing_without_a_rank_costs_the_same_for_each_of_the_others() -> None:
     def lines(ranks: int) -> int:
         joins = {rank: join for rank, join in Cluster(ranks).joins.items() if rank != 5}
         count, division = counted(Partitioner(ranks).decide, joins, 2)
@@ -153,7 +153,7 @@ def test_going_on_without_a_rank_costs_the_same_for_each_of_the_others() -> None
     assert growth(lines) < 1.1
 
 
-def test_starting_all_ranks_of_a_script_anew_costs_the_same_for_each() -> None:
+def test_restarting_all_ranks_of_a_script_costs_the_same_for_each() -> None:
     def lines(ranks: int) -> int:
         count, orders = counted(Job(ranks).on_store, "somewhere:1")
         assert len(orders) == ranks
@@ -162,7 +162,7 @@ def test_starting_all_ranks_of_a_script_anew_costs_the_same_for_each() -> None:
     assert growth(lines) < 1.1
 
 
-def test_a_placement_is_encoded_once_however_often_it_is_told() -> None:
+def test_a_placement_is_encoded_once_however_often_it_is_sent() -> None:
     job = Cluster(64).start().job
     first, second = job.publisher.publish(), job.publisher.publish()
     assert first.cluster.placements[0] is second.cluster.placements[0] is second.topology.placement
@@ -196,7 +196,7 @@ def test_placing_parity_costs_the_same_for_each_host() -> None:
 
 
 @pytest.mark.parametrize(("hosts", "times"), [(8, 4), (100, 2)])
-def test_while_hosts_still_come_many_are_told_of_them_less_often_than_few(hosts: int, times: int) -> None:
+def test_while_hosts_connect_a_large_job_is_updated_less_often_than_a_small_one(hosts: int, times: int) -> None:
     cluster, numbers = Cluster((hosts + 4) * ON_HOST), set()
     cluster.say(map(cluster.hello, range(hosts)))
     for beat in range(4):

@@ -1,4 +1,4 @@
-"""Ranks of a script with a loop of its own are all started anew when one is lost, and find each other again."""
+"""All ranks of a `protect()` script restart when one is lost, and find each other again."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.protocol import heed_agent
+from holdfast.launcher.coordinator.protocol import dispatch_agent
 from holdfast.proto.messages import Adopt, Fence, Form, Hello, Holds, Join, RankExited, RankStarted, Retire, StopJob
 
 from unit.launcher.coordinator.test_job import S, host, of, state_told
@@ -15,7 +15,7 @@ STORE = "host0:7"
 
 
 class Script:
-    """Three ranks on as many hosts, in a loop of their own."""
+    """Three ranks of a `protect()` script on three hosts."""
 
     def __init__(self, *, spread: bool = True, min_ranks: int = 0) -> None:
         self.job, self.held = Job(3, lease_ns=6 * S, spread=spread, min_ranks=min_ranks), dict[int, frozenset[int]]()
@@ -24,7 +24,7 @@ class Script:
         self.formed = self.join(live=0)
 
     def join(self, live: int = -1) -> list[Action]:
-        """All ranks come to protect()."""
+        """Let all ranks reach `protect()` and join."""
         actions: list[Action] = []
         for rank, slot in self.job.ranks.items():
             self.job.on_rank_hello(
@@ -36,17 +36,17 @@ class Script:
                 rank, live, (rank,), held, incarnation=slot.incarnation, generation=self.job.membership.generation
             )
             actions = self.job.on_join(S, rank, self.job.membership.generation, joined)
-        for told in self.job.book.all.values():  # those who count have learnt of it
+        for told in self.job.book.all.values():  # the required agents acknowledge it
             actions += self.job.on_agent_learnt(told.index, self.job.term, self.job.publisher.number)
         return actions
 
     def exited(self, rank: int) -> list[Action]:
         slot = self.job.ranks[rank]
-        return heed_agent(self.job, slot.host, RankExited(rank, slot.incarnation, "SIGKILL"), 2 * S, foreign=False)
+        return dispatch_agent(self.job, slot.host, RankExited(rank, slot.incarnation, "SIGKILL"), 2 * S, foreign=False)
 
     def started(self, rank: int, incarnation: int, store: str = STORE) -> list[Action]:
         told = RankStarted(rank, incarnation, 9, "standby", store)
-        return heed_agent(self.job, self.job.ranks[rank].host, told, 2 * S, foreign=False)
+        return dispatch_agent(self.job, self.job.ranks[rank].host, told, 2 * S, foreign=False)
 
 
 def orders(actions: list[Action]) -> list[tuple[int, int, str]]:
@@ -56,7 +56,7 @@ def orders(actions: list[Action]) -> list[tuple[int, int, str]]:
     return [(adopt.rank, adopt.incarnation, adopt.store) for adopt in adopts]
 
 
-def test_one_lost_rank_has_all_of_them_started_anew_the_first_with_a_store_for_the_others() -> None:
+def test_one_lost_rank_restarts_all_ranks_and_the_first_opens_the_store() -> None:
     script = Script()
     lost = script.exited(1)
     assert len(of(Fence, lost)) == 1
@@ -64,7 +64,7 @@ def test_one_lost_rank_has_all_of_them_started_anew_the_first_with_a_store_for_t
     assert orders(script.started(0, 1)) == [(1, 1, STORE), (2, 1, STORE)]
     assert orders(script.started(2, 1)) == []
     again = script.job.on_agent_hello(2 * S, host(1, capacity=2), [(1, 0, 101)])
-    assert orders(again) == [(1, 1, STORE)], "said again to an agent that it may not have reached"
+    assert orders(again) == [(1, 1, STORE)], "the order is repeated for an agent that may have missed it"
     assert orders(script.started(1, 1)) == []
     script.held = {rank: frozenset({6, 7}) for rank in range(2)} | {2: frozenset({6})}
     (form,) = of(Form, script.join())
@@ -80,7 +80,9 @@ def test_a_rank_that_dies_before_it_has_joined_takes_the_others_with_it() -> Non
     assert orders(script.exited(1)) == [(0, 2, "")], "they may be waiting for it already"
     assert script.exited(0) != []
     late = RankExited(2, 1, "exit 1")
-    assert orders(heed_agent(script.job, 2, late, 2 * S, foreign=False)) == [], "of the processes before"
+    assert orders(dispatch_agent(script.job, 2, late, 2 * S, foreign=False)) == [], (
+        "the store belongs to the previous incarnation"
+    )
 
 
 def test_ranks_of_a_lost_host_get_another_one_before_all_start() -> None:
@@ -127,14 +129,14 @@ def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_w
     assert [(rank, store) for rank, _, store in orders(came)] == [(0, "")]
 
 
-def test_a_coordinator_that_takes_over_goes_on_deciding_which_snapshots_are_needed() -> None:
+def test_a_coordinator_that_takes_over_continues_to_decide_which_snapshots_are_needed() -> None:
     script = Script()
     job = Job.from_cluster(3, state_told([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     holds = Holds(job.membership.generation, 7, frozenset({6, 7}))
     assert [len(job.on_holds(rank, holds)) for rank in range(3)] == [0, 0, 1]
 
 
-def test_a_coordinator_that_takes_over_learns_of_it_from_the_agents() -> None:
+def test_a_coordinator_that_takes_over_learns_from_the_agents_that_ranks_restart_together() -> None:
     script = Script()
     script.exited(1)
     script.started(0, 1)
@@ -145,7 +147,7 @@ def test_a_coordinator_that_takes_over_learns_of_it_from_the_agents() -> None:
     assert of(StopJob, job.on_tick(3 * S)) == []
 
 
-def test_an_elastic_script_starts_anew_with_fewer_ranks_and_no_gap_and_with_all_when_a_host_comes() -> None:
+def test_an_elastic_script_restarts_with_fewer_consecutive_ranks_and_with_all_when_a_host_joins() -> None:
     script = Script(spread=False, min_ranks=2)
     job = script.job
     lost = [*job.on_agent_gone(S, 1), *job.on_probe(S, 1, refused=True)]
@@ -158,7 +160,7 @@ def test_an_elastic_script_starts_anew_with_fewer_ranks_and_no_gap_and_with_all_
             S, rank, job.membership.generation, Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation)
         )
     assert (job.membership.step, len(job.membership.members)) == (6, 2), "the share of rank 2 is needed too"
-    assert orders(job.on_agent_hello(S, host(3), [])) == [], "not before the two have kept a step"
+    assert orders(job.on_agent_hello(S, host(3), [])) == [], "not before the two ranks have snapshotted a step"
     job.on_committed(0, job.membership.generation, 7, S, 1.0, True)
     grown = job.on_committed(0, job.membership.generation, 8, S, 1.0, False)
     assert [one.world_size for one in grown if isinstance(one, Adopt)] == [3]

@@ -1,4 +1,4 @@
-"""Slow ranks are named and given less, and noise changes nothing."""
+"""Slow ranks are reported and get less work, and noise changes nothing."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Paced(Cluster):
             self.job.on_committed(0, self.job.membership.generation, step, self.now_ns, 1.0, step == 6)
 
     def report(self, seconds: Sequence[float], times: int = 1) -> list[Action]:
-        """Every rank reports so many times, and follows each fence."""
+        """Let every rank report `times` times and follow each fence."""
         job, actions = self.job, list[Action]()
         for _ in range(times):
             begin, generation = 0, job.membership.generation
@@ -79,13 +79,13 @@ def test_a_slow_stage_gets_less_to_compute(slowdown: int) -> None:
     assert stage.units * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
 
 
-def test_a_job_of_fixed_size_only_names_it() -> None:
+def test_a_job_of_fixed_size_only_reports_a_straggler() -> None:
     actions = Paced(REPLICAS, min_ranks=0).report([1, 1, 3, 1], REPORTS)
     assert event(actions, "straggler")["rank"] == 2
     assert of(Fence, actions) == []
 
 
-def test_nobody_is_slow_when_all_are() -> None:
+def test_no_rank_is_a_straggler_when_all_are_slow() -> None:
     assert Paced(CHAIN).report([4, 4, 4, 4], 50) == []
 
 
@@ -94,7 +94,7 @@ def test_layers_that_are_a_small_part_of_the_step_do_not_count() -> None:
     assert not any(stragglers.heard(rank, Pace(1, {0: 1 + 4 * rank}, 0.05)) for _ in range(20) for rank in range(2))
 
 
-def test_noise_names_nobody() -> None:
+def test_noise_causes_no_verdict() -> None:
     """Steps vary by 10 %, and one of ten takes up to five times as long."""
     chance, stragglers, windows = random.Random(1), Stragglers(), [PaceWindow() for _ in range(8)]
     for _ in range(3000):

@@ -1,7 +1,7 @@
-"""Real coordinators and real agents' sessions over gRPC, in one process: the first generation, a takeover, a fence.
+"""Real coordinators and agent sessions over gRPC, in one process: the first generation, a takeover and a fence.
 
-What only the wire can get wrong: messages that are sent and not read, read and not sent, in the wrong order, or on
-a stream that is not theirs. Decisions are in test_quorum.py and test_job.py, whole histories in sim/test_hosts.py.
+This covers transport errors: messages that are lost, invented, reordered or sent on the wrong stream. Decisions are
+tested in test_quorum.py and test_job.py, and complete histories in sim/test_hosts.py.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ DEADLINE_S = 30.0
 
 
 class Noting(Control):
-    """A real one that also notes the Forms that it sends."""
+    """A real service that also records the Forms that it sends."""
 
     def __init__(self, job: Job | None) -> None:
         super().__init__("job", CoordinatorProtocol(HOSTS, job, {"lease_ns": LEASE_NS}), EventLog(None))
@@ -85,7 +85,7 @@ class Cluster:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(DEADLINE_S)
 
     def hear(self, control: Noting, rank: int, message: RankMessage) -> None:
-        """As if a rank had said it, on a stream of its own."""
+        """Deliver a message as if the rank had sent it on its own stream."""
 
         async def on_loop() -> None:
             control._carry(control.protocol.on_message(time.monotonic_ns(), self.ranks[rank], message))
@@ -113,7 +113,7 @@ class Cluster:
 
 
 def until(ready: Callable[[], Any], what: str) -> None:
-    """Await it; what is awaited changes in other threads of this process, which have nothing else to tell."""
+    """Poll until `ready()`. The state changes in other threads, which offer no event to wait for."""
     end, pause = time.monotonic() + DEADLINE_S, threading.Event()
     while not ready():
         assert time.monotonic() < end, f"no {what} within {DEADLINE_S} s"
@@ -127,7 +127,7 @@ def cluster() -> Iterator[Cluster]:
     made.close()
 
 
-def test_agents_learn_the_members_before_ranks_act_put_the_next_in_charge_and_come_back_after_a_fence(
+def test_agents_acknowledge_members_before_ranks_act_elect_the_next_leader_and_return_after_a_fence(
     cluster: Cluster,
 ) -> None:
     leader = cluster.controls[0]
@@ -151,5 +151,5 @@ def test_agents_learn_the_members_before_ranks_act_put_the_next_in_charge_and_co
 
     cluster.sessions[2].fenced()
     until(lambda: cluster.sessions[2]._protocol.me.index == 3, "a new number")
-    until(lambda: second.job is not None and second.job.book.all[2].lost == "it ended its ranks itself", "its ranks")
+    until(lambda: second.job is not None and second.job.book.all[2].lost == "it terminated its own ranks", "its ranks")
     assert second.job.book.heard(time.monotonic_ns()) == {1, 2, 3}

@@ -1,4 +1,4 @@
-"""A script with several trainers: what the coordinator's mind does with ranks that are at different ones."""
+"""How the coordinator handles ranks that are in different trainers of the same script."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def at_second() -> Job:
 
 
 def lose(job: Job, rank: int, incarnation: int = 0) -> None:
-    """It is lost, and another process takes its place and says hello."""
+    """Lose a rank, and start and connect its replacement."""
     job.on_rank_exited(10, RankExited(rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4))
     job.on_rank_started(11, rank, incarnation + 1, 200 + rank, 0, "standby")
     job.on_rank_hello(12, Hello(rank, incarnation + 1, 200 + rank, 0, job.membership.world_size, 0, -1))
@@ -68,7 +68,7 @@ def test_a_replacement_gets_the_end_of_the_first_trainer_alone_and_then_joins_th
 
 
 def test_a_rank_that_is_lost_before_the_second_trainer_began_is_no_latecomer_to_it() -> None:
-    """Its own initial state counts, since nobody has trained from another."""
+    """Its own initial state is used, since no rank has trained from a different one."""
     job = at_second()
     for rank in (0, 1):
         job.on_goodbye(20, rank, 0, 9)
@@ -81,12 +81,12 @@ def test_a_rank_that_is_lost_before_the_second_trainer_began_is_no_latecomer_to_
     assert one(Form, job.on_join(25, 1, 3, joined(1, 3, 0, incarnation=1))).ranks == (0, 1)
 
 
-def test_without_the_end_of_the_first_trainer_one_line_says_what_would_have_kept_it() -> None:
+def test_a_lost_final_state_of_the_first_trainer_stops_the_job_with_advice() -> None:
     job = at_second()
     lose(job, 1)
     stop = one(StopJob, job.on_join(14, 1, 3, joined(1, 1, -1, incarnation=1)))
     assert stop.exit_code == 1
-    assert "rank 1 was lost, and with it its state after the script's trainer 1" in stop.reason
+    assert "rank 1 was lost together with its final state of the script's trainer 1" in stop.reason
     assert "--checkpoint-dir" in stop.reason
 
 
@@ -118,7 +118,7 @@ def test_a_run_whose_first_trainer_was_not_exact_is_not_called_exact_at_its_end(
     job.on_goodbye(20, 0, 0, 9)
     job.on_join(21, 0, 2, joined(0, 3, 0))
     assert job.recoveries.exactness.status()["exact"] is False
-    assert job.recoveries.exactness.last_line() == "done, NOT exact: an earlier trainer of the script was not"
+    assert job.recoveries.exactness.last_line() == "done, NOT exact: an earlier trainer of the script was inexact"
     assert changed(job.recoveries.exactness, earlier=False).last_line() == ""
 
 

@@ -98,7 +98,7 @@ def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part(
     assert (event["outcome"], event["exact"]) == ("differs", False)
     assert [event["differs"][key] for key in ("step", "rank", "parts")] == [6, 1, ["batch", "weights"]]
     assert "NOT exact: step 6 differs" in job.line
-    assert "the loader gave other data" in job.line
+    assert "the loader returned different data" in job.line
     assert job.keep(6).inexact_since == 6, "so that checkpoints and the next coordinator know it"
 
 
@@ -186,7 +186,7 @@ def test_a_failure_during_the_comparison_loses_no_report():
 
 
 @pytest.mark.parametrize(("held", "outcome"), [((5, 6), "verified"), ((6,), "differs")])
-def test_a_doubt_about_the_data_stands_unless_a_step_is_verified(held, outcome):
+def test_a_doubt_about_the_data_makes_the_run_inexact_unless_a_step_is_verified(held, outcome):
     job = Script()
     job.train(4, 5, 6)
     step = job.restart(*held)

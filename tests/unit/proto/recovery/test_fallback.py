@@ -1,4 +1,4 @@
-"""Who goes on from what when there is no snapshot of the last step."""
+"""The recovery source of each rank when there is no snapshot of the last step."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def report(
     units: dict[int, tuple[int, ...]] = EVEN,
     peers: tuple[int, ...] = (),
 ) -> Join:
-    """`told`: whoever has applied a step knows what its barrier told."""
+    """With `told`, a rank that has applied a step also has the result of its barrier."""
     kept = {slot: frozenset(steps) for slot, steps in (held or {}).items()}
     kinds = {unit: KINDS[unit] for unit in units[rank % 4]}
     return Join(rank, live, peers or (rank,), kept, frozenset(disk or ()), ready, live, kinds)
@@ -45,13 +45,13 @@ def lost(rank: int, **more: object) -> Join:
     return report(rank, -1, **more)  # type: ignore[arg-type]
 
 
-def test_where_somebody_has_applied_a_step_everybody_who_has_it_ready_applies_it_too() -> None:
+def test_if_one_rank_has_applied_a_step_all_ranks_that_have_it_ready_apply_it_too() -> None:
     decision = resumed("neighbours", [report(0, 8), report(1, 7, ready=8), lost(2), report(3, 8)])
     assert decision.step == 8
     assert rungs(decision) == "live ready neighbours live"
 
 
-def test_where_nobody_has_applied_a_step_it_is_redone_although_all_have_it_ready() -> None:
+def test_if_no_rank_has_applied_a_step_it_is_redone_although_all_have_it_ready() -> None:
     decision = resumed("neighbours", [report(rank, 7, ready=8) if rank != 2 else lost(2) for rank in range(4)])
     assert decision.step == 7
     assert rungs(decision) == "live live neighbours live"
@@ -62,7 +62,7 @@ def test_a_step_that_only_the_dead_rank_had_applied_is_redone() -> None:
     assert decision.step == 7
 
 
-def test_a_step_whose_barrier_nobody_can_tell_of_is_not_rolled_forward_to() -> None:
+def test_a_step_whose_barrier_result_is_lost_is_not_rolled_forward_to() -> None:
     restored = Join(1, 8, (1,), {}, told_step=-1, units={2: "block"})
     decision = resumed("neighbours", [report(0, 7, ready=8), restored, report(2, 7, ready=8), report(3, 7, ready=8)])
     assert decision.step == 7
@@ -92,7 +92,7 @@ def test_the_holder_of_the_embedding_is_rebuilt_only_if_another_live_rank_has_th
     assert failed.missing == (0, 1)
 
 
-def test_first_and_last_stage_together_and_all_but_one_end_in_a_rung_or_an_error_that_names_them() -> None:
+def test_losing_both_ends_or_all_but_one_stage_gives_a_source_or_an_error_that_names_them() -> None:
     ends = [lost(r, units=SHADOWED) if r in (0, 3) else report(r, 9, units=SHADOWED) for r in range(4)]
     assert rungs(resumed("neighbours+", ends)) == "neighbours live live neighbours"
     one = [lost(r, units=SHADOWED) if r != 1 else report(r, 9, units=SHADOWED) for r in range(4)]
@@ -102,7 +102,7 @@ def test_first_and_last_stage_together_and_all_but_one_end_in_a_rung_or_an_error
     assert failed.why.startswith("stage 2 (rank 2): ")
 
 
-def test_without_a_rung_everybody_goes_back_to_a_checkpoint_that_all_can_read() -> None:
+def test_without_an_inexact_source_all_ranks_go_back_to_a_common_checkpoint() -> None:
     disk = {4, 6}
     reports = [lost(0, disk=disk), *(report(r, 9, disk=disk) for r in (1, 2, 3))]
     for mode in ("neighbours", "stale", "auto"):
@@ -125,7 +125,7 @@ def test_a_snapshot_of_the_present_step_is_exact_and_comes_first() -> None:
     assert decision.sources[2] == Source("snapshot")
 
 
-def test_a_stale_copy_is_also_had_from_other_hosts() -> None:
+def test_a_stale_copy_can_come_from_other_hosts() -> None:
     reports = [report(r, 9) if r != 2 else lost(2) for r in range(4)]
     assert resumed("stale", reports, {2: frozenset({3, 6})}).sources[2] == Source("stale", step=6)
     alone = decide("stale", reports)
@@ -167,7 +167,7 @@ def test_auto_prefers_the_inexact_rungs_to_a_checkpoint_but_not_to_one_of_the_pr
         assert (decision.step, decision.sources[2].rung) == (step, rung)
 
 
-def test_in_exact_mode_who_has_a_step_ready_applies_it_unless_somebody_has_lost_it() -> None:
+def test_in_exact_mode_a_ready_step_is_applied_unless_some_rank_has_lost_it() -> None:
     held = {rank: {6, 7} for rank in range(4)}
     for lives in itertools.product((-1, 7, 8), repeat=3):
         reports = [report(r, live, ready=8 if live == 7 else -1, held=held) for r, live in enumerate((8, *lives))]

@@ -208,7 +208,7 @@ def test_the_learning_rate_factor_stays_or_goes_back_to_one_in_a_straight_line()
 
 
 @pytest.mark.parametrize("wrong", [{"exponent": 3}, {"clip": "never"}, {"lr_factor": 0}, {"lr_decay_steps": 0}])
-def test_numbers_that_make_no_sense_are_refused(wrong: dict[str, object]) -> None:
+def test_out_of_range_options_are_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigError, match="neighbours: "):
         NeighbourOptions(**wrong)  # type: ignore[arg-type]
 
@@ -219,7 +219,7 @@ def test_a_counter_is_not_averaged() -> None:
     assert combine(recipe, lambda unit, rank: tensors[unit]) == {"n": torch.tensor(9)}
 
 
-def test_what_was_done_is_said_with_shares() -> None:
+def test_the_description_names_the_ranks_and_their_shares() -> None:
     recipes = (Copy(0, 0, 1, exact=True), Average(1, (Addend(0, 0, 1.0), Addend(2, 2, 3.0))))
     assert describe(recipes) == "layer 0 taken from rank 1, averaged from 0.250 of rank 0 and 0.750 of rank 2"
 

@@ -19,7 +19,7 @@ from holdfast.proto.recovery.neighbours import (
 from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
 EACH = 2
-"""Blocks of a stage."""
+"""Number of blocks in a stage."""
 
 
 def plan_of(stages: int, *, replicas: int = 1, after: int = 2) -> Plan:
@@ -46,7 +46,7 @@ def rebuild(
 
 
 def expected(stage: int, stages: int, averaged: bool) -> list[tuple[int, ...]]:
-    """By stage numbers from 1, as the paper and its code have it: the stages that stage `stage` is made of."""
+    """The stages from which `stage` is rebuilt, numbered from 1 as in the paper and its code."""
     copies = {1: 2, stages: stages - 1}
     if not averaged:
         copies |= {2: 1, stages - 1: stages}
@@ -73,7 +73,7 @@ def test_ends_are_copied_from_their_partners_and_the_middle_is_averaged(stages: 
 
 
 @pytest.mark.parametrize("stages", [4, 6, 12])
-def test_edges_come_back_exactly_from_whoever_else_keeps_them(stages: int) -> None:
+def test_edges_are_restored_exactly_from_another_rank_that_hosts_them(stages: int) -> None:
     plan = plan_of(stages)
     head = (1 + EACH * stages, 2 + EACH * stages)
     for rank, units, source in (
@@ -112,6 +112,6 @@ def test_a_replica_is_always_taken_exactly() -> None:
     assert made.recipes == tuple(Copy(unit, unit, 4 if unit else 1, exact=True) for unit in (0, 1, 2))
 
 
-def test_another_word_for_partners_is_refused() -> None:
-    with pytest.raises(ConfigError, match="partners is 'copy' or 'average', got 'swap'"):
+def test_an_unknown_value_of_partners_is_refused() -> None:
+    with pytest.raises(ConfigError, match="partners must be 'copy' or 'average', got 'swap'"):
         NeighbourOptions(partners="swap")  # type: ignore[arg-type]

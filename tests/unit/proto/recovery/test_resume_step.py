@@ -39,7 +39,7 @@ def test_each_rank_gets_the_cheapest_source_and_replicas_serve_in_turn() -> None
     }
 
 
-def test_nobody_with_state_starts_fresh() -> None:
+def test_a_job_without_any_state_starts_fresh() -> None:
     assert decide_resume([report(0, -1), report(1, -1)]) == Resume(0, fresh=True)
 
 
@@ -48,7 +48,7 @@ def test_survivors_stay_where_they_are_when_the_dead_rank_has_a_snapshot_of_that
     assert resume_step([report(0, 7, held), report(1, -1, held)]) == 7
 
 
-def test_a_step_that_one_rank_applied_is_redone_when_the_dead_ranks_copy_of_it_was_not_whole() -> None:
+def test_a_step_is_redone_when_the_dead_ranks_snapshot_of_it_was_incomplete() -> None:
     held = {0: {6, 7}, 1: {6}}
     assert resume_step([report(0, 7, held), report(1, -1, held)]) == 6
 
@@ -82,7 +82,7 @@ def test_the_order_of_the_reports_does_not_matter() -> None:
     assert {resume_step(list(order)) for order in itertools.permutations(reports)} == {6}
 
 
-def test_who_forms_no_group_gets_nothing_from_a_replicas_memory() -> None:
+def test_a_solo_rank_gets_nothing_from_a_replicas_memory() -> None:
     held = {0: frozenset({5}), 1: frozenset({5})}
     pair = [Join(0, 5, (0, 1), {}), Join(1, NO_STEP, (0, 1), {})]
     assert decide_resume(pair) == Resume(5, sources={0: Source("live"), 1: Source("peer", 0)})
