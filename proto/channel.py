@@ -1,8 +1,8 @@
 """Options and helpers that all of Holdfast's gRPC channels share.
 
 * Retries are off. If gRPC retries a call because the server went away before seeing it (GOAWAY), and the server stays
-unreachable, the call never ends and cannot be cancelled (grpcio 1.85; see test_channel.py). Callers reopen their
-streams themselves.
+  unreachable, the call never ends and cannot be cancelled (grpcio 1.85; see test_channel.py). Callers reopen their
+  streams themselves.
 * Proxies are off. Coordinators, agents and ranks connect directly, whatever http_proxy is set to.
 """
 

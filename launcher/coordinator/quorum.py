@@ -15,7 +15,7 @@ full vote but cannot leave dead hosts out of the count: it may have missed a cha
 Invariants:
 
 * An agent that has promised a term follows no coordinator of an older term. The previous leader then has no quorum and
-no rank acts on its decisions, even though its leases on the new leader's hosts expire earlier.
+  no rank acts on its decisions, even though its leases on the new leader's hosts expire earlier.
 * Every quorum that can elect a leader has the membership that ranks act on, or is part of that membership.
 """
 

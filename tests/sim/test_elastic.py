@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import json
 import os
-import random
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -23,39 +21,10 @@ from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 
-from support.simhosts.network import MS, S
-from support.simhosts.play import simulate, when
+from support.simhosts.network import S
+from support.simhosts.play import simulate
+from support.simhosts.random_scenarios import dwindling, growing, growing_and_dwindling, noticed, troubled
 from support.simhosts.scenario import Fault, Scenario
-
-PHASES = ("fence", "join", "form", "follow", "restore", "rebuild", "encode", "adopt", "retire", "takeover", "commit")
-SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))
-
-
-def dwindling(seed: int) -> Scenario:
-    """Lost devices and coordinators, and ranks and hosts that are drained, are lost, and return."""
-    chance = random.Random(11 * seed + 3)
-    hosts, per_host = chance.choice(SHAPES)
-    size = hosts * per_host
-    kinds = ["gone", "gone", "gone", "drain", "drain", "back", "back", "rank", "coordinator"]
-    kinds += ["kill", "kill", "power", "cut"] if hosts > 1 else []
-    faults: list[Fault] = []
-    for _ in range(chance.choice((1, 2, 3, 4, 6))):
-        ns, on, nth = when(chance, PHASES)
-        kind = chance.choice(kinds)
-        lasts_ns = chance.randrange(50 * MS, 15 * S) if kind == "cut" else chance.choice((0, chance.randrange(20 * S)))
-        safe = kind in ("kill", "power") and chance.random() < 0.7
-        faults.append(Fault(kind, ns, on, nth, 1, lasts_ns, chance.random() < 0.3, safe))
-    return Scenario(
-        hosts=hosts,
-        per_host=per_host,
-        spares=chance.choice((0, 0, 1)) if hosts > 1 else 0,
-        replicas=chance.choice([n for n in (1, 2, 3) if size % n == 0]),
-        min_ranks=chance.choice((1, 1, 2, size // 2, size - 1)),
-        zero=chance.random() < 0.25,
-        alike=chance.random() < 0.9,
-        faults=tuple(faults),
-    )
-
 
 SEEDS = (
     [int(os.environ["SIM_SEED"])]
@@ -80,20 +49,6 @@ def test_a_job_continues_with_the_available_ranks_and_reaches_its_last_step() ->
         assert min(ends["takeovers"], ends["rebuilt"]) > 0.1 * len(SEEDS), ends
 
 
-def noticed(seed: int) -> Scenario:
-    """One host gets a stop notice, and is gone as soon as it is released."""
-    chance = random.Random(seed)
-    hosts, per_host = chance.choice([shape for shape in SHAPES if shape[0] > 1])
-    notice = Fault("notice", chance.randrange(100 * MS), "commit", leader=chance.random() < 0.5)
-    replicas = chance.choice([n for n in (1, 2, 3) if hosts * per_host % n == 0])
-    return Scenario(hosts, per_host, chance.choice((0, 0, 1)), replicas, min_ranks=1, alike=True, faults=(notice,))
-
-
-def troubled(seed: int) -> Scenario:
-    """A stop notice together with other faults."""
-    return replace(noticed(seed), faults=noticed(seed).faults + dwindling(seed).faults)
-
-
 def test_a_host_with_a_stop_notice_hands_over_and_no_step_is_done_twice() -> None:
     released = 0
     for seed in SEEDS[::5]:
@@ -108,28 +63,6 @@ def test_a_host_with_a_stop_notice_hands_over_and_no_step_is_done_twice() -> Non
 def test_a_handover_keeps_the_invariants_under_any_other_failure() -> None:
     for seed in SEEDS[::5]:
         simulate(seed, troubled)
-
-
-def growing(seed: int) -> Scenario:
-    """Hosts join a job that started below its maximum size, sometimes more hosts than it can use."""
-    chance = random.Random(7 * seed + 1)
-    hosts, per_host = chance.choice(((2, 1), (2, 1), (2, 2), (3, 1)))
-    size, spares = hosts * per_host, chance.choice((1, 2, 3))
-    return Scenario(
-        hosts,
-        per_host,
-        spares,
-        replicas=chance.choice([n for n in (1, 2, 3) if size % n == 0]),
-        min_ranks=chance.choice((1, size)),
-        max_ranks=size + per_host * chance.choice((1, 2, 3)),
-        comes_ns=tuple(chance.randrange(100 * MS, chance.choice((S, S, 3 * S))) for _ in range(spares)),
-        zero=chance.random() < 0.25,
-        alike=chance.random() < 0.9,
-    )
-
-
-def growing_and_dwindling(seed: int) -> Scenario:
-    return replace(growing(seed), faults=(dwindling if seed % 4 else troubled)(seed).faults)
 
 
 def test_a_job_grows_as_far_as_it_has_hosts_places_and_microbatches() -> None:

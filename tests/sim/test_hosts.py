@@ -25,69 +25,10 @@ from holdfast.proto.recovery.durability import Durability, newest_common
 from support.simhosts import machine as machine_module
 from support.simhosts import process as process_module
 from support.simhosts.network import MS, S
-from support.simhosts.play import simulate, when
+from support.simhosts.play import simulate
+from support.simhosts.random_scenarios import anything, promised
 from support.simhosts.scenario import Fault, Scenario
 from support.simhosts.world import World
-
-PHASES = ("fence", "join", "form", "restore", "rebuild", "encode", "adopt", "takeover", "commit", "goodbye", "last")
-CODES = {
-    2: ("mirror", "xor", "auto"),
-    3: ("mirror", "xor", "rs:1+2", "rs:2+1"),
-    4: ("rs:2+2", "xor", "mirror"),
-    5: ("rs:3+2", "rs:2+2", "auto"),
-    6: ("rs:4+2", "auto", "rs:3+3"),
-}
-TOLERATED = {"rs:1+2": 2, "rs:2+2": 2, "rs:3+2": 2, "rs:4+2": 2, "rs:3+3": 3}
-
-
-def losses(hosts: int, code: str) -> int:
-    return TOLERATED.get(code, 2 if (hosts, code) == (6, "auto") else 1)
-
-
-def anything(seed: int) -> Scenario:
-    """Repeated host losses within and beyond the redundancy, network partitions and lost leaders, in any phase."""
-    chance = random.Random(~seed)
-    hosts = chance.choice((2, 3, 3, 4, 4, 5, 5, 6))
-    code = chance.choice(CODES[hosts])
-    m = losses(hosts, code)
-    faults: list[Fault] = []
-    for round_ in range(chance.choice((1, 1, 2, 3, 4))):
-        ns, on, nth = when(chance, PHASES)
-        count = min(chance.choice((1, 1, m, m, m + 1)), hosts)
-        kind = chance.choice(("kill", "kill", "kill", "power", "power", "cut", "cut", "coordinator", "rank", "rank"))
-        lasts = chance.choice((0, chance.randrange(20 * S))) if kind != "cut" else chance.randrange(50 * MS, 15 * S)
-        safe = round_ > 0 and chance.random() < 0.5
-        faults.append(Fault(kind, ns, on, nth, count, lasts, chance.random() < 0.4, safe))
-    return Scenario(
-        hosts=hosts,
-        per_host=chance.choice((1, 1, 2)),
-        spares=chance.choice((0, 0, 1, 2)),
-        replicas=2 if hosts % 2 == 0 and chance.random() < 0.3 else 1,
-        redundancy=code,
-        spread=chance.random() < 0.85,
-        faults=tuple(faults),
-    )
-
-
-def promised(seed: int) -> Scenario:
-    """Only survivable losses: never more hosts at once than `holdfast status` reports as tolerated at that time."""
-    chance = random.Random(7 * seed + 1)
-    hosts = chance.choice((3, 4, 5, 6))
-    code = chance.choice(CODES[hosts])
-    faults: list[Fault] = []
-    for _ in range(chance.choice((1, 2, 3))):
-        kind = chance.choice(("kill", "kill", "power", "rank", "coordinator"))
-        ns, on, nth = when(chance, PHASES)
-        lasts = chance.choice((0, 0, chance.randrange(10 * S)))
-        count = chance.randint(1, losses(hosts, code))
-        faults.append(Fault(kind, ns, on, nth, count, lasts, chance.random() < 0.3, safe=True))
-    return Scenario(
-        hosts=hosts,
-        per_host=chance.choice((1, 1, 2)),
-        spares=chance.choice((0, 1)),
-        redundancy=code,
-        faults=tuple(faults),
-    )
 
 
 def promised_uneven(seed: int) -> Scenario:

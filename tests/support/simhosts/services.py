@@ -65,7 +65,7 @@ class Agent(Client):
         self.slots: dict[int, int] = {}  # rank -> incarnation
         self.capacity, self.broken = capacity, 0  # its places, and how many of them have lost their device
         self.drained = 0  # places that are needed elsewhere
-        self.early: list[Adopt] | None = None  # orders that wait until it supervises its ranks (Supervisor._obey)
+        self.early: list[Adopt] | None = None  # orders that are deferred until it supervises its ranks
         self.attached = True
         self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
 

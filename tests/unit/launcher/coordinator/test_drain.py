@@ -7,8 +7,14 @@ import pytest
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Adopt
 
-from unit.launcher.coordinator.test_job import S, host, of, state_told
-from unit.launcher.coordinator.test_stragglers import CHAIN, Paced
+from support.coordinator import (
+    CHAIN,
+    Paced,
+    S,
+    host,
+    of,
+    published_state,
+)
 
 
 def drained(*targets: str) -> Paced:
@@ -39,7 +45,7 @@ def test_an_undo_leaves_other_drains_in_place(target: str, left: list[str]) -> N
 
 
 def test_the_next_coordinator_can_undo_it() -> None:
-    job = Job.from_cluster(4, state_told([drained("0", "1").job.publisher.publish()]), S, min_ranks=1)
+    job = Job.from_cluster(4, published_state([drained("0", "1").job.publisher.publish()]), S, min_ranks=1)
     job.on_agent_hello(S, host(0), [])
     assert job.on_drain(S, "0", undo=True)[2] == "host0 is available again"
     assert unused(job) == ["host1"]

@@ -12,7 +12,12 @@ from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
 from holdfast.proto.plan import Stage, stages_of
 from holdfast.proto.planner import grid_plan
 
-from unit.launcher.coordinator.test_job import Cluster, S, host, of
+from support.coordinator import (
+    Cluster,
+    S,
+    host,
+    of,
+)
 
 THREE_MICROBATCHES = (Stage(4, (0, 1), (2, 1)),)
 

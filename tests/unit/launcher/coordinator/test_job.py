@@ -10,14 +10,13 @@ from holdfast.launcher.coordinator.actions import Action, Probe, Record, StepDow
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.membership import State
 from holdfast.launcher.coordinator.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
-from holdfast.launcher.messages import SILENT_NS, ClusterState, Host, Topology
+from holdfast.launcher.messages import SILENT_NS
 from holdfast.proto.messages import (
     Adopt,
     Announce,
     Fence,
     Form,
     HeldBefore,
-    HeldParity,
     Hello,
     JobDone,
     Join,
@@ -27,132 +26,17 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.recovery.resume_step import Impossible
 
-S = 1_000_000_000
-LEASE_NS = 6 * S
-UNTIL = 9
-IMAGE = 50_000
-
-
-def of(kind: type, actions: list[Action]) -> list[Action]:
-    return [action for action in actions if isinstance(action, kind)]
-
-
-def event(actions: list[Action], name: str) -> dict[str, object]:
-    (found,) = [a.event for a in actions if isinstance(a, Record) and a.event["event"] == name]
-    return found
-
-
-def host(index: int, *, capacity: int = 1, name: str = "") -> Host:
-    name = name or f"host{index}"
-    return Host(
-        index, name, liveness_port=f"{name}:1", coordinator=f"{name}:2", protector=f"{name}:3", capacity=capacity
-    )
-
-
-def state_told(actions: list[Action]) -> ClusterState:
-    tell = of(Tell, actions)[-1]
-    assert isinstance(tell, Tell)
-    return tell.cluster
-
-
-def topology_of(actions: list[Action], me: int) -> Topology:
-    tell = of(Tell, actions)[-1]
-    assert isinstance(tell, Tell)
-    assert me in tell.hosts
-    return tell.topology
-
-
-class Cluster:
-    """A real Job with scripted hosts, whose snapshots the test sets. Rank r starts on host r."""
-
-    def __init__(
-        self,
-        ranks: int = 3,
-        *,
-        live: int = 5,
-        recovery: str = "exact",
-        stage_of: dict[int, int] | None = None,
-        **options: object,
-    ) -> None:
-        self.ranks, self.recovery, self.stage_of = ranks, recovery, stage_of or {}
-        self.job = Job(ranks, lease_ns=LEASE_NS, **options)  # type: ignore[arg-type]
-        self.now_ns = S
-        self.held: dict[int, dict[int, frozenset[int]]] = {h: {h: frozenset({4, 5})} for h in range(ranks)}
-        self.parity: dict[int, frozenset[int]] = {h: frozenset({4, 5}) for h in range(ranks)}
-        for index in range(ranks):
-            self.hello(host(index), [(index, 0, 100 + index)])
-        for rank in range(ranks):
-            self.rank_hello(rank)
-        self.formed = self.join({rank: live for rank in range(ranks)})
-
-    def hello(self, told: Host, ranks: list[tuple[int, int, int]] | None = None) -> list[Action]:
-        return self.job.on_agent_hello(self.now_ns, told, ranks or [])
-
-    def rank_hello(self, rank: int, generation: int = 0) -> list[Action]:
-        slot = self.job.ranks[rank]
-        return self.job.on_rank_hello(
-            self.now_ns, Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, generation, 0)
-        )
-
-    def start(self, rank: int) -> None:
-        """Start a process for the rank on its assigned host, and connect it."""
-        slot = self.job.ranks[rank]
-        self.job.on_rank_started(self.now_ns, rank, slot.incarnation, 7, slot.host, "standby")
-        self.rank_hello(rank)
-
-    def joined(self, rank: int, live: int) -> Join:
-        slot = self.job.ranks[rank]
-        placements = self.job.parity.recent
-        parity = tuple(
-            HeldParity(placement.number, stripe, index, self.parity.get(slot.host, frozenset()))
-            for placement in placements
-            for stripe, index in placement.parity_on(slot.host)
-        )
-        units = {} if self.recovery == "exact" else {self.stage_of.get(rank, rank): "kind"}
-        return Join(
-            rank,
-            live,
-            (rank,),
-            self.held.get(slot.host, {}),
-            units=units,
-            incarnation=slot.incarnation,
-            until=UNTIL,
-            image_bytes=IMAGE,
-            parity=parity,
-            recovery=self.recovery,
-        )
-
-    def join(self, live: dict[int, int]) -> list[Action]:
-        actions: list[Action] = []
-        for rank, step in live.items():
-            actions += self.job.on_join(self.now_ns, rank, self.job.membership.generation, self.joined(rank, step))
-        return [*actions, *self.learn()]
-
-    def learn(self, *but: int) -> list[Action]:
-        """Let the connected agents acknowledge the newest cluster state."""
-        actions: list[Action] = []
-        for index in [i for i, known in self.job.book.all.items() if known.connected and i not in but]:
-            actions += self.job.on_agent_learnt(index, self.job.term, self.job.publisher.number)
-        return actions
-
-    def kill(self, index: int) -> list[Action]:
-        """Kill a host: its stream ends, and its liveness port refuses connections."""
-        actions = self.job.on_agent_gone(self.now_ns, index)
-        return [*actions, *self.job.on_probe(self.now_ns, index, refused=True)]
-
-    def beat(self, *indices: int) -> None:
-        for index in indices:
-            self.job.book.beat(self.now_ns, index)
-
-    def pass_time(self, seconds: float, *beating: int) -> list[Action]:
-        """Advance the clock in half seconds, with a heartbeat from each of the `beating` hosts."""
-        actions: list[Action] = []
-        for _ in range(int(2 * seconds)):
-            self.now_ns += S // 2
-            self.beat(*beating)
-            actions += self.job.on_tick(self.now_ns)
-        return actions
-
+from support.coordinator import (
+    LEASE_NS,
+    UNTIL,
+    Cluster,
+    S,
+    event,
+    host,
+    of,
+    published_state,
+    topology_of,
+)
 
 # ---- losing a host ----------------------------------------------------------------------------------------------
 
@@ -168,7 +52,7 @@ def test_a_host_whose_port_refuses_is_lost_at_once_and_its_rank_moves_with_a_new
     assert (fence.generation, fence.ranks) == (2, (0, 1))
     lost = event(actions, "host_lost")
     assert (lost["host"], lost["ranks"], lost["reason"]) == (2, [2], "host host2 lost: its agent is gone")
-    assert state_told(actions).holders == {0: 0, 1: 1, 2: 0}
+    assert published_state(actions).holders == {0: 0, 1: 1, 2: 0}
 
 
 def test_a_host_that_answers_at_its_port_is_not_lost() -> None:
@@ -387,7 +271,7 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
     for rank, joined in joins.items():
         actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.membership.generation, joined)
     assert of(Form, actions) == []
-    told = state_told(actions)
+    told = published_state(actions)
     assert (told.incarnations[3], told.members[3]) == (1, 0)
     assert told.before == ({0: 0, 1: 1, 2: 2, 3: 3},), "an election needs a quorum of the previous members too"
     assert len(told.placements) == 2
@@ -402,8 +286,8 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
     (form,) = of(Form, actions)
     assert isinstance(form, Form)
     assert form.generation == 2
-    assert state_told(actions).before == ()
-    assert topology_of(actions, 0).placement == state_told(actions).placements[-1]
+    assert published_state(actions).before == ()
+    assert topology_of(actions, 0).placement == published_state(actions).placements[-1]
     assert of(Form, cluster.learn()) == [], "once"
 
 
@@ -426,7 +310,7 @@ def test_a_host_lost_before_it_acknowledged_is_not_waited_for_and_the_old_form_i
         cluster.job.on_join(cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
     actions = [*cluster.kill(2), *cluster.learn()]
     assert of(Form, actions) == []
-    assert state_told(actions).before == ()
+    assert published_state(actions).before == ()
     cluster.start(2)
     (form,) = of(Form, cluster.join({0: 5, 1: 5, 2: -1, 3: -1}))
     assert isinstance(form, Form)
@@ -440,17 +324,17 @@ def test_a_takeover_during_a_change_needs_both_memberships_until_the_newer_is_co
     told: list[Action] = []
     for rank in range(4):
         told += cluster.job.on_join(cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
-    job = Job.from_cluster(4, state_told(told), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
+    job = Job.from_cluster(4, published_state(told), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
     assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 3}, {0: 0, 1: 1, 2: 2, 3: 0})
     actions: list[Action] = []
     for index in (0, 1, 2):
         actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 1)])
-    number = state_told(actions).number
+    number = published_state(actions).number
     assert number > 1 << 32, "higher than any number that its predecessor may have sent"
     for index in (0, 1, 2):
         actions = job.on_agent_learnt(index, job.term, number)
     assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 0},)
-    assert state_told(actions).before == ()
+    assert published_state(actions).before == ()
 
 
 def test_the_first_members_are_voters_before_their_generation_is_committed() -> None:
@@ -481,7 +365,7 @@ def test_a_host_that_returns_without_its_ranks_is_evicted_under_its_old_number_a
 
 def test_hosts_that_all_ended_their_ranks_resume_together_under_the_next_coordinator() -> None:
     cluster = Cluster(3, redundancy="xor")
-    job = Job.from_cluster(3, state_told(cluster.formed), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
+    job = Job.from_cluster(3, published_state(cluster.formed), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
     actions: list[Action] = []
     for index in range(3):
         actions += job.on_agent_hello(cluster.now_ns, replace(host(index), index=-1), [])
@@ -503,7 +387,7 @@ def test_the_first_generation_gets_a_placement_that_is_sent_to_every_host() -> N
     for me in range(3):
         told = topology_of(cluster.formed, me)
         assert told.protectors == {h: f"host{h}:3" for h in range(3)}
-        assert told.placement == state_told(cluster.formed).placements[0]
+        assert told.placement == published_state(cluster.formed).placements[0]
     order = [type(action) for action in cluster.formed]
     assert order.index(Tell) < order.index(Form), "hosts get the placement before the ranks resume"
 
@@ -528,7 +412,7 @@ def test_a_placement_stays_while_hosts_and_sizes_do_and_then_gets_a_higher_numbe
         "warnings": list(job.parity.recent[-1].warnings),
     }  # fmt: skip
     assert [placement.number for placement in job.parity.recent] == [1, 3], "old parity may still be needed"
-    assert [placement.number for placement in state_told(actions).placements] == [1, 3]
+    assert [placement.number for placement in published_state(actions).placements] == [1, 3]
 
 
 def test_only_so_many_old_placements_are_kept() -> None:
@@ -730,7 +614,9 @@ def test_warnings_of_a_placement_are_printed_once() -> None:
 
 
 def successor(cluster: Cluster, actions: list[Action]) -> Job:
-    return Job.from_cluster(cluster.ranks, state_told(actions), cluster.now_ns, lease_ns=LEASE_NS, redundancy="xor")
+    return Job.from_cluster(
+        cluster.ranks, published_state(actions), cluster.now_ns, lease_ns=LEASE_NS, redundancy="xor"
+    )
 
 
 def test_a_healthy_job_is_taken_over_without_a_new_generation() -> None:
@@ -750,7 +636,7 @@ def test_a_healthy_job_is_taken_over_without_a_new_generation() -> None:
         )
     assert of(Fence, actions) == of(Adopt, actions) == []
     assert job.membership.generation == 1
-    assert state_told(actions).number > state_told(cluster.formed).number
+    assert published_state(actions).number > published_state(cluster.formed).number
 
 
 def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() -> None:
@@ -788,7 +674,7 @@ def test_a_rank_that_was_on_its_way_to_a_host_that_is_lost_too_gets_another_plac
     """Rank 2 was assigned to host 0, which then died with the leader. Only the cluster state records that."""
     cluster = Cluster(3)
     told = cluster.kill(2)
-    assert state_told(told).holders[2] == 0
+    assert published_state(told).holders[2] == 0
     job = successor(cluster, told)
     adopted: list[Action] = []
     adopted += job.on_agent_hello(cluster.now_ns, host(1), [(1, 0, 1)])
@@ -800,7 +686,7 @@ def test_a_rank_that_was_on_its_way_to_a_host_that_is_lost_too_gets_another_plac
 def test_a_rank_that_waited_for_a_host_keeps_waiting_under_the_next_coordinator() -> None:
     cluster = Cluster(3, spread=False)
     told = cluster.kill(2)
-    job = Job.from_cluster(3, state_told(told), cluster.now_ns, lease_ns=LEASE_NS, spread=False, wait_ns=5 * S)
+    job = Job.from_cluster(3, published_state(told), cluster.now_ns, lease_ns=LEASE_NS, spread=False, wait_ns=5 * S)
     assert job.status()["waiting"] == [2]
     assert of(StopJob, job.on_tick(cluster.now_ns + 6 * S))
     job.on_agent_hello(cluster.now_ns, host(0), [(0, 0, 1)])

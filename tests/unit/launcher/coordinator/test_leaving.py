@@ -6,8 +6,14 @@ from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Fence, Form, Restored, Retire, StopJob
 
-from unit.launcher.coordinator.test_job import S, host, of, state_told
-from unit.launcher.coordinator.test_stragglers import CHAIN, Paced
+from support.coordinator import (
+    CHAIN,
+    Paced,
+    S,
+    host,
+    of,
+    published_state,
+)
 
 
 def test_notices_of_too_many_hosts_are_refused_before_anything_moves() -> None:
@@ -16,7 +22,7 @@ def test_notices_of_too_many_hosts_are_refused_before_anything_moves() -> None:
     assert of(Fence, actions) == []
     assert [one.notice for one in job.book.all.values()] == ["refused"] * 3 + [""]
     late = AgentProtocol(host(3), 4, float)
-    late.on_order(S, state_told(actions))
+    late.on_order(S, published_state(actions))
     assert late.notice() == "refused", "without asking a coordinator that has stopped"
 
 
@@ -31,7 +37,7 @@ def test_a_rank_leaves_only_once_its_last_step_is_in_a_snapshot_which_the_next_c
         job.on_restored(rank, Restored(job.membership.generation, 7))
     left = cluster.join(dict.fromkeys(range(4), 7))
     assert of(Retire, left) == [Retire(3, 3, 0)]
-    assert Job.from_cluster(4, state_told(left), S).book.all[3].held[0].held == {3: {5, 7}}
+    assert Job.from_cluster(4, published_state(left), S).book.all[3].held[0].held == {3: {5, 7}}
     assert [one.resume_step for one in cluster.join(dict.fromkeys(range(3), 7)) if isinstance(one, Form)] == [7]
 
 

@@ -9,7 +9,12 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import dispatch_agent
 from holdfast.proto.messages import Adopt, Fence, Form, Hello, Holds, Join, RankExited, RankStarted, Retire, StopJob
 
-from unit.launcher.coordinator.test_job import S, host, of, state_told
+from support.coordinator import (
+    S,
+    host,
+    of,
+    published_state,
+)
 
 STORE = "host0:7"
 
@@ -110,7 +115,7 @@ def test_without_any_committed_step_the_script_begins_again_and_after_one_it_doe
 
 def test_ranks_of_a_host_that_is_lost_with_its_coordinator_start_with_all_others() -> None:
     script = Script()
-    job = Job.from_cluster(3, state_told([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
+    job = Job.from_cluster(3, published_state([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     for index in (1, 2):
         job.on_agent_hello(2 * S, host(index, capacity=2), [(index, 0, 100 + index)])
     lost = job.on_probe(2 * S, 0, refused=True)
@@ -122,7 +127,7 @@ def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_w
     script = Script(spread=False)
     lost = [*script.job.on_agent_gone(2 * S, 0), *script.job.on_probe(2 * S, 0, refused=True)]
     assert orders(lost) == []
-    job = Job.from_cluster(3, state_told(lost), 2 * S, lease_ns=6 * S, spread=False)
+    job = Job.from_cluster(3, published_state(lost), 2 * S, lease_ns=6 * S, spread=False)
     for index in (1, 2):
         assert orders(job.on_agent_hello(2 * S, host(index), [(index, 0, 100 + index)])) == []
     came = job.on_agent_hello(2 * S, host(-1, name="spare"), [])
@@ -131,7 +136,7 @@ def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_w
 
 def test_a_coordinator_that_takes_over_continues_to_decide_which_snapshots_are_needed() -> None:
     script = Script()
-    job = Job.from_cluster(3, state_told([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
+    job = Job.from_cluster(3, published_state([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     holds = Holds(job.membership.generation, 7, frozenset({6, 7}))
     assert [len(job.on_holds(rank, holds)) for rank in range(3)] == [0, 0, 1]
 

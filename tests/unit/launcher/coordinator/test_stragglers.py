@@ -4,57 +4,22 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
-from dataclasses import replace
 
 import pytest
 
 from holdfast.launcher.cli.status import describe
-from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.stragglers import REPORTS, Stragglers
-from holdfast.proto.messages import Fence, Join, Pace
+from holdfast.proto.messages import Fence, Pace
 from holdfast.proto.plan import Stage
 from holdfast.runtime.trainer.step_timing import PaceWindow
 
-from unit.launcher.coordinator.test_job import Cluster, event, of
-
-REPLICAS = (Stage(4, (0, 1, 2, 3), (4, 4, 4, 4)),)
-CHAIN = tuple(Stage(6, (rank,), (16,)) for rank in range(4))
-
-
-class Paced(Cluster):
-    """Four ranks whose layers all cost the same."""
-
-    def __init__(self, home: tuple[Stage, ...], min_ranks: int = 1) -> None:
-        self.home = home
-        super().__init__(4, min_ranks=min_ranks, redundancy="none")
-        self.train()
-        self.report([1, 1, 1, 1])
-
-    def joined(self, rank: int, live: int) -> Join:
-        now = self.job.partitioner.now
-        return replace(super().joined(rank, live), stages=self.home, partitions=(now,), held_under=now.number)
-
-    def train(self) -> None:
-        for step in (6, 7):
-            self.job.on_committed(0, self.job.membership.generation, step, self.now_ns, 1.0, step == 6)
-
-    def report(self, seconds: Sequence[float], times: int = 1) -> list[Action]:
-        """Let every rank report `times` times and follow each fence."""
-        job, actions = self.job, list[Action]()
-        for _ in range(times):
-            begin, generation = 0, job.membership.generation
-            for stage in job.partitioner.stages(job.partitioner.now):
-                units, begin = range(begin, begin + stage.units), begin + stage.units
-                for rank in stage.ranks:
-                    actions += job.on_pace(
-                        self.now_ns, rank, Pace(generation, dict.fromkeys(units, seconds[rank]), 0.9)
-                    )
-            while job.membership.generation > generation:
-                generation = job.membership.generation
-                self.join(dict.fromkeys(range(4), 5))
-                self.train()
-        return actions
+from support.coordinator import (
+    CHAIN,
+    REPLICAS,
+    Paced,
+    event,
+    of,
+)
 
 
 def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:

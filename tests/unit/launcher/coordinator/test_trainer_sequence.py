@@ -135,5 +135,5 @@ def test_trainers_that_take_turns_as_for_a_gan_are_refused_and_do_not_wait_for_e
     next(steps).run()
     step = next(steps)
     trainer._session.leave()  # as the next trainer does when its first step is asked for
-    with pytest.raises(ConfigError, match="step 2 of trainer 1: a later trainer of the script has begun"):
+    with pytest.raises(ConfigError, match="step 2 of trainer 1: a later Trainer has started"):
         step.run()

@@ -1,0 +1,152 @@
+"""Random scenarios by seed, shared by the simulator's tests and its long runs."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+from .network import MS, S
+from .play import when
+from .scenario import Fault, Scenario
+
+# ---- jobs of a fixed size
+
+PHASES = ("fence", "join", "form", "restore", "rebuild", "encode", "adopt", "takeover", "commit", "goodbye", "last")
+CODES = {
+    2: ("mirror", "xor", "auto"),
+    3: ("mirror", "xor", "rs:1+2", "rs:2+1"),
+    4: ("rs:2+2", "xor", "mirror"),
+    5: ("rs:3+2", "rs:2+2", "auto"),
+    6: ("rs:4+2", "auto", "rs:3+3"),
+}
+TOLERATED = {"rs:1+2": 2, "rs:2+2": 2, "rs:3+2": 2, "rs:4+2": 2, "rs:3+3": 3}
+
+
+def losses(hosts: int, code: str) -> int:
+    return TOLERATED.get(code, 2 if (hosts, code) == (6, "auto") else 1)
+
+
+def anything(seed: int) -> Scenario:
+    """Repeated host losses within and beyond the redundancy, network partitions and lost leaders, in any phase."""
+    chance = random.Random(~seed)
+    hosts = chance.choice((2, 3, 3, 4, 4, 5, 5, 6))
+    code = chance.choice(CODES[hosts])
+    m = losses(hosts, code)
+    faults: list[Fault] = []
+    for round_ in range(chance.choice((1, 1, 2, 3, 4))):
+        ns, on, nth = when(chance, PHASES)
+        count = min(chance.choice((1, 1, m, m, m + 1)), hosts)
+        kind = chance.choice(("kill", "kill", "kill", "power", "power", "cut", "cut", "coordinator", "rank", "rank"))
+        lasts = chance.choice((0, chance.randrange(20 * S))) if kind != "cut" else chance.randrange(50 * MS, 15 * S)
+        safe = round_ > 0 and chance.random() < 0.5
+        faults.append(Fault(kind, ns, on, nth, count, lasts, chance.random() < 0.4, safe))
+    return Scenario(
+        hosts=hosts,
+        per_host=chance.choice((1, 1, 2)),
+        spares=chance.choice((0, 0, 1, 2)),
+        replicas=2 if hosts % 2 == 0 and chance.random() < 0.3 else 1,
+        redundancy=code,
+        spread=chance.random() < 0.85,
+        faults=tuple(faults),
+    )
+
+
+def promised(seed: int) -> Scenario:
+    """Only survivable losses: never more hosts at once than `holdfast status` reports as tolerated at that time."""
+    chance = random.Random(7 * seed + 1)
+    hosts = chance.choice((3, 4, 5, 6))
+    code = chance.choice(CODES[hosts])
+    faults: list[Fault] = []
+    for _ in range(chance.choice((1, 2, 3))):
+        kind = chance.choice(("kill", "kill", "power", "rank", "coordinator"))
+        ns, on, nth = when(chance, PHASES)
+        lasts = chance.choice((0, 0, chance.randrange(10 * S)))
+        count = chance.randint(1, losses(hosts, code))
+        faults.append(Fault(kind, ns, on, nth, count, lasts, chance.random() < 0.3, safe=True))
+    return Scenario(
+        hosts=hosts,
+        per_host=chance.choice((1, 1, 2)),
+        spares=chance.choice((0, 1)),
+        redundancy=code,
+        faults=tuple(faults),
+    )
+
+
+# ---- elastic jobs
+
+ELASTIC_PHASES = (
+    "fence",
+    "join",
+    "form",
+    "follow",
+    "restore",
+    "rebuild",
+    "encode",
+    "adopt",
+    "retire",
+    "takeover",
+    "commit",
+)
+SHAPES = ((1, 4), (1, 4), (1, 6), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (4, 2))
+
+
+def dwindling(seed: int) -> Scenario:
+    """Lost devices and coordinators, and ranks and hosts that are drained, are lost, and return."""
+    chance = random.Random(11 * seed + 3)
+    hosts, per_host = chance.choice(SHAPES)
+    size = hosts * per_host
+    kinds = ["gone", "gone", "gone", "drain", "drain", "back", "back", "rank", "coordinator"]
+    kinds += ["kill", "kill", "power", "cut"] if hosts > 1 else []
+    faults: list[Fault] = []
+    for _ in range(chance.choice((1, 2, 3, 4, 6))):
+        ns, on, nth = when(chance, ELASTIC_PHASES)
+        kind = chance.choice(kinds)
+        lasts_ns = chance.randrange(50 * MS, 15 * S) if kind == "cut" else chance.choice((0, chance.randrange(20 * S)))
+        safe = kind in ("kill", "power") and chance.random() < 0.7
+        faults.append(Fault(kind, ns, on, nth, 1, lasts_ns, chance.random() < 0.3, safe))
+    return Scenario(
+        hosts=hosts,
+        per_host=per_host,
+        spares=chance.choice((0, 0, 1)) if hosts > 1 else 0,
+        replicas=chance.choice([n for n in (1, 2, 3) if size % n == 0]),
+        min_ranks=chance.choice((1, 1, 2, size // 2, size - 1)),
+        zero=chance.random() < 0.25,
+        alike=chance.random() < 0.9,
+        faults=tuple(faults),
+    )
+
+
+def noticed(seed: int) -> Scenario:
+    """One host gets a stop notice, and is gone as soon as it is released."""
+    chance = random.Random(seed)
+    hosts, per_host = chance.choice([shape for shape in SHAPES if shape[0] > 1])
+    notice = Fault("notice", chance.randrange(100 * MS), "commit", leader=chance.random() < 0.5)
+    replicas = chance.choice([n for n in (1, 2, 3) if hosts * per_host % n == 0])
+    return Scenario(hosts, per_host, chance.choice((0, 0, 1)), replicas, min_ranks=1, alike=True, faults=(notice,))
+
+
+def troubled(seed: int) -> Scenario:
+    """A stop notice together with other faults."""
+    return replace(noticed(seed), faults=noticed(seed).faults + dwindling(seed).faults)
+
+
+def growing(seed: int) -> Scenario:
+    """Hosts join a job that started below its maximum size, sometimes more hosts than it can use."""
+    chance = random.Random(7 * seed + 1)
+    hosts, per_host = chance.choice(((2, 1), (2, 1), (2, 2), (3, 1)))
+    size, spares = hosts * per_host, chance.choice((1, 2, 3))
+    return Scenario(
+        hosts,
+        per_host,
+        spares,
+        replicas=chance.choice([n for n in (1, 2, 3) if size % n == 0]),
+        min_ranks=chance.choice((1, size)),
+        max_ranks=size + per_host * chance.choice((1, 2, 3)),
+        comes_ns=tuple(chance.randrange(100 * MS, chance.choice((S, S, 3 * S))) for _ in range(spares)),
+        zero=chance.random() < 0.25,
+        alike=chance.random() < 0.9,
+    )
+
+
+def growing_and_dwindling(seed: int) -> Scenario:
+    return replace(growing(seed), faults=(dwindling if seed % 4 else troubled)(seed).faults)
