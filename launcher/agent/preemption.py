@@ -5,10 +5,12 @@ Either becomes a SIGTERM to the agent, so there is one way to stop. Not here: wh
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from typing import Final
 
 from ..processes import kill_group, tell
@@ -71,3 +73,33 @@ class Preemption:
         if process is not None and process.poll() is None:
             kill_group(process.pid)
             process.wait()
+
+
+class TimeLimit:
+    """Stops the job one grace period before the allocation ends, since the scheduler's own grace period is unknown.
+
+    Args:
+        end_time: When the allocation ends, in seconds since the epoch; infinite if there is no limit.
+        grace_s: Time needed for the last checkpoint.
+        has_state: Whether the job has state to save. A job without any is left to run until the limit.
+        is_ending: Whether the host is already shutting down.
+    """
+
+    def __init__(
+        self, end_time: float, grace_s: float, *, has_state: Callable[[], bool], is_ending: Callable[[], bool]
+    ) -> None:
+        self._end_time, self._grace_s = end_time, grace_s
+        self._has_state, self._is_ending = has_state, is_ending
+
+    def start(self, loop: Loop) -> None:
+        """Start polling, unless the allocation is shorter than the grace period: every run would then stop at once."""
+        if time.time() + self._grace_s < self._end_time < math.inf:
+            self._poll(loop)
+
+    def _poll(self, loop: Loop) -> None:
+        left_s = self._end_time - time.time()
+        if left_s > self._grace_s or not self._has_state():
+            loop.later(1.0, lambda: self._poll(loop))
+        elif not self._is_ending():
+            tell(f"the allocation ends in {left_s:.0f} s: stopping")
+            os.kill(os.getpid(), signal.SIGTERM)

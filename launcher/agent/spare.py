@@ -20,7 +20,8 @@ from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
 
 from ..coordinator_client import ControlClient
 from ..processes import tell
-from .host import HostServices, Site
+from .host import HostServices
+from .host_spec import Site
 from .ranks.spawner import Program, python_argv
 from .rendezvous.bootstrap import Bootstrap, own_address, running
 from .rendezvous.store_deadlines import join_timeout_s
@@ -108,12 +109,12 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
             woken.wait(POLL_S)
         host.supervisor.freeze()
     except SignalException as error:
-        host.hand_over(error.sigval)
+        host.shutdown.hand_over(error.sigval)
         host.supervisor.freeze()
-        host.settle(error.sigval, stopped=True)
+        host.shutdown.settle(error.sigval, stopped=True)
         raise
     finally:
-        host.close()
+        host.shutdown.close()
 
 
 def _template(

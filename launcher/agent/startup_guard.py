@@ -10,7 +10,6 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import Any, Final
 
 from torch.distributed import DistError
@@ -25,6 +24,7 @@ from .control.startup_deadlines import ARRIVAL_NS, StartupDeadlines
 from .host import HostServices
 from .ranks.activity import BUSY, processor_ns
 from .rendezvous.store_deadlines import disconnect_from
+from .torch_compat import join_timeout
 
 POLL_S: Final = 0.25
 STOPPED_S: Final = 5.0
@@ -74,9 +74,8 @@ class StartupGuard:
 
     def rendezvous(self, handler: Any) -> contextlib.AbstractContextManager[None]:
         """Bound torch's rendezvous, which consists of two waits that its own timeout should have ended."""
-        limits = getattr(getattr(handler, "_settings", None), "timeout", None)  # c10d's; a static one has `timeout`
-        timeout = getattr(limits, "join", getattr(handler, "timeout", None))
-        if not isinstance(timeout, timedelta):
+        timeout = join_timeout(handler)
+        if timeout is None:
             return contextlib.nullcontext()
         return self._waiting_for("the host of the rendezvous", 2 * timeout.total_seconds() + RENDEZVOUS_SLACK_S)
 

@@ -13,10 +13,8 @@ import argparse
 import contextlib
 import difflib
 import gc
-import importlib
 import importlib.util
 import io
-import logging
 import os
 import re
 import secrets
@@ -27,7 +25,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.ckpt.util.gc_pause import uncollected
@@ -39,6 +37,7 @@ from holdfast.proto.inputs.terminal import discard, printable
 
 from .. import job_registry as registry
 from .. import scheduler_env as scheduler
+from ..agent import torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
@@ -303,14 +302,14 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from torch.distributed import run as torchrun
     from torch.distributed.elastic.multiprocessing.errors import record
 
-    from ..agent.host import save_own
+    from ..agent.memory_dir.lifecycle import save_to_disk
 
     _check_history(run.saving)
     try:
         record(torchrun.run)(arguments)
     finally:
         if run.memory is not None:  # it was on its way from one set of hosts to the next
-            run.saved = save_own(run.memory, run.saving, run.folder) or run.saved
+            run.saved = save_to_disk(run.memory, run.saving, run.folder) or run.saved
             run.memory.close()
 
 
@@ -368,23 +367,16 @@ def _check_history(saving: Saving) -> None:
 @contextlib.contextmanager
 def _agent(run: LocalRun) -> Iterator[None]:
     """Our agent in the place of torch's, if torch is as we know it."""
-    from ..agent.torch_agent import HoldfastAgent, self_test
+    from ..agent.torch_agent import HoldfastAgent
 
-    launcher: Any = importlib.import_module("torch.distributed.launcher.api")
-    # One line per rank that is asked to end says nothing, and would bury the one line that says why.
-    multiprocessing_log = logging.getLogger("torch.distributed.elastic.multiprocessing.api")
-    multiprocessing_log.addFilter(lambda record: "closing signal" not in record.getMessage())
-    mismatch = self_test()
+    torch_compat.hide_closing_signal_logs()
+    mismatch = torch_compat.missing_internals()
     if mismatch is not None:
         tell(f"{mismatch}: ranks are not replaced, this is plain torchrun")
         yield
         return
-    stock = launcher.LocalElasticAgent
-    launcher.LocalElasticAgent = partial(HoldfastAgent, run=run)
-    try:
+    with torch_compat.use_agent(partial(HoldfastAgent, run=run)):
         yield
-    finally:
-        launcher.LocalElasticAgent = stock
 
 
 def _without_hangup(names: str) -> str:
@@ -401,7 +393,8 @@ def _without_hangup(names: str) -> str:
 @contextlib.contextmanager
 def _signals(names: str, run: LocalRun) -> Iterator[None]:
     """Death signals raise from the beginning: torch sets its handlers only when the ranks start."""
-    api: Any = importlib.import_module("torch.distributed.elastic.multiprocessing.api")
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+
     heard = False
 
     def stop(number: int, frame: FrameType | None) -> None:
@@ -409,15 +402,14 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
         nonlocal heard
         if number == signal.SIGINT or not (heard or (run.host is not None and run.host.ending)):
             heard = True
-            raise api.SignalException(f"got signal {number}", sigval=signal.Signals(number))
+            raise SignalException(f"got signal {number}", sigval=signal.Signals(number))
 
     known = [name.strip() for name in names.split(",") if name.strip() in signal.Signals.__members__]
     before = {name: signal.signal(signal.Signals[name], stop) for name in known}
-    stock, api._terminate_process_handler = api._terminate_process_handler, stop
     try:
-        yield
+        with torch_compat.use_signal_handler(stop):
+            yield
     finally:
-        api._terminate_process_handler = stock
         for name, handler in before.items():
             signal.signal(signal.Signals[name], handler)
 

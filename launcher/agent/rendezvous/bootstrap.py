@@ -27,6 +27,7 @@ from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
 
 from ...processes import tell
+from ..torch_compat import guesses_store_is_local
 from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
 
 KEY: Final = "holdfast/bootstrap"
@@ -212,9 +213,7 @@ def place(arguments: argparse.Namespace) -> None:
     endpoint = endpoint_of(arguments)
     arguments.local_addr = own_address(arguments.local_addr or "", endpoint)
     if arguments.rdzv_backend == "c10d" and "is_host" not in arguments.rdzv_conf:
-        from torch.distributed.elastic.rendezvous.utils import _matches_machine_hostname
-
         # What it is told it insists on; where it guesses right it also copes with a second agent on the machine.
         ours = is_ours(endpoint)
-        if ours != _matches_machine_hostname(split(endpoint, RENDEZVOUS_PORT)[0]):
+        if ours != guesses_store_is_local(split(endpoint, RENDEZVOUS_PORT)[0]):
             arguments.rdzv_conf = ",".join(filter(None, (arguments.rdzv_conf, f"is_host={ours}")))

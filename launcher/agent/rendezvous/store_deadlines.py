@@ -7,7 +7,6 @@ ever, the constructor too. Shutting down this process's connections to the serve
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import socket
 import threading
@@ -19,12 +18,13 @@ from typing import Any, Final
 from holdfast.proto.address import join, split
 from holdfast.proto.errors import TryAgain
 
+from ..torch_compat import use_store
+
 RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
 JOIN_S: Final = 600.0
 STATIC_JOIN_S: Final = 900.0
 """torchrun's defaults: `join_timeout`, and `timeout` of the static backend."""
 REPEAT_S: Final = 0.1
-_BACKENDS: Final = ("c10d_rendezvous_backend", "static_tcp_rendezvous")
 
 
 def join_timeout_s(backend: str, conf: str) -> float:
@@ -82,9 +82,7 @@ def deadline(endpoint: str, seconds: float) -> Iterator[None]:
 
 def bound_connecting(seconds: float) -> None:
     """Make torch's rendezvous backends give up on a store that does not answer within `seconds`."""
-    for name in _BACKENDS:
-        backend: Any = importlib.import_module(f"torch.distributed.elastic.rendezvous.{name}")
-        backend.TCPStore = partial(_open_store, seconds)
+    use_store(partial(_open_store, seconds))
 
 
 def _open_store(

@@ -18,7 +18,7 @@ import pytest
 
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher import scheduler_env as scheduler
-from holdfast.launcher.agent.host import HostServices
+from holdfast.launcher.agent.preemption import TimeLimit
 from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
 from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
@@ -176,19 +176,12 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
     assert "\nholdfast_step -1.0\n" in exposition(Job(2).status())
 
 
-@pytest.mark.parametrize(
-    ("left_s", "protected", "in_memory", "stops"),
-    [(10, False, [], False), (10, False, ["step-1.pt"], True), (10, True, [], True), (600, True, ["step-1.pt"], False)],
-)
+@pytest.mark.parametrize(("left_s", "has_state", "stops"), [(10, False, False), (10, True, True), (600, True, False)])
 def test_only_a_script_with_state_to_save_is_stopped_before_the_time_limit(
-    monkeypatch: pytest.MonkeyPatch, left_s: int, protected: bool, in_memory: list[str], stops: bool
+    monkeypatch: pytest.MonkeyPatch, left_s: int, has_state: bool, stops: bool
 ) -> None:
     done: list[object] = []
-    host: Any = object.__new__(HostServices)  # without its processes
-    host.run, host.saving = SimpleNamespace(end_time=time.time() + left_s), SimpleNamespace(grace_s=20.0)
-    host.memory, host._closed, host._deadline = SimpleNamespace(held=lambda: {0: in_memory}), False, None
-    host._supervisor = SimpleNamespace(view=lambda: SimpleNamespace(managed=protected))
-    host._loop = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
+    loop: Any = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
     monkeypatch.setattr("os.kill", lambda pid, number: done.append(number))
-    host._watch_time_limit()
+    TimeLimit(time.time() + left_s, 20.0, has_state=lambda: has_state, is_ending=lambda: False)._poll(loop)
     assert done == [signal.SIGTERM if stops else "looks again"]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from torch.distributed import TCPStore
 
-from holdfast.launcher.agent.host import Site
+from holdfast.launcher.agent.host_spec import Site
 from holdfast.launcher.agent.rendezvous.bootstrap import (
     ALONE,
     MANAGED,

@@ -12,14 +12,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
 from holdfast.ckpt.ipc.rpc import Key, connect
-from holdfast.launcher.agent import host as site
 from holdfast.launcher.agent.memory_dir import folder as memory_folder
 from holdfast.launcher.agent.memory_dir.folder import SETTLED_S, MemoryFolder
+from holdfast.launcher.agent.memory_dir.lifecycle import HostMemory, load_from_disk, save_to_disk
 from holdfast.launcher.agent.memory_dir.mirror import BLOCK_BYTES, MemoryMirror, choose
 from holdfast.launcher.agent.services.checkpoint_options import Saving
 from holdfast.proto.errors import ConfigError, JobFailed
@@ -208,9 +209,19 @@ def test_a_save_that_fails_says_so_and_parts_of_more_hosts_are_not_resumed_in_si
 ) -> None:
     torch.save({}, memory.path / "step-1.pt")
     (tmp_path / "file").touch()
-    assert site.save_own(memory, Saving(folder=tmp_path / "file"), None) is False
+    assert save_to_disk(memory, Saving(folder=tmp_path / "file"), None) is False
     memory.number, memory.hosts = 2, 3
-    assert site.save_own(memory, Saving(folder=tmp_path), None)
+    assert save_to_disk(memory, Saving(folder=tmp_path), None)
     memory.number, memory.hosts = 0, 2
     with pytest.raises(ConfigError, match="parts of 3 hosts: resume on as many, not 2"):
-        site._resume_own(memory, tmp_path)
+        load_from_disk(memory, tmp_path)
+
+
+def test_a_host_has_state_to_save_once_a_checkpoint_is_complete(memory: MemoryFolder) -> None:
+    run: Any = None
+    host = HostMemory(run)
+    assert not host.has_checkpoints()
+    host.folder = memory
+    assert not host.has_checkpoints()
+    torch.save(torch.zeros(1), memory.path / "step-1.pt")
+    assert host.has_checkpoints()

@@ -79,8 +79,10 @@ def test_ranks_that_all_wait_for_each_other_are_told_to_begin_anew(
 ) -> None:
     supervisor, _, _ = starting()
     pushed: list[dict[str, bool]] = []
-    watcher: Any = SimpleNamespace(slots={}, slow=lambda: (), all_waiting_ns=lambda: waiting_s * 10**9)
-    supervisor.watcher, supervisor._managed, supervisor._several = watcher, True, several
+    supervisor.watcher.all_waiting_ns = lambda: waiting_s * 10**9  # type: ignore[method-assign]
+    supervisor._managed = True
+    if several:
+        supervisor.several_hosts(5.0)
     supervisor._link = SimpleNamespace(push=pushed.append)  # type: ignore[assignment]
     supervisor._housekeep()
     assert pushed == told

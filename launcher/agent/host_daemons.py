@@ -1,0 +1,150 @@
+"""Configures and starts the daemons of one host: coordinator, snapshot manager, checkpoint saver and parity service.
+
+services/ defines how each daemon is run and restarted. This module decides which ones the host needs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.proto.address import join
+
+from ..options import JobOptions
+from .event_loop import Loop
+from .host_spec import Site
+from .services.checkpoint_options import Saving, mark
+from .services.daemons import Coordinator, Protection, SaverProcess, SnapshotManager
+from .services.process import LocalJob, Service
+
+
+class HostDaemons:
+    """The daemons of this host, and the temporary directory that they share. The constructor starts no process.
+
+    Args:
+        job: Name of the job.
+        token: The job's secret.
+        site: This host's position in the job.
+        options: Options of the job.
+        saving: Checkpoint settings. `enable_checkpoints` may replace them later.
+        label: Distinguishes this host's sockets from those of other hosts on the same machine.
+        events: The event log, or None to write it to the temporary directory.
+        max_ranks: Number of ranks that the job may grow to.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        token: str,
+        site: Site,
+        options: JobOptions,
+        saving: Saving,
+        *,
+        label: str,
+        events: Path | None,
+        max_ranks: int,
+    ) -> None:
+        self._site = site
+        self._redundancy = options.redundancy
+        self._label = label
+        self.saving = saving
+        self._local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
+        SaverPage.create(self.saver_page)
+        self._page_file = self.saver_page.open("rb")  # held open for restore_directory()
+        self.events = events or self._local.directory / "events.jsonl"
+        argv = ["--options", options.encoded(), "--world-size", str(site.world_size), "--hosts", str(site.hosts)]
+        argv += ["--events", str(self.events), *([] if site.leads else ["--standby"])]
+        argv += ["--max-ranks", str(max_ranks)]
+        self.coordinator = Coordinator(self._local, (site.leads and options.bind) or join(site.address, 0), argv)
+        self.smp = SnapshotManager(self._local, f"{job}-smp-{label}")
+        self.protector: Protection | None = None
+        self.saver: SaverProcess | None = None
+
+    @property
+    def saver_page(self) -> Path:
+        """The file that ranks and the checkpoint saver map as shared memory."""
+        return self._local.saver_page
+
+    def start_coordinator(self) -> None:
+        """Start the coordinator without waiting for it."""
+        self.coordinator.child.start()
+
+    def start_others(self, cleanup: Sequence[Path], on_parity_refused: Callable[[str], None]) -> None:
+        """Start the remaining daemons, and wait until all except the checkpoint saver are up.
+
+        Args:
+            cleanup: Paths that the snapshot manager removes when it exits, even if the agent is killed.
+            on_parity_refused: Called with the reason if the parity service cannot protect this job.
+        """
+        self.smp.cleanup += cleanup
+        self.smp.child.start()
+        if self.saving.folder is not None:
+            self.saver = self.make_saver(self.saving)
+        if self._site.several and self._redundancy != "none":
+            self.protector = Protection(
+                self._local,
+                f"{self._local.job}-protect-{self._label}",
+                smp=self.smp.name,
+                bind=join(self._site.address, 0),
+                on_refused=on_parity_refused,
+            )
+        self.smp.child.await_up()
+        if self.saver is not None:
+            self.saver.child.start()
+        if self.protector is not None:
+            self.protector.child.start()
+            self.protector.child.await_up()
+        self.coordinator.child.await_up()
+
+    def watch(self, loop: Loop) -> None:
+        """Monitor the daemons from the event loop, which restarts any that die."""
+        for service in self._services():
+            service.child.watch(loop)
+
+    def pids(self) -> list[int]:
+        """Process ids of the daemons."""
+        return [service.child.pid for service in self._services()]
+
+    def make_saver(self, saving: Saving) -> SaverProcess:
+        """Create a checkpoint saver with these settings, without starting it."""
+        site, local = self._site, self._local
+        if site.leads and site.several and saving.folder is not None:
+            mark(saving.folder, local.job, local.token)
+        host = self._label if site.several else ""
+        return SaverProcess(local, saving, smp=self.smp.name, world_size=site.world_size, events=self.events, host=host)
+
+    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None) -> None:
+        """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
+        if self.saver is None:
+            self.saving = replace(self.saving, folder=Path(folder), every=every or self.saving.every, by_script=True)
+            self.saver = self.make_saver(self.saving)
+            self.saver.child.start()
+            self.saver.child.watch(loop)
+
+    def restore_directory(self) -> None:
+        """Recreate the temporary directory if it is gone, since cleaners of /tmp remove files after a few days.
+
+        A process that starts later must map the same saver page as the others, so the page is linked, not recreated.
+        """
+        with contextlib.suppress(OSError):  # the process that needs the page reports the error
+            if not self._local.directory.exists():
+                self._local.directory.mkdir(0o700)
+            if not self.saver_page.exists():
+                self.saver_page.symlink_to(f"/proc/{os.getpid()}/fd/{self._page_file.fileno()}")
+
+    def remove_directory(self) -> None:
+        """Remove the temporary directory. Call it after the daemons have exited."""
+        try:
+            self._page_file.close()
+        finally:
+            shutil.rmtree(self._local.directory, ignore_errors=True)
+
+    def _services(self) -> list[Service]:
+        services = (self.coordinator, self.smp, self.protector, self.saver)
+        return [service for service in services if service is not None]

@@ -1,0 +1,38 @@
+"""This host's position in the job, as settled by the rendezvous."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """This host's position in the job.
+
+    Attributes:
+        index: The host's number, or -1 for a spare, which has no ranks until the coordinator assigns some.
+        hosts: Number of hosts that the job starts with.
+        world_size: Number of ranks that the job starts with.
+        capacity: Number of ranks that this host is sized for.
+        address: Address at which the other hosts reach this one.
+        python: Whether the program is a Python script or module that a standby can run.
+        max_hosts: Maximum number of hosts of an elastic job.
+    """
+
+    index: int
+    hosts: int
+    world_size: int
+    capacity: int
+    address: str
+    python: bool
+    max_hosts: int = 0
+
+    @property
+    def leads(self) -> bool:
+        """Whether this host's coordinator is the initial leader."""
+        return self.index == 0
+
+    @property
+    def several(self) -> bool:
+        """Whether the job has other hosts or may gain some. If not, every server listens on loopback."""
+        return max(self.hosts, self.max_hosts) > 1 or self.index < 0

@@ -1,0 +1,111 @@
+"""Puts processes into slots, keeps torch's worker tables consistent with them, and reaps dead processes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from holdfast.proto.messages import RankStarted
+
+from ...processes import RankHandler, kill_sessions, reap_orphans
+from ..control.client import CoordinatorSession
+from ..torch_compat import close_logs
+from .rank_socket import AgentSocket
+from .spawner import Program, Starter
+from .watcher import Page, Slot, SlotState, Watcher
+
+
+class ProcessTable:
+    """The rank processes of this host. Methods that change a slot are called under the supervisor's lock."""
+
+    def __init__(
+        self,
+        watcher: Watcher,
+        starter: Starter,
+        link: AgentSocket,
+        session: CoordinatorSession,
+        on_started: Callable[[Slot, Program], None],
+    ) -> None:
+        """`on_started` is called whenever a process has taken a slot."""
+        self._watcher = watcher
+        self._starter = starter
+        self._link = link
+        self._session = session
+        self._on_started = on_started
+        self._handlers: dict[int, Any] = {}  # the two tables of torch's agent; a new process enters both at once
+        self._workers: list[Any] = []
+        self._dead: list[Any] = []  # killed or replaced, and not yet waited for
+        self._unix_sessions: set[int] = set()
+        self.daemon_pids: Callable[[], list[int]] = list
+        """Children of the agent that other code waits for, and that must not be reaped here."""
+
+    def reset(self, handlers: dict[int, Any], workers: list[Any], programs: dict[int, Program]) -> None:
+        """Take torch's tables for a new set of ranks, and close the slots of the previous set."""
+        self._handlers, self._workers = handlers, workers
+        self._starter.programs = programs
+        self._starter.forget()
+        self._watcher.close()
+
+    def open_slots(self, incarnation: int) -> None:
+        """Create a slot for each process that torch has started."""
+        now_ns = time.monotonic_ns()
+        for local_rank, handler in self._handlers.items():
+            rank = int(self._workers[local_rank].global_rank)
+            slot = Slot(local_rank, rank, Page.create(now_ns, 0), handler.proc, incarnation)
+            slot.open(self._watcher.clock_ns)
+            self._watcher.slots[local_rank] = slot
+            self._report_start(slot, "standby" if isinstance(handler, RankHandler) else "fresh")
+
+    def launch(self, slot: Slot) -> None:
+        """Start the slot's next process. If a fork is still pending, the slot stays REPLACING: call again."""
+        started = self._starter.launch(slot)
+        if started is None:
+            return
+        handler = started.handler
+        if not slot.adopted:
+            old, self._handlers[slot.local_rank] = self._handlers[slot.local_rank], handler
+            self._workers[slot.local_rank].id = handler.proc.pid
+            close_logs(old)
+        self._starter.programs[slot.local_rank].keep_error_file(slot.incarnation)
+        self._dead.append(slot.proc)
+        slot.give_to(handler.proc, self._watcher.clock_ns)
+        self._report_start(slot, started.source)
+        self._starter.refill_after(slot)
+
+    def disconnect(self, slot: Slot) -> None:
+        """Kill the slot's process and close its connection to the agent."""
+        slot.kill()
+        self._link.drop(slot.local_rank)
+
+    def terminate(self, slot: Slot) -> None:
+        """Kill the slot's process if it is running, and wait for it later."""
+        if slot.state is SlotState.RUNNING:
+            self.disconnect(slot)
+            self._dead.append(slot.proc)
+
+    def reap(self) -> None:
+        """Wait for dead ranks, and for orphans that the agent has inherited as subreaper."""
+        self._dead = [process for process in self._dead if process.poll() is None]
+        self._reap_orphans()
+
+    def close(self) -> None:
+        """Kill every process that is left in the Unix session of any rank, and reap it."""
+        deadline = time.monotonic() + 2.0
+        while kill_sessions(self._unix_sessions) and time.monotonic() < deadline:
+            self._reap_orphans()
+        for process in self._dead:
+            process.poll()
+        self._reap_orphans()
+
+    def _report_start(self, slot: Slot, source: str) -> None:
+        self._unix_sessions.add(slot.proc.pid)
+        self._session.say(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._starter.store))
+        self._on_started(slot, self._starter.programs[slot.local_rank])
+
+    def _reap_orphans(self) -> None:
+        known = [slot.proc.pid for slot in self._watcher.slots.values()] + self.daemon_pids()
+        known += self._starter.pids
+        known += [process.pid for process in self._dead]
+        known += [handler.proc.pid for handler in self._handlers.values()]
+        reap_orphans(known)

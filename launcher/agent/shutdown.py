@@ -1,0 +1,187 @@
+"""Shuts a host down: hands its ranks over, lets them finish a step, saves the newest state and stops the daemons.
+
+A stop signal starts the grace period (--checkpoint-grace), and each stage gets a fraction of it. After `close()` no
+process or temporary file of the host is left, however far its start-up had progressed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.proto.ids import NO_STEP
+
+from .. import job_registry
+from ..processes import kill_leaders
+from .control.client import CoordinatorSession
+from .control.liveness_port import LivenessPort
+from .event_loop import Loop
+from .host_daemons import HostDaemons
+from .host_spec import Site
+from .memory_dir.lifecycle import HostMemory
+from .preemption import Preemption
+from .ranks.supervisor import Supervisor
+from .run_context import LocalRun
+from .services.checkpoint_options import END_S
+from .telemetry.recorder import Recorder
+
+SETTLE_FRACTION: Final = 0.25
+"""Fraction of the grace period in which the ranks may finish a step that has already been reported."""
+SCRIPT_EXIT_FRACTION: Final = 0.5
+"""Fraction of the grace period for scripts that handle the signal and exit by themselves."""
+DRAIN_FRACTION: Final = 0.5
+"""Fraction of the grace period in which other hosts must take this host's ranks. Otherwise the rest is for saving."""
+SERVE_FRACTION: Final = 0.4
+"""Additional fraction in which a host whose ranks were taken serves their state to the other hosts."""
+
+
+@dataclass(slots=True)
+class HostComponents:
+    """Everything that must be shut down. The optional components are set as the start-up creates them."""
+
+    daemons: HostDaemons
+    memory: HostMemory
+    loop: Loop
+    preemption: Preemption
+    liveness_port: LivenessPort | None = None
+    session: CoordinatorSession | None = None
+    supervisor: Supervisor | None = None
+    recorder: Recorder | None = None
+
+
+class HostShutdown:
+    """The shutdown sequence of one host. Its methods are called by the main thread."""
+
+    def __init__(self, job: str, run: LocalRun, site: Site, parts: HostComponents) -> None:
+        self._job = job
+        self._run = run
+        self._site = site
+        self._parts = parts
+        self.closed = False
+        self._deadline: float | None = None  # end of the grace period, once the run has been stopped
+        self._handed_over = False
+
+    @property
+    def started(self) -> bool:
+        """Whether the shutdown has begun (any thread)."""
+        return self.closed or self._deadline is not None
+
+    def hand_over(self, number: signal.Signals) -> None:
+        """On SIGTERM in an elastic job, ask the other hosts to continue without this one. Call it before freeze().
+
+        It starts the grace period. It returns at once if too few hosts would remain, as when all receive the signal.
+        """
+        if number is not signal.SIGTERM or not (self._site.several and self._run.options.min_ranks):
+            return
+        session, supervisor = self._parts.session, self._parts.supervisor
+        assert session is not None
+        assert supervisor is not None
+        grace_s = self._parts.daemons.saving.grace_s
+        self._begin_grace()
+        supervisor.keep_training()
+        self._handed_over = session.leave(grace_s * DRAIN_FRACTION, grace_s * SERVE_FRACTION)
+
+    def settle(self, number: signal.Signals, *, stopped: bool) -> int:
+        """Before the ranks are terminated, let them snapshot the last step that they reported.
+
+        Returns:
+            The number of seconds that scripts with their own signal handler may take to exit.
+        """
+        supervisor, grace_s = self._parts.supervisor, self._parts.daemons.saving.grace_s
+        assert supervisor is not None
+        if stopped:
+            self._begin_grace()
+        supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
+        return max(1, int(grace_s * SCRIPT_EXIT_FRACTION))
+
+    def close(self) -> None:
+        """Stop everything. Idempotent. Call it after the ranks have exited: they exit when the agent socket closes."""
+        if self.closed:
+            return
+        self.closed = True
+        parts = self._parts
+        daemons, session, supervisor = parts.daemons, parts.session, parts.supervisor
+        idle = self._site.index < 0 and supervisor is not None and not supervisor.has_ranks
+        finished = supervisor is None or supervisor.finished
+        with contextlib.ExitStack() as stack:
+            # The callbacks run in reverse order, and each runs even if an earlier one raised.
+            stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report
+            stack.callback(daemons.remove_directory)
+            stack.callback(job_registry.remove, self._job)
+            stack.callback(parts.memory.close)
+            stack.callback(self._kill_untracked_ranks)
+            stack.callback(daemons.smp.close)
+            stack.callback(self._save_memory_folder)
+            # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
+            # at all, then retain that step and write their part of it instead of rolling back to a recoverable step.
+            stopped = self._deadline is not None
+            if not stopped:
+                stack.callback(self._save_snapshot, finished=finished, idle=idle)
+            for part in (daemons.protector, daemons.coordinator, parts.liveness_port, parts.preemption, session):
+                if part is not None:
+                    stack.callback(part.close)
+            if finished and session is not None and session.address == daemons.coordinator.address:
+                stack.callback(session.await_others, self._run.options.host_lease_s)
+            if stopped:
+                stack.callback(self._save_snapshot, finished=finished, idle=idle)
+            if supervisor is not None:
+                stack.callback(supervisor.close)
+            stack.callback(daemons.restore_directory)
+            stack.callback(parts.loop.stop)
+
+    def _begin_grace(self) -> None:
+        if self._parts.recorder is not None:
+            self._parts.recorder.stopping()
+        left_s = self._run.end_time - time.time()  # a scheduler may signal minutes before the time limit
+        grace_s = max(self._parts.daemons.saving.grace_s, left_s if left_s < END_S else 0)
+        self._deadline = self._deadline or time.monotonic() + grace_s
+
+    def _save_snapshot(self, *, finished: bool, idle: bool) -> None:
+        """Write the newest snapshot after the ranks have exited, with the running saver or with a temporary one."""
+        run, daemons, supervisor = self._run, self._parts.daemons, self._parts.supervisor
+        smp, saver, saving = daemons.smp, daemons.saver, daemons.saving
+        if self._deadline is None:
+            timeout_s = END_S + allowance_s(sum(buffer.nbytes for buffer in smp.halves()))
+        else:
+            timeout_s = max(1.0, self._deadline - time.monotonic())
+        if self._handed_over:
+            run.saved = True  # the other hosts have the state
+            if saver is not None:
+                saver.child.end(0.0)
+        elif saver is not None:
+            run.saved = saver.finish(timeout_s, finished=finished)
+            run.disk = saver.on_disk(supervisor.step if supervisor is not None else NO_STEP)
+        elif idle:
+            run.saved = True  # a spare that never had ranks has no state
+        elif finished or self._has_other_hosts():
+            return  # a script that finished has had time to save its own results
+        elif saving.rescue and run.folder is not None and run.events is not None and (buffers := smp.halves()):
+            run.saved = True  # unless there is a new step
+            if any(buffer.step > max(saving.start, 0) for buffer in buffers):
+                saver = daemons.make_saver(saving.into(run.folder))
+                saver.child.start()
+                run.saved = saver.finish(timeout_s)
+
+    def _has_other_hosts(self) -> bool:
+        session = self._parts.session
+        return self._site.hosts != 1 or (session is not None and len(session.liveness_ports) > 1)
+
+    def _save_memory_folder(self) -> None:
+        supervisor = self._parts.supervisor
+        self._parts.memory.save(self._parts.daemons.saving, protected=supervisor is not None and supervisor.managed)
+
+    def _close_recorder(self, finished: bool) -> None:
+        recorder, supervisor = self._parts.recorder, self._parts.supervisor
+        if recorder is not None:
+            assert supervisor is not None
+            outcome = "finished" if finished else "failed" if self._deadline is None else "stopped"
+            leads = supervisor.starter.coordinator == self._parts.daemons.coordinator.address
+            recorder.close(outcome, leads=leads, deadline=self._deadline)
+
+    def _kill_untracked_ranks(self) -> None:
+        if self._parts.supervisor is not None and not self._parts.supervisor.attached:
+            kill_leaders(())  # a signal interrupted torch while it started the ranks, so it lost track of them
