@@ -1,1 +1,1 @@
-"""The agent of a host: the process of `holdfast run`, and what it forks from. It starts ranks, and ends them."""
+"""The agent: the `holdfast run` process of one host, which starts, supervises and stops that host's ranks."""

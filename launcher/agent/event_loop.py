@@ -1,10 +1,10 @@
-"""One thread, one selector: the agent's descriptors, timers and a fixed tick, all handled by the same thread.
+"""The agent's event loop: one thread that handles file descriptors, timers and a periodic tick.
 
     other threads ── post(call) ──▶ ┌────────┐ ── descriptor readable ──▶ callback
     timers        ── later(s)   ──▶ │  Loop  │ ── every tick_s        ──▶ tick
                                     └────────┘
-State that only callbacks touch needs no lock. A callback that raises does not end the loop: the error goes to
-`on_crash`, which ends the job in an orderly way. Not here: anything about ranks.
+State that only callbacks touch needs no lock. An exception in a callback does not stop the loop. It is passed to
+`on_crash`, which ends the job in an orderly way.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Call = Callable[[], Any]
 
 
 class Loop:
-    """See the module's docstring. `watch`, `unwatch`, `later` are for callbacks, or before `start`."""
+    """The event loop. Call `watch`, `unwatch` and `later` only from callbacks or before `start`."""
 
     def __init__(self, on_crash: Callable[[BaseException], None]) -> None:
         self._on_crash = on_crash
@@ -39,15 +39,15 @@ class Loop:
         self._next_tick = 0.0
         self._running = True
         self.turned_at = time.monotonic()
-        """When the thread last came round."""
+        """When the last iteration finished."""
         self._thread = threading.Thread(target=self._run, name="holdfast-agent", daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread and close the loop's own descriptors (any thread but the loop's)."""
+        """Stop the thread and close the loop's own descriptors (any thread except the loop's)."""
         self.post(self._halt)
         if self._thread.ident is not None:
             self._thread.join()
@@ -59,27 +59,27 @@ class Loop:
         self._running = False
 
     def post(self, call: Call) -> None:
-        """Have `call` made by the loop's thread, soon (any thread)."""
+        """Run `call` in the loop thread as soon as possible (any thread)."""
         if not self._running:
-            return  # the descriptor's number may be another file's by now
+            return  # the descriptor's number may have been reused by now
         self._posted.append(call)
         with contextlib.suppress(OSError):
             os.eventfd_write(self._wake, 1)
 
     def every(self, seconds: float, call: Call) -> None:
-        """Make `call` every so many seconds; replaces the tick that was set."""
+        """Run `call` periodically. It replaces the previous tick."""
         self._tick, self._tick_s, self._next_tick = call, seconds, time.monotonic()
 
     def later(self, seconds: float, call: Call) -> None:
-        """Make `call` once, so many seconds from now."""
+        """Run `call` once, after `seconds`."""
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._order), call))
 
     def watch(self, descriptor: int, call: Call) -> None:
-        """Make `call` whenever the descriptor is readable."""
+        """Run `call` whenever the descriptor is readable."""
         self._selector.register(descriptor, selectors.EVENT_READ, call)
 
     def unwatch(self, descriptor: int) -> None:
-        """Watch it no more; harmless if it was not watched. Before the descriptor is closed."""
+        """Stop watching the descriptor, if it is watched. Call this before closing it."""
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(descriptor)
 
@@ -105,7 +105,7 @@ class Loop:
         while self._timers and self._timers[0][0] <= now:
             self._guarded(heapq.heappop(self._timers)[2])
         if self._tick is not None and now >= self._next_tick:
-            # After a stall one tick is enough: catching up would only burn the time that is short.
+            # After a stall one tick is enough. Catching up would waste time when it is already short.
             self._next_tick = max(self._next_tick + self._tick_s, now)
             self._guarded(self._tick)
 

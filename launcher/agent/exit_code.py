@@ -1,10 +1,10 @@
-"""The exit code of `holdfast run`, from how the job ended and what it left on disk. Pure.
+"""Derives the exit code of `holdfast run` from how the job ended and what it left on disk. No I/O.
 
 Invariants:
 
-* 0 only if the last checkpoint that the user asked for is on disk;
-* 75 only if the same command can make progress. A scheduler requeues on 75 without a limit, so a cause that a new start
-  would meet again (the script's own error, a disk that refuses writes) is a failure.
+* The code is 0 only if the last checkpoint that the user asked for is on disk.
+* The code is 75 only if running the same command again can make progress. A scheduler requeues on 75 without limit,
+  so a cause that would recur (an error in the script, a disk that refuses writes) is a failure.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class JobInterrupted(JobFailed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OnDisk:
-    """The checkpoint folder once this host's saver has ended. The default describes a job without one."""
+    """The state of the checkpoint folder after this host's saver has exited. The default is a job without one."""
 
     folder: str = ""
     step: int = NO_STEP
@@ -45,7 +45,7 @@ def after_finish(disk: OnDisk) -> tuple[int, str]:
 
 
 def after_stop(signal_name: str, disk: OnDisk, *, saved: bool) -> tuple[int, str]:
-    """Exit code and reason after a signal. `saved`: the newest state is on disk, or there was none."""
+    """Exit code and reason after a signal. `saved` means that the newest state is on disk, or that there was none."""
     reason = f"stopped by {signal_name}"
     if saved:
         return exits.AGAIN, reason

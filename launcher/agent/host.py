@@ -229,7 +229,7 @@ class HostServices:
         hooks = Hooks(
             on_order=lambda order: self.supervisor.on_order(order),
             on_leader=lambda address: parts.loop.post(lambda: self._on_new_leader(address)),
-            on_fenced=lambda: self.supervisor.fence("this host was given up by the others"),
+            on_fenced=lambda: self.supervisor.fence("the other hosts declared this host lost"),
         )
         return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
 

@@ -1,6 +1,6 @@
-"""Stop notices that are not signals: --preemption-file appears, or --preemption-command exits with 0.
+"""Stop notices other than signals: --preemption-file, --preemption-command and the scheduler's time limit.
 
-Either becomes a SIGTERM to the agent, so there is one way to stop. Not here: what a stop does (site.py).
+Each is turned into a SIGTERM to the agent, so there is only one way to stop (shutdown.py).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from .event_loop import Loop
 
 POLL_S: Final = 0.5
 COMMAND_S: Final = 10.0
-"""A command that has not answered by then is killed and run again."""
+"""A command that has not exited after this long is killed and run again."""
 CANNOT_RUN: Final = (126, 127)
 """Exit codes of the shell for a command that is not executable, or not found."""
 
 
 class Preemption:
-    """Polls for a notice in the loop's thread, without blocking it."""
+    """Polls for a notice in the loop thread without blocking it."""
 
     def __init__(self, path: str, command: str) -> None:
         """Either may be empty. `command` is run by the shell."""
@@ -34,7 +34,7 @@ class Preemption:
         self._warned = False
 
     def start(self, loop: Loop) -> None:
-        """Begin to poll."""
+        """Start polling."""
         if self._path or self._command:
             loop.later(POLL_S, lambda: self._poll(loop))
 
@@ -46,7 +46,7 @@ class Preemption:
             self.start(loop)
 
     def notice(self) -> str:
-        """The notice in words; empty if there is none yet."""
+        """A description of the notice, or an empty string if there is none yet."""
         if self._path and os.path.exists(self._path):
             return f"{self._path} exists"
         if self._process is not None:
@@ -59,7 +59,8 @@ class Preemption:
             if code is not None or time.monotonic() > self._deadline:
                 self.close()
         elif self._command:
-            # In our session: reap_orphans() would take the exit code of a child in another one.
+            # The command stays in the agent's session: reap_orphans() would consume the exit code of a child in
+            # another.
             quiet = subprocess.DEVNULL
             self._process = subprocess.Popen(
                 self._command, shell=True, stdin=quiet, stdout=quiet, stderr=quiet, process_group=0
@@ -68,7 +69,7 @@ class Preemption:
         return ""
 
     def close(self) -> None:
-        """End the command if it is running."""
+        """Kill the command if it is running."""
         process, self._process = self._process, None
         if process is not None and process.poll() is None:
             kill_group(process.pid)

@@ -1,9 +1,9 @@
-"""What the agents of several hosts settle each time torchrun's rendezvous starts their ranks.
+"""What the agents of a job agree on each time torchrun's rendezvous starts their ranks.
 
-    rendezvous ──▶ same_hosts()? if not, every host begins its services anew ──▶ begin(): one checkpoint for all
-               ──▶ ranks run ──▶ mirror(): each host copies another's checkpoints
+    rendezvous ──▶ same_hosts()? If not, every host restarts its services ──▶ begin(): one checkpoint for all hosts
+               ──▶ ranks run ──▶ mirror(): each host copies the checkpoints of another (memory_dir/mirror.py)
 
-Only scripts without protected state come here more than once. Not here: the copies (memory_mirror.py).
+Only scripts without protected state go through this more than once.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ from .services.checkpoint_options import LATEST
 
 
 class Restarts:
-    """Torch's main thread only."""
+    """This host's side of the agreement. Only torch's main thread uses it."""
 
     def __init__(self) -> None:
         self.store: Any = None
-        """Of this start alone."""
+        """The rendezvous store, with a key prefix that is unique to this start."""
         self._number, self._hosts = 0, 1
         self._gathers = itertools.count()
-        self._goes_on = False
+        self._resumes = False
         self._mirror: MemoryMirror | None = None
 
     def same_hosts(self, group: WorkerGroup, host: HostServices | None, resume: str) -> bool:
-        """Whether the job has the hosts that it had, with the same numbers. `resume`: the option. Collective."""
+        """Whether the job has the same hosts as before, with the same numbers. Collective. `resume` is --resume."""
         self._number, self._hosts = int(group.group_rank or 0), int(group.group_world_size or 1)
-        shared: Any = group.store  # a static rendezvous gives all starts the same keys
+        shared: Any = group.store  # a static rendezvous uses the same keys for every start
         self.store = PrefixStore(f"holdfast/{(shared.add('holdfast/arrived', 1) - 1) // self._hosts}", shared)
         self._gathers = itertools.count()
         stays = host is not None and (host.site.index, host.site.hosts) == (self._number, self._hosts)
-        told = self._gather((stays, host is not None or resume == LATEST))
-        self._goes_on = any(goes_on for _, goes_on in told)
-        same = all(stays for stays, _ in told)
+        answers = self._gather((stays, host is not None or resume == LATEST))
+        self._resumes = any(resumes for _, resumes in answers)
+        same = all(stays for stays, _ in answers)
         if not same:
             self.close()
         return same
@@ -55,22 +55,22 @@ class Restarts:
             return
         if host.memory is not None:
             self._mirror = self._mirror or MemoryMirror(host.memory, Key(host.job, host.token), host.site.address)
-        if self._goes_on and all(self._gather(self._mirror is not None)) and self._mirror is not None:
+        if self._resumes and all(self._gather(self._mirror is not None)) and self._mirror is not None:
             self._mirror.agree(self._number, self._gather)
             host.run.memory = None
         if self._mirror is not None:
             self.store.set(f"mirror {self._number}", self._mirror.address)
 
     def mirror(self) -> None:
-        """Begin to mirror the host before this one, once it has said where it listens."""
+        """Start mirroring the previous host in the ring, once it has published its address."""
         if self._mirror is not None and self._hosts > 1 and not self._mirror.follows:
             writer = (self._number - 1) % self._hosts
-            with contextlib.suppress(RuntimeError):  # the store has gone with its host: torch reports that
+            with contextlib.suppress(RuntimeError):  # the store's host is lost, which torch reports
                 if self.store.check([f"mirror {writer}"]):
                     self._mirror.follow(writer, self.store.get(f"mirror {writer}").decode())
 
     def close(self) -> None:
-        """No restart follows with these hosts."""
+        """Stop mirroring, because this set of hosts will not restart again."""
         if self._mirror is not None:
             self._mirror.close()
         self._mirror = None

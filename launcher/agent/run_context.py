@@ -1,6 +1,6 @@
-"""One `holdfast run` on this host: what was asked of it, where its files lie, and whether its newest state is on disk.
+"""One invocation of `holdfast run` on this host: its options, its folder, and whether its newest state is on disk.
 
---log-dir, else holdfast-runs/JOB ──▶ made, or one line that says why not ──▶ tidy(): empty folders go
+The run's folder is --log-dir, or holdfast-runs/JOB by default.
 """
 
 from __future__ import annotations
@@ -25,58 +25,58 @@ from .services.checkpoint_options import Saving
 
 
 class RunningHost(Protocol):
-    """What signal handlers, the metrics server and the rendezvous may ask of this host's services, from any thread."""
+    """The part of `HostServices` that signal handlers, the metrics server and the rendezvous use, from any thread."""
 
     job: str
     name: str
 
     @property
     def ending(self) -> bool:
-        """Whether it has begun to end."""
+        """Whether the host has begun to shut down."""
 
     def is_alive(self) -> bool:
-        """Whether it still watches its ranks."""
+        """Whether the agent is still monitoring its ranks."""
 
     def is_cut_off(self) -> bool:
-        """Whether it hears no coordinator."""
+        """Whether no leader has been heard for a host lease."""
 
     def leading(self) -> tuple[Bootstrap, list[str]] | None:
-        """How to join the job, and its hosts' liveness ports, if this host is in charge."""
+        """How to join the job, and the liveness ports of its hosts, if this host's coordinator leads."""
 
     def status(self) -> dict[str, Any] | None:
-        """The job's status, if this host is in charge."""
+        """The job's status, if this host's coordinator leads."""
 
     def end(self, error: HoldfastError) -> None:
-        """End with that error."""
+        """Make the host exit with `error`."""
 
 
 @dataclass(slots=True, kw_only=True)
 class LocalRun:
-    """What the agent, or a spare, is to do here."""
+    """What the agent or spare on this host was asked to do, and the outcome."""
 
     options: JobOptions
     token: str = field(repr=False)
     saving: Saving
     settings: tuple[Setting, ...] = ()
-    """What the script does to its environment, which standbys do before."""
+    """Changes that the script makes to its environment, which the fork server applies before it imports torch."""
     zygote: Zygote | None = None
-    """Started already."""
+    """A fork server that was started before the arguments were parsed."""
     memory: MemoryFolder | None = None
-    """What ranks wrote here while the job had other hosts."""
+    """The HOLDFAST_MEMORY folder, while it passes from one set of hosts to the next."""
     events: Path | None = None
     folder: Path | None = None
     default_folder: bool = False
-    """None of --log-dir, --events and --job-id was given: `folder` has a name that this host drew."""
+    """None of --log-dir, --events and --job-id was given, so `folder` has a random name that this host chose."""
     host: RunningHost | None = None
-    """Once it has started."""
+    """Set once the host's services have started."""
     end_time: float = float("inf")
-    """When the scheduler ends this host, in seconds since 1970."""
+    """When the scheduler's allocation ends, in seconds since the epoch."""
     saved: bool = False
-    """What came of it: the newest state is on disk."""
+    """Whether the newest state is on disk."""
     disk: OnDisk = field(default_factory=OnDisk)
 
     def use_folder_of(self, job: str) -> None:
-        """Keep the records under the job's name, which only the first host knew at its start. Raises ConfigError."""
+        """Name the default folder after the job, whose name only the first host knew at start. Raises ConfigError."""
         if self.default_folder and self.folder is not None and self.events is not None:
             self.folder = self.folder.with_name(job)
             self.events = self.folder / self.events.name
@@ -87,7 +87,7 @@ class LocalRun:
 
 
 class RunFolder:
-    """Where the run's files lie: the event record, torch's logs and error files."""
+    """Creates the folder for the event log and for torch's logs and error files."""
 
     def __init__(self, arguments: argparse.Namespace, job: str) -> None:
         self._made: list[Path] = []
@@ -113,7 +113,7 @@ class RunFolder:
         self._made += missing  # deepest first
 
     def tidy(self) -> None:
-        """Remove the empty folders that this run made. Never raises: other hosts may be removing the same ones.
+        """Remove the empty folders that this run created. Never raises, since other hosts may be removing them too.
 
         Parents such as holdfast-runs are not searched, because they hold the folders of other jobs that may be running.
         """

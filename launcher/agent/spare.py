@@ -1,10 +1,9 @@
-"""A host that comes when the job already runs: a spare, or one that was lost and is back.
+"""Runs a host that arrives while the job is already running: a spare, or a lost host that has come back.
 
-    --spare, --join, or a job at the rendezvous ──▶ Host without ranks ──▶ Adopt: ranks of a lost host ──▶ end of job
+    --spare, --join, or a job at the rendezvous ──▶ host without ranks ──▶ Adopt: ranks of a lost host ──▶ end of job
 
-torchrun's rendezvous is over by then and would keep it waiting for ever, so torch's agent has no part in this; the
-ranks are started with the environment that torchrun would give them. Not here: who gets which rank
-(coordinator/hosts.py).
+torchrun's rendezvous is complete by then and would keep the host waiting forever, so torch's agent is not used. Ranks
+are started with the environment that torchrun would give them. The coordinator decides which host gets which rank.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ WELCOME_S: Final = 15.0
 
 
 def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
-    """Serve a job that runs already, to its end; False if there is none and this host starts one with others."""
+    """Serve a running job until it ends. Returns False if there is none, so that this host should start one."""
     from torch.distributed.run import parse_min_max_nnodes
 
     several = parse_min_max_nnodes(arguments.nnodes)[1] > 1
@@ -52,11 +51,11 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
 
 
 def _await_job(endpoint: str, timeout_s: float) -> Bootstrap:
-    told = False
+    logged = False
     while (found := running(endpoint, spare=True, timeout_s=timeout_s)) is None:
-        if not told:
-            tell(f"a spare: waits for the job of the rendezvous {endpoint}")
-            told = True
+        if not logged:
+            tell(f"this spare is waiting for a job at the rendezvous {endpoint}")
+            logged = True
         threading.Event().wait(WAIT_S)
     return found
 
@@ -71,12 +70,14 @@ def _ask(coordinator: str) -> Bootstrap:
     except PeerLost as error:
         raise ConfigError(f"--join: no coordinator answers at {coordinator}: {error}") from None
     if state.get("standby"):
-        raise ConfigError(f"--join: the coordinator at {coordinator} is not in charge; see holdfast status")
+        raise ConfigError(
+            f"--join: the coordinator at {coordinator} is not the leader; holdfast status shows the leader"
+        )
     return Bootstrap(state["job"], token, coordinator, coordinator, state["world_size"], max_ranks=state["max_ranks"])
 
 
 def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -> None:
-    """Run until the job has ended. Raises what ended it, if that was no good end."""
+    """Run as a spare until the job ends. If the job does not finish successfully, raise the error that ended it."""
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.run import config_from_args
 
@@ -93,7 +94,8 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
     )
     host = HostServices(run, site, bootstrap)
     try:
-        # Ranks may be waiting for this host. The zygote is half through its imports; a fresh process would begin them.
+        # Wait for the fork server, even though ranks may be waiting for this host: it is partway through its imports,
+        # and a fresh process would start them from the beginning.
         for standby in host.supervisor.starter.first_standbys(1):
             standby.discard()
         host.supervisor.stand_by(_template(arguments, host, (entrypoint, *map(str, argv)), python, config))
@@ -103,9 +105,9 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
                 raise view.stop
             if not known and host.index >= 0:
                 known = True
-                tell(f"job {host.job} runs: this host is ready to take ranks")
-            if not known and time.monotonic() - since > WELCOME_S:  # it knows of no other host that it could ask
-                raise TryAgain(f"the coordinator at {bootstrap.coordinator} went while this host was joining")
+                tell(f"job {host.job} is running: this host is ready to take ranks")
+            if not known and time.monotonic() - since > WELCOME_S:  # there is no other known host to ask
+                raise TryAgain(f"the coordinator at {bootstrap.coordinator} disappeared while this host was joining")
             woken.wait(POLL_S)
         host.supervisor.freeze()
     except SignalException as error:
@@ -120,7 +122,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
 def _template(
     arguments: argparse.Namespace, host: HostServices, command: tuple[str, ...], python: Any, config: Any
 ) -> Program:
-    """How one of our ranks would be started, had torchrun started it."""
+    """How torchrun would have started a rank on this host."""
     environment = {
         "RANK": "0",
         "LOCAL_RANK": "0",
@@ -130,7 +132,7 @@ def _template(
         "ROLE_WORLD_SIZE": str(host.site.world_size),
         "ROLE_NAME": config.role,
         "MASTER_ADDR": host.site.address,
-        "MASTER_PORT": "0",  # nobody listens: a managed rank needs no rendezvous
+        "MASTER_PORT": "0",  # nothing listens there: a managed rank needs no rendezvous
         "TORCHELASTIC_RUN_ID": config.run_id,
         "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_MAX_RESTARTS": str(config.max_restarts),

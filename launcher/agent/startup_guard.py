@@ -1,7 +1,7 @@
-"""Enforces the deadlines of the start-up (startup.py) on torch's main thread, from a thread of its own.
+"""A thread that enforces the start-up deadlines (control/startup_deadlines.py) on torch's main thread.
 
-The guard interrupts calls to the rendezvous (store.py), and replaces their error by the real reason. It also decides
-whether the script or a lost host is to blame when a rank fails before any has protected its state.
+The guard interrupts calls to the rendezvous store and replaces their error with the real reason. It also decides
+whether the script or a lost host is to blame when a rank fails before any rank has protected its state.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ from .torch_compat import join_timeout
 
 POLL_S: Final = 0.25
 STOPPED_S: Final = 5.0
-"""Least time that a rank may be stopped while no rank has connected, and none could be replaced."""
+"""Minimum time that a rank may stay stopped before any rank has connected, while it could not be replaced."""
 RENDEZVOUS_SLACK_S: Final = 60.0
 SETTLE_S: Final = 2.0
-"""A host's ranks may be seen to die this much earlier than its agent."""
+"""The death of a host's ranks may be noticed this much earlier than the death of its agent."""
 BLOCKED_S: Final = 5.0
 """A main thread that has not acted on a decision for this long is blocked in the store."""
 
 
 class StartupGuard:
-    """See the module's docstring. Its methods are for torch's main thread."""
+    """Guards one agent's start-up. Its methods are called by torch's main thread."""
 
     def __init__(self, options: JobOptions, *, protects: bool) -> None:
-        """`protects`: the script's text shows that it will protect its state. For others see _stranded()."""
+        """`protects` is whether the script's source shows that it will protect its state. If not, see `_stranded`."""
         self._options = options
         self._protects = protects
-        self._waiting: tuple[float, str] | None = None  # deadline, and what is waited for
+        self._waiting: tuple[float, str] | None = None  # the deadline, and the message for missing it
         self._watched: tuple[HostServices, StartupDeadlines] | None = None
-        self._last: tuple[HostServices, StartupDeadlines] | None = None  # also while torchrun gathers the hosts again
-        self._idle: tuple[float, int] | None = None  # since when a host is gone, and the ranks' processor time then
+        self._last: tuple[HostServices, StartupDeadlines] | None = None  # also set during a new rendezvous
+        self._idle: tuple[float, int] | None = None  # since when a host has been gone, and the ranks' CPU time then
         self._restart_at: float | None = None
         self.may_restart = False
         """Whether torchrun has restarts left."""
-        self._stopped_s = 0.0  # added up by observation, so that it does not grow while the agent is stopped too
+        self._stopped_s = 0.0  # counted per poll, so that it does not grow while the agent is stopped too
         self._error: HoldfastError | None = None
         self._ended = threading.Event()
 
@@ -65,7 +65,7 @@ class StartupGuard:
                 raise self._error from None
             if self._protects and self._watched is not None:
                 first_line = str(error).partition("\n")[0]
-                raise self._blame(f"the rendezvous is gone with its host ({first_line})") from None
+                raise self._blame(f"the rendezvous was lost with its host ({first_line})") from None
             if (lost := self._lost_host()) or self._failed_elsewhere():
                 raise self._blame(lost) from None
             raise
@@ -73,7 +73,7 @@ class StartupGuard:
             self._ended.set()
 
     def rendezvous(self, handler: Any) -> contextlib.AbstractContextManager[None]:
-        """Bound torch's rendezvous, which consists of two waits that its own timeout should have ended."""
+        """Set a deadline for torch's rendezvous, which consists of two waits that its own timeout should end."""
         timeout = join_timeout(handler)
         if timeout is None:
             return contextlib.nullcontext()
@@ -81,7 +81,7 @@ class StartupGuard:
 
     @contextlib.contextmanager
     def exchange(self) -> Iterator[None]:
-        """Bound an exchange through the store with hosts that have just passed the rendezvous."""
+        """Set a deadline for an exchange through the store with hosts that have just passed the rendezvous."""
         try:
             with self._waiting_for("another host", max(self._options.host_wait_s, ARRIVAL_NS / 1e9), " (--host-wait)"):
                 yield
@@ -90,15 +90,15 @@ class StartupGuard:
             raise self._error or self._blame(f"a host was lost right after the rendezvous ({first_line})") from None
 
     @contextlib.contextmanager
-    def _waiting_for(self, whom: str, seconds: float, option: str = "") -> Iterator[None]:
-        self._waiting = time.monotonic() + seconds, f"{whom} did not answer within {seconds:g} s{option}"
+    def _waiting_for(self, peer: str, seconds: float, option: str = "") -> Iterator[None]:
+        self._waiting = time.monotonic() + seconds, f"{peer} did not answer within {seconds:g} s{option}"
         try:
             yield
         finally:
             self._waiting = None
 
     def watch(self, host: HostServices | None) -> None:
-        """The host's services are up, and its ranks about to start; None: torchrun gathers the hosts again."""
+        """Watch a host whose services are up and whose ranks are about to start. Pass None during a new rendezvous."""
         self._watched = self._idle = self._restart_at = None
         if host is not None:
             wait_ns, lease_ns = int(self._options.host_wait_s * 1e9), int(self._options.host_lease_s * 1e9)
@@ -107,13 +107,14 @@ class StartupGuard:
 
     @property
     def wants_restart(self) -> bool:
-        """Whether the ranks wait for a lost host, and torchrun should restart them."""
+        """Whether the ranks are waiting for a lost host, so that torchrun should restart them."""
         return self._restart_at is not None
 
     def rank_failed(self) -> None:
-        """A rank has failed before any protected its state. Raises TryAgain if a lost host is the likely cause.
+        """Handle a rank that failed before any rank protected its state.
 
-        Otherwise torchrun restarts the ranks or reports the failure.
+        Raises TryAgain if a lost host is the likely cause. Otherwise torchrun restarts the ranks or reports the
+        failure.
         """
         if not self.may_restart and (lost := self._lost_host()):
             error = self._blame(f"{lost}, and a rank of this host then failed")
@@ -121,7 +122,7 @@ class StartupGuard:
                 raise error
 
     def say_farewell(self, ending: Ending) -> None:
-        """This host exits because its script has ended: notify the other hosts, unless one of them already does."""
+        """Notify the other hosts that this one exits because its script has ended, unless another host already has."""
         if self._last is not None:
             host = self._last[0]
             for other in host.session.hosts:
@@ -129,14 +130,14 @@ class StartupGuard:
                     refuses(other.liveness_port, CONNECT_S, farewell(host.token, ending))
 
     def _lost_host(self) -> str:
-        """Which host is gone, in a job without protected state so far. Waits briefly for the evidence."""
+        """Describe the lost host, if any, of a job that has no protected state yet. Waits briefly for evidence."""
         if self._last is None or self._last[0].site.hosts == 1 or self._last[0].supervisor.managed:
             return ""
         host, deadlines = self._last
         began = time.monotonic()
         while not (lost := host.session.lost_host(deadlines)):
             founders = {other.index: other for other in host.session.hosts if other.index < host.site.hosts}
-            # The coordinator probes all hosts, and cannot report the loss of its own.
+            # The coordinator probes all hosts, but cannot report the loss of its own host.
             if 0 in founders and refuses(founders[0].liveness_port, CONNECT_S):
                 return f"host 0 ({founders[0].name}) was lost (its agent is gone)"
             patience_s = SETTLE_S if len(founders) == host.site.hosts else ARRIVAL_NS / 1e9
@@ -146,7 +147,7 @@ class StartupGuard:
         return "" if "finished" in host.endings else lost
 
     def _blame(self, reason: str) -> HoldfastError:
-        """The error for a missing host: one that left because the script failed there would do so again."""
+        """The error for a missing host. If the script failed there, it would fail again, so no retry is suggested."""
         if self._failed_elsewhere():
             return JobFailed("the script failed on another host; see that host's output")
         if self._protects or self._last is None:
@@ -180,7 +181,7 @@ class StartupGuard:
     def _overdue(self, host: HostServices, deadlines: StartupDeadlines) -> str:
         supervisor = host.supervisor
         if "finished" in host.endings:
-            return ""  # the script has ended well without protection, and that host is not missed
+            return ""  # an unprotected script has finished there, so that host is not missed
         if not (supervisor.managed or self._protects):
             return self._stranded(host, deadlines) if host.site.hosts > 1 else ""
         grace_s = self._options.limits.stop_grace_ns / 1e9
@@ -191,9 +192,9 @@ class StartupGuard:
         return host.session.overdue(deadlines) if host.site.hosts > 1 else ""
 
     def _stranded(self, host: HostServices, deadlines: StartupDeadlines) -> str:
-        """The deadline of a script that may or may not protect its state later.
+        """Apply the deadline for a script that may or may not protect its state later.
 
-        Its ranks may not need the lost host, so they are ended only after they have been idle for --host-wait.
+        Its ranks may not need the lost host, so they are terminated only after they have been idle for --host-wait.
         """
         lost = host.session.lost_host(deadlines)
         now, wait_s = time.monotonic(), self._options.host_wait_s

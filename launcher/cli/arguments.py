@@ -1,8 +1,8 @@
-"""The options that `holdfast run` adds to torchrun's, and how they are parsed and checked.
+"""Defines, parses and checks the options that `holdfast run` adds to torchrun's.
 
-    argv ──▶ parse_before_script ──▶ job_options: one line for what cannot be done ──▶ JobOptions (../options.py)
+    argv ──▶ parse_on_cluster ──▶ job_options (raises a one-line ConfigError) ──▶ JobOptions (launcher/options.py)
 
-Not here: torchrun's own options, the script, and what a host makes of all that (run.py).
+run_help.py assigns the options to the groups of `--help`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
 from holdfast.proto.recovery.fallback import MODES
 
-from .. import scheduler_env as scheduler
+from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
 from ..agent.rendezvous.bootstrap import endpoint_of
-from ..agent.services import checkpoint_options as saving
+from ..agent.services import checkpoint_options
 from ..options import DEFAULT, MANAGED_BUDGET, JobOptions, Limits, Recovering
 from .values import given_options, naming, unused_options
 
@@ -43,14 +43,15 @@ _DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domai
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add them, in groups of their own."""
-    add = parser.add_argument_group("holdfast").add_argument
+    """Add Holdfast's options to torchrun's parser."""
+    add = parser.add_argument
     add(
         "--standbys",
         type=int,
         default=DEFAULT.standbys,
         metavar="N",
-        help="warm standby processes per host (default %(default)s); 0: ranks start as fresh processes",
+        help="pre-forked processes per host that are ready to replace a rank (default %(default)s); with 0, ranks "
+        "start as fresh processes",
     )
     add("--preload", default="", metavar="MODULE[,...]", help="modules that standbys import in advance")
     add("--job-id", default="", metavar="ID", help="name of the job (default: random)")
@@ -58,27 +59,25 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--coordinator-bind",
         default="",
         metavar="HOST:PORT",
-        help="default: a free port of 127.0.0.1; with several hosts, of the address that reaches the rendezvous",
+        help="address on which the first host's coordinator listens (default: a free port on 127.0.0.1 or, with "
+        "several hosts, on the address that reaches the rendezvous)",
     )
     add(
-        "--events",
-        default="",
-        metavar="FILE",
-        help="event record; 'none' for none (default: in the run's folder)",
+        "--events", default="", metavar="FILE", help="event log, or 'none' to disable it (default: in the run's folder)"
     )
     add(
         "--faults",
         default="",
         metavar="SPEC",
-        help="scripted faults: rank=2,step=5,at=backward:3,kind=kill;...",
+        help="faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill",
     )
     add("--metrics", default="", metavar="[HOST:]PORT", help="serve /metrics for Prometheus and /healthz over HTTP")
-    add("--snapshots", choices=("on", "off"), default="on", help="snapshots in memory (default on)")
-    add("--zero", choices=("0", "1"), default="", help="1: shard the optimizer's state over replicas (ZeRO-1)")
-    _add_recovery(parser)
-    saving.add_options(parser)
-    _add_patience(parser)
-    _add_hosts(parser)
+    add("--snapshots", choices=("on", "off"), default="on", help="take in-memory snapshots (default on)")
+    add("--zero", choices=("0", "1"), default="", help="1 shards the optimizer state across replicas (ZeRO-1)")
+    _add_recovery(add)
+    checkpoint_options.add_options(parser)
+    _add_hang_detection(add)
+    _add_hosts(add)
 
 
 def _add_seconds(add: Callable[..., object], option: str, default: float, about: str) -> None:
@@ -86,97 +85,116 @@ def _add_seconds(add: Callable[..., object], option: str, default: float, about:
     add(option, type=seconds, default=default, metavar="TIME", help=f"{about} (default {default:g}s)")
 
 
-def _add_recovery(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("holdfast, recovery").add_argument
+def _add_recovery(add: Callable[..., object]) -> None:
     add(
         "--recovery",
         choices=MODES,
         default=DEFAULT.recovering.mode,
-        help="how lost state is made up for: exactly (default); from the neighbour stages; by an older copy of the "
-        "lost stage alone; or by the best that is left (auto). All but exact are said to be not exact where they are",
+        help="how lost state is recovered: exactly (exact, the default), from the neighbouring pipeline stages "
+        "(neighbours, neighbours+), from an older snapshot of the lost stage only (stale), or from the best source "
+        "that is left (auto). Every inexact recovery is reported",
     )
     add(
         "--stale-every",
         type=int,
         default=None,
         metavar="K",
-        help=f"with --recovery stale: steps between the copies of a stage (default {STALE_EVERY})",
+        help=f"with --recovery stale: steps between snapshots of a stage (default {STALE_EVERY})",
     )
 
 
-def _add_patience(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("holdfast, patience: slow is not dead (docs/design/fault-model.md)").add_argument
+def _add_hang_detection(add: Callable[..., object]) -> None:
+    defaults = DEFAULT.limits
     _add_seconds(
         add,
         "--lease-min",
-        DEFAULT.limits.lease_min_ns / 1e9,
-        "a rank that provably cannot go on is ended after this; a slow one is not",
+        defaults.lease_min_ns / 1e9,
+        "kill a rank that provably cannot continue after this time; a rank that is merely slow is not affected",
     )
-    _add_seconds(add, "--lease-start", DEFAULT.limits.start_ns / 1e9, "as --lease-user, for a rank's start")
+    _add_seconds(add, "--lease-start", defaults.start_ns / 1e9, "like --lease-user, while a rank is starting")
     _add_seconds(
         add,
         "--lease-user",
-        DEFAULT.limits.user_ns / 1e9,
-        "a rank in which nothing at all happens is ended after this, one that works after 10 times as long",
+        defaults.user_ns / 1e9,
+        "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is busy",
     )
-    _add_seconds(add, "--stop-grace", DEFAULT.limits.stop_grace_ns / 1e9, "stopped (SIGSTOP) so long: replaced")
+    _add_seconds(
+        add, "--stop-grace", defaults.stop_grace_ns / 1e9, "replace a rank that is stopped (SIGSTOP) this long"
+    )
 
 
-def _add_hosts(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("holdfast, several hosts").add_argument
-    add("--rdzv-file", default="", metavar="PATH", help="meet by a file in a shared folder; extra hosts are spares")
+def _add_hosts(add: Callable[..., object]) -> None:
+    add(
+        "--rdzv-file",
+        default="",
+        metavar="PATH",
+        help="meet through a file in a shared folder instead of an endpoint; extra hosts become spares",
+    )
     add(
         "--redundancy",
         default=DEFAULT.redundancy,
         metavar="CODE",
-        help="how lost hosts are made up for: rs:K+M (any M of K+M), xor, mirror, none, auto (default; by host count)",
+        help="how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
+        "default, chosen by the number of hosts)",
     )
     add(
         "--failure-domain",
         default="",
         metavar="LABEL|FILE",
-        help="what this host fails together with, such as rack=r12; or a file of lines 'HOSTNAME LABEL'",
+        help="label shared by hosts that may fail together, such as rack=r12, or a file of 'HOSTNAME LABEL' lines",
     )
     add(
         "--lost-host",
         choices=("spread", "wait"),
         default=DEFAULT.lost_host,
-        help="without a spare the ranks of a lost host go to the other hosts (default), or wait for a host to come",
+        help="if there is no spare, spread a lost host's ranks over the other hosts (default), or wait for a new host",
     )
     add(
         "--min-ranks",
         type=int,
         default=0,
         metavar="N",
-        help="go on with as few as N ranks where nobody can take the place of those that are lost: layers and "
-        "microbatches are divided over the others, with the same results (default: with --nnodes MIN:MAX those of MIN "
-        "hosts, else only with all)",
+        help="continue with as few as N ranks if lost ranks cannot be replaced. Layers and microbatches are divided "
+        "among the remaining ranks, with the same results (default: the ranks of MIN hosts with --nnodes MIN:MAX, "
+        "otherwise all ranks)",
     )
     add("--preemption-file", default="", metavar="PATH", help="stop this host as on SIGTERM once PATH exists")
-    add("--preemption-command", default="", metavar="CMD", help="the same once CMD, run every second, exits with 0")
-    _add_seconds(add, "--host-wait", DEFAULT.host_wait_s, "longest such wait, and for hosts of --rdzv-file")
-    _add_seconds(
-        add, "--host-lease", DEFAULT.host_lease_s, "silence after which a host that is perhaps only cut off is given up"
+    add(
+        "--preemption-command",
+        default="",
+        metavar="CMD",
+        help="run CMD every second, and stop this host as on SIGTERM once it exits with 0",
     )
-    add("--spare", action="store_true", help="be a host without ranks until another one is lost")
+    _add_seconds(
+        add, "--host-wait", DEFAULT.host_wait_s, "longest wait for a new host, and for the hosts of --rdzv-file"
+    )
+    _add_seconds(
+        add,
+        "--host-lease",
+        DEFAULT.host_lease_s,
+        "declare a host lost after it has been silent this long, even if it may only be unreachable",
+    )
+    add("--spare", action="store_true", help="run no ranks on this host until another host is lost")
     add(
         "--join",
         default="",
         metavar="HOST:PORT",
-        help="coordinator of a running job (holdfast status shows it) whose rendezvous is gone; needs HOLDFAST_TOKEN",
+        help="join a running job whose rendezvous is gone, through the coordinator that holdfast status shows; needs "
+        "HOLDFAST_TOKEN",
     )
 
 
 def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
-    """Parse what stands before the script's name, and leave the rest to the script, whatever it looks like."""
+    """Parse the arguments before the script's name. Everything after it is passed to the script unchanged."""
     flags = {name: action.nargs == 0 for action in parser._actions for name in action.option_strings}
 
     def is_flag(name: str) -> bool:
-        """Abbreviations are allowed."""
+        """Whether the option, which may be abbreviated, takes no value."""
         return flags.get(name, all(flag for option, flag in flags.items() if option.startswith(name)))
 
     at = program_at(argv, is_flag)
-    separator = ["--"] if argv[at + 1 : at + 2] == ["--"] else []  # whose it is, torchrun's parser decides
+    # torchrun's parser decides whether the script gets it
+    separator = ["--"] if argv[at + 1 : at + 2] == ["--"] else []
     arguments = parser.parse_args([*argv[: at + 1], *separator])
     arguments.training_script_args += argv[at + 1 + len(separator) :]
     arguments.given = given_options(parser, argv[: at + 1])
@@ -190,21 +208,23 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
 def parse_on_cluster(
     parser: argparse.ArgumentParser, argv: Sequence[str], environment: Mapping[str, str]
 ) -> argparse.Namespace:
-    """As parse_before_script; options that neither `argv` nor PET_* give come from the scheduler's variables."""
-    unsaid = {name: parser.get_default(name) for name in scheduler.OPTIONS if f"PET_{name.upper()}" not in environment}
-    parser.set_defaults(**dict.fromkeys(unsaid))
+    """Like `parse_before_script`, but options missing from `argv` and PET_* default to the scheduler's variables."""
+    unset = {
+        name: parser.get_default(name) for name in scheduler_env.OPTIONS if f"PET_{name.upper()}" not in environment
+    }
+    parser.set_defaults(**dict.fromkeys(unset))
     arguments = parse_before_script(parser, argv)
-    for name, value in (unsaid | scheduler.defaults(environment, vars(arguments))).items():
+    for name, value in (unset | scheduler_env.defaults(environment, vars(arguments))).items():
         if getattr(arguments, name) is None:
             setattr(arguments, name, value)
     return arguments
 
 
-# ---- what was said -----------------------------------------------------------------------------------------
+# ---- checked options----------------------------------------------------------------------------------------
 
 
 def job_options(arguments: argparse.Namespace) -> JobOptions:
-    """The checked wish. Raises ConfigError with one line."""
+    """Check the parsed arguments and convert them to `JobOptions`. Raises a one-line ConfigError."""
     _check(arguments)
     return JobOptions(
         job=arguments.job_id or secrets.token_hex(4),
@@ -235,19 +255,19 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
 
 
 def plan_recovering(arguments: argparse.Namespace) -> Recovering:
-    """The checked wish. Raises ConfigError with one line."""
+    """Check the recovery options and derive the snapshot schedule from them. Raises a one-line ConfigError."""
     mode, every = arguments.recovery, arguments.stale_every
     snapshots = arguments.snapshots == "on"
     if every is not None and mode != "stale":
-        raise ConfigError(f"--stale-every is for --recovery stale, not for {mode}")
+        raise ConfigError(f"--stale-every applies only to --recovery stale, not to {mode}")
     if every is not None and every < 1:
         raise ConfigError(f"--stale-every must be at least 1, got {every}")
     if mode == "stale":
         if not snapshots:
-            raise ConfigError("--recovery stale goes back to snapshots: leave out --snapshots off")
+            raise ConfigError("--recovery stale needs snapshots: remove --snapshots off")
         return Recovering(mode=mode, every=every or STALE_EVERY)
     if mode in ("neighbours", "neighbours+"):
-        # Nothing is copied in a healthy step, unless there are checkpoints, which are written from snapshots.
+        # Snapshots are taken only if there are checkpoints, which are written from them.
         saving = bool(arguments.checkpoint_dir)
         return Recovering(mode=mode, snapshots=saving, every=arguments.checkpoint_every if saving else 0)
     return Recovering(mode=mode, snapshots=snapshots)
@@ -259,46 +279,48 @@ def _check(arguments: argparse.Namespace) -> None:
             raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
-            f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: less would lose "
-            "hosts while another coordinator takes over"
+            f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: with less, hosts "
+            "would be declared lost during a change of leader"
         )
     for name in ("rdzv_endpoint", "standalone", "join") if arguments.rdzv_file else ():
         if getattr(arguments, name):
-            raise ConfigError(f"--rdzv-file and --{name.replace('_', '-')} both say how hosts meet: give one of them")
+            raise ConfigError(
+                f"--rdzv-file and --{name.replace('_', '-')} both set how hosts meet: pass only one of them"
+            )
     for name in ("min_ranks", "standbys", "max_restarts"):
         if (getattr(arguments, name) or 0) < 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be 0 or more, got {getattr(arguments, name)}")
     if arguments.standbys > limits.PROCESSES_PER_HOST:
         raise ConfigError(f"--standbys {arguments.standbys} is above the limit of {limits.PROCESSES_PER_HOST}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):
-        raise ConfigError("--min-ranks needs the state of those that are lost: snapshots, and --recovery exact")
+        raise ConfigError("--min-ranks needs the state of the lost ranks: use --snapshots on and --recovery exact")
     for name in ("coordinator_bind", "join"):
         try:
             split(getattr(arguments, name) or "none:0")
         except ValueError as error:
-            raise ConfigError(f"--{name.replace('_', '-')} is HOST:PORT: {error}") from None
+            raise ConfigError(f"--{name.replace('_', '-')} must be HOST:PORT: {error}") from None
     try:
         parse_faults(arguments.faults)
     except ValueError as error:
         raise ConfigError(f"--faults: {error}") from None
     if arguments.job_id and not _JOB_ID.fullmatch(arguments.job_id):
-        raise ConfigError(f"--job-id has letters, digits, '.', '_' and '-' (at most 40), got {arguments.job_id!r}")
+        raise ConfigError(f"--job-id must be at most 40 letters, digits, '.', '_' and '-', got {arguments.job_id!r}")
 
 
 def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
-    """Describe our options that have no effect in this command. torchrun's own are not looked at.
+    """Describe Holdfast's options that have no effect in this command. torchrun's own options are not checked.
 
     Args:
         arguments: The result of `parse_before_script`.
-        hosts: The most hosts that the job may have.
+        hosts: The maximum number of hosts that the job may have.
 
     Raises:
-        ConfigError: Ignoring an option would make the command do something else than what was asked.
+        ConfigError: Ignoring an option would make the command do something other than what was asked.
     """
     alone = hosts == 1 and not (arguments.spare or arguments.join)
     if hosts == 1 and arguments.spare and arguments.rdzv_file:
         raise ConfigError("--spare with --rdzv-file needs the job's --nnodes, 2 or more: it would never find the job")
-    folder = arguments.checkpoint_dir not in ("", saving.NONE)
+    folder = arguments.checkpoint_dir not in ("", checkpoint_options.NONE)
     standbys = arguments.standbys and not arguments.no_python
     neighbours = arguments.recovery.startswith("neighbours") and not arguments.checkpoint_dir
     rules = {
@@ -320,7 +342,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
 
 
 def _domain(given: str) -> str:
-    """The failure domain of this host: a label, or its row in a file."""
+    """This host's failure domain: the given label, or the label in this host's row of the given file."""
     if not given or "://" in given or not os.path.isfile(path := parse_path(given, "--failure-domain")):
         if given.lower().endswith((".txt", ".csv", ".tsv")):
             raise ConfigError(f"--failure-domain: no such file: {given}; give a file that exists, or a label")

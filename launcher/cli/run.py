@@ -1,10 +1,10 @@
-"""`holdfast run`: torchrun's command line and behaviour, plus ours.
+"""`holdfast run`: torchrun's command line and behaviour, with Holdfast's options and agent added.
 
-    argv ──▶ torchrun's parser + our options ──▶ checks (exit 2 before anything starts)
-         ──▶ torch.distributed.run.run, with our agent in the place of torch's LocalElasticAgent
+    argv ──▶ torchrun's parser + arguments.py ──▶ checks (exit code 2 before anything starts)
+         ──▶ torch.distributed.run.run, with HoldfastAgent in place of torch's LocalElasticAgent
 
-Exit codes are those of proto/exit_codes.py.
-What the user got wrong is one line on stderr. Not here: supervision (torch_agent.py, supervisor.py).
+proto/exit_codes.py defines the exit codes. A usage error is reported as one line on stderr. torch is imported only
+inside functions, so that the fork server can be started first and import it at the same time.
 """
 
 from __future__ import annotations
@@ -35,8 +35,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
 
-from .. import job_registry as registry
-from .. import scheduler_env as scheduler
+from .. import job_registry, scheduler_env
 from ..agent import torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.import_env import Settings, settings_of_program
@@ -45,32 +44,16 @@ from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, pla
 from ..agent.run_context import LocalRun, RunFolder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
-from ..options import MANAGED_BUDGET
 from ..processes import tell
 from .arguments import add_options, job_options, parse_on_cluster, unused_run_options
+from .run_help import arrange_help
 
-LAST_CALL_S: Final = 30.0  # torchrun's
+LAST_CALL_S: Final = 30.0  # torchrun's default for last_call_timeout
 CPP_LOG: Final = "TORCH_CPP_LOG_LEVEL"
-
-EXAMPLES: Final = """\
-examples:
-  holdfast run --nproc-per-node 4 train.py --config llama.toml
-  holdfast run --nproc-per-node 4 --standbys 2 --log-dir logs --tee 3 train.py
-  holdfast run --nproc-per-node 4 -m package.train
-  holdfast run --nproc-per-node 4 --checkpoint-dir runs/a --checkpoint-every 500 --resume latest train.py
-  holdfast run --nproc-per-node 4 --faults rank=2,step=5,at=backward:3,kind=kill train.py
-  holdfast run --nproc-per-node 8 --min-ranks 6 train.py                    (goes on with 6 if no more can be had)
-  holdfast run --nnodes 8 --nproc-per-node 4 --rdzv-endpoint host0:29400 --redundancy rs:6+2 train.py   (on 8 hosts)
-  holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py      (on 8 or more:
-  docs/guides/clusters.md)
-
-Every option of torchrun works as there. When a rank dies or hangs, a script with holdfast.protect() goes on at the last
-step with all ranks started again, and with holdfast.Trainer only that rank is replaced. Others run as under torchrun.
-"""
 
 
 class Stopped(Exception):
-    """The run ended with an exit code that is not 0; `message`, if any, was not printed yet."""
+    """The run ended with a non-zero exit code. `message`, if not empty, has not been printed yet."""
 
     def __init__(self, code: int, message: str = "") -> None:
         super().__init__(message)
@@ -79,29 +62,21 @@ class Stopped(Exception):
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """torchrun's parser with our options added."""
+    """torchrun's parser with Holdfast's options added."""
     from torch.distributed.run import get_args_parser
 
     parser: argparse.ArgumentParser = get_args_parser()
     parser.prog = "holdfast run"
-    parser.description = "Run a distributed training script and keep it running while its processes fail."
-    parser.epilog = f"{EXAMPLES}\n{exits.HELP}"
-    parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.error = partial(_refuse, parser)  # type: ignore[method-assign]
-    for action in parser._actions:
-        if action.dest == "max_restarts":
-            action.help = (
-                f"Lost ranks that are made up for before the job fails (default {MANAGED_BUDGET}); for scripts without "
-                "holdfast.protect() and holdfast.Trainer: restarts of the whole group, as torchrun's (default 0)."
-            )
-            if action.default == 0:
-                action.default = None  # else PET_MAX_RESTARTS has set it
+    parser.error = partial(_usage_error, parser)  # type: ignore[method-assign]
+    if parser.get_default("max_restarts") == 0:  # otherwise PET_MAX_RESTARTS has set it
+        parser.set_defaults(max_restarts=None)
     add_options(parser)
+    arrange_help(parser)
     return parser
 
 
-def _refuse(parser: argparse.ArgumentParser, message: str) -> NoReturn:
-    """One line; with the nearest option for one that does not exist."""
+def _usage_error(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    """Raise a one-line usage error. For an unknown option, suggest the closest match."""
     unknown = re.search(r"unrecognized arguments: (-\S+)", message)
     if unknown:
         name = unknown[1].partition("=")[0]
@@ -115,34 +90,45 @@ def _refuse(parser: argparse.ArgumentParser, message: str) -> NoReturn:
 
 @uncollected()  # it imports torch
 def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
-    """Arguments for torch, and what is ours. Raises ConfigError, Stopped; starts nothing."""
+    """Parse and check the command line without starting anything.
+
+    Returns:
+        The arguments for torchrun, and Holdfast's description of the run.
+
+    Raises:
+        Stopped: The command line cannot be parsed.
+        ConfigError: An option is invalid, or conflicts with another.
+    """
     arguments = parse_on_cluster(build_parser(), argv, os.environ)
     options = job_options(arguments)
     least, most, processes = _check_torchrun(arguments)
-    if most == 1 and options.min_ranks > processes:  # of several hosts, others may have more
+    if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
     unused = unused_run_options(arguments, most)
     if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
-        most = 1 if arguments.standalone else most  # nobody could find its rendezvous
+        most = 1 if arguments.standalone else most  # no other host could find a standalone rendezvous
         options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)
     _check_script(arguments)
-    if any(one.job == options.job for one in registry.list_jobs()):
-        raise ConfigError(f"a job {options.job!r} already runs on this machine")
+    if any(one.job == options.job for one in job_registry.list_jobs()):
+        raise ConfigError(f"a job {options.job!r} is already running on this machine; choose another --job-id")
     settings = _settings(arguments)
     if settings.open:
         options = replace(options, standbys=0)
     token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
     saving = plan_saving(arguments, most)
-    end_time = scheduler.end_time(os.environ)
+    end_time = scheduler_env.end_time(os.environ)
     if unused:
         tell(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(options=options, token=token, saving=saving, settings=settings.given, end_time=end_time)
 
 
 def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
-    """What torch would answer with a traceback, answered with a line; and its defaults without its banner.
+    """Check torchrun's options, so that a mistake gives one line instead of torch's traceback.
 
-    Returns the least and the most hosts, and the processes of each.
+    It also sets torchrun's default for OMP_NUM_THREADS, which avoids torchrun's banner about it.
+
+    Returns:
+        The minimum and maximum number of hosts, and the number of processes per host.
     """
     from torch.distributed.elastic.multiprocessing import Std
     from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
@@ -150,9 +136,9 @@ def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
     try:
         least, most = parse_min_max_nnodes(arguments.nnodes)
     except (RuntimeError, ValueError):
-        raise ConfigError(f"--nnodes is N or MIN:MAX, got {arguments.nnodes!r}") from None
+        raise ConfigError(f"--nnodes must be N or MIN:MAX, got {arguments.nnodes!r}") from None
     if not 0 < least <= most:
-        raise ConfigError(f"--nnodes must be at least 1 and rising, got {arguments.nnodes!r}")
+        raise ConfigError(f"--nnodes must be at least 1, with MIN not above MAX, got {arguments.nnodes!r}")
     if least > limits.HOSTS:
         raise ConfigError(f"--nnodes {arguments.nnodes} is above the limit of {limits.HOSTS} hosts")
     try:
@@ -171,9 +157,9 @@ def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
         try:
             Std.from_str(getattr(arguments, name))
         except ValueError:
-            raise ConfigError(f"--{name} is 0..3 or RANK:0..3,..., got {getattr(arguments, name)!r}") from None
+            raise ConfigError(f"--{name} must be 0..3 or RANK:0..3,..., got {getattr(arguments, name)!r}") from None
     if arguments.module and arguments.no_python:
-        raise ConfigError("--module and --no-python exclude each other")
+        raise ConfigError("--module and --no-python cannot be used together")
     if processes > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
     return least, most, processes
@@ -194,21 +180,21 @@ def _check_script(arguments: argparse.Namespace) -> None:
 
 
 def _settings(arguments: argparse.Namespace) -> Settings:
-    """What the script does to its environment before it imports torch; told if that cannot be known before it runs."""
+    """Find the variables that the script sets before it imports torch. Log it if a value is known only at run time."""
     script, settings = arguments.training_script, Settings()
     if arguments.standbys and not arguments.no_python:
         settings = settings_of_program(script, is_module=arguments.module)
     if settings.open:
         tell(
-            f"{script} sets {settings.open} as it runs, and torch reads it when it is imported: ranks start as fresh "
-            "processes, in seconds; set outside of the script it costs nothing"
+            f"{script} sets {settings.open} at run time, and torch reads it on import, so ranks start as fresh "
+            "processes, which takes seconds; set the variable outside the script to avoid this"
         )
     return settings
 
 
 @contextlib.contextmanager
 def _path_of_ranks() -> Iterator[None]:
-    """sys.path as `python -m` will have it."""
+    """Temporarily set sys.path as `python -m` will in the ranks."""
     before = list(sys.path)
     if not sys.flags.safe_path:
         sys.path.insert(0, os.getcwd())
@@ -219,9 +205,13 @@ def _path_of_ranks() -> Iterator[None]:
 
 
 def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = ()) -> None:
-    """Run the job to its end. Raises Stopped for every end but a good one. `early`: signals that came before."""
+    """Run the job to its end. `early` lists signals that arrived before the handlers were installed.
+
+    Raises:
+        Stopped: The exit code is not 0.
+    """
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)  # --tee into a pipe or a file: lines as they come
+        sys.stdout.reconfigure(line_buffering=True)  # so that --tee into a pipe or file is not delayed
     run.default_folder = not (arguments.log_dir or arguments.events or arguments.job_id)
     folder = RunFolder(arguments, run.options.job)
     run.events, run.folder = folder.events, folder.folder
@@ -234,19 +224,19 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
                 signal.raise_signal(number)
             _take_part(arguments, run)
         code, reason = after_finish(run.disk)
-    except _ends() as error:
+    except _expected_errors() as error:
         code, reason = _outcome(error, arguments, run)
     finally:
         folder.tidy()
     if run.host is not None and run.events is not None and run.events.is_file():
-        told = {"exit_code": code, "meaning": exits.MEANINGS.get(code, ""), "reason": reason.partition("\n")[0]}
-        EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **told})
+        fields = {"exit_code": code, "meaning": exits.MEANINGS.get(code, ""), "reason": reason.partition("\n")[0]}
+        EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **fields})
     if code:
         raise Stopped(code, reason)
 
 
-def _ends() -> tuple[type[Exception], ...]:
-    """The exceptions with which a job ends. Any other is a bug, and keeps its traceback."""
+def _expected_errors() -> tuple[type[Exception], ...]:
+    """The exceptions with which a job can end. Any other exception is a bug and keeps its traceback."""
     from torch.distributed import DistError
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -256,7 +246,7 @@ def _ends() -> tuple[type[Exception], ...]:
 
 
 def _outcome(error: Exception, arguments: argparse.Namespace, run: LocalRun) -> tuple[int, str]:
-    """Exit code and reason of a job that ended with one of _ends()."""
+    """The exit code and reason for a job that ended with one of `_expected_errors()`."""
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
@@ -269,14 +259,14 @@ def _outcome(error: Exception, arguments: argparse.Namespace, run: LocalRun) -> 
         return after_interruption(str(error), run.disk)
     if isinstance(error, HoldfastError):
         return error.exit_code, str(error)
-    reason = f"no rendezvous: {(str(error) or type(error).__name__).splitlines()[0]}"
+    reason = f"the rendezvous failed: {(str(error) or type(error).__name__).splitlines()[0]}"
     if not _hosts_are_missing(error):
         return exits.FAILED, reason
     return (exits.AGAIN, reason) if unstarted else after_interruption(reason, run.disk)
 
 
 def _hosts_are_missing(error: BaseException) -> bool:
-    """Whether torch's rendezvous waited in vain or lost its store. A port that is taken stays so at the next start."""
+    """Whether torch's rendezvous timed out or lost its store. A port in use does not count: a retry would fail too."""
     from torch.distributed import DistNetworkError, DistStoreError
     from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousTimeoutError
 
@@ -285,13 +275,13 @@ def _hosts_are_missing(error: BaseException) -> bool:
 
 
 def _take_part(arguments: argparse.Namespace, run: LocalRun) -> None:
-    """Start a job with the other hosts, or serve the one that runs."""
+    """Start a job with the other hosts, or join the running job as a spare."""
     from ..agent.spare import serve_as_spare
 
     if arguments.nnodes not in ("1", "1:1"):
         if arguments.rdzv_file:
             return _meet_by_file(arguments, run)
-        if scheduler.names_come_late(os.environ):
+        if scheduler_env.names_come_late(os.environ):
             await_name(run.options.endpoint, run.options.host_wait_s)
         place(arguments)
     if not serve_as_spare(arguments, run):
@@ -308,13 +298,15 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     try:
         record(torchrun.run)(arguments)
     finally:
-        if run.memory is not None:  # it was on its way from one set of hosts to the next
+        if run.memory is not None:  # the job ended between one set of hosts and the next
             run.saved = save_to_disk(run.memory, run.saving, run.folder) or run.saved
             run.memory.close()
 
 
 def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
-    """As _take_part, and leave the job's exit code in the file for hosts that are still queued."""
+    """Like `_take_part`, through --rdzv-file. It leaves the job's exit code in the file for hosts that are still
+    queued.
+    """
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.run import parse_min_max_nnodes
 
@@ -331,7 +323,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         least = least if run.options.max_hosts else max(least, 2)  # only an elastic job grows from one host
         met = rendezvous.meet(least, most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare)
         if isinstance(met, int):
-            tell(f"job {run_id} has ended already, with exit code {met}; another --rdzv-id starts a new one")
+            tell(f"job {run_id} has already ended with exit code {met}; use another --rdzv-id to start a new one")
             raise Stopped(met)
         if isinstance(met, Bootstrap):
             serve(arguments, run, met)
@@ -346,11 +338,11 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         code = _outcome(error, arguments, run)[0]
         raise
     finally:
-        rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a job that is requeued resumes
+        rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a requeued job resumes
 
 
 def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[object]:
-    """From before the rendezvous, which may take longer than a liveness probe waits."""
+    """Serve metrics. This starts before the rendezvous, which may take longer than a liveness probe waits."""
     if not bind:
         return contextlib.nullcontext()
     from ..agent.telemetry.metrics import serving
@@ -359,20 +351,20 @@ def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[obje
 
 
 def _check_history(saving: Saving) -> None:
-    """Of a job that starts now: one that runs already has its history in the folder."""
+    """Check the checkpoint folder of a job that is starting. A running job already has its own checkpoints there."""
     if saving.folder is not None:
         check_history(saving.folder, saving.start, asked=bool(saving.asked))
 
 
 @contextlib.contextmanager
 def _agent(run: LocalRun) -> Iterator[None]:
-    """Our agent in the place of torch's, if torch is as we know it."""
+    """Replace torch's agent with Holdfast's, unless this version of torch lacks the internals that it needs."""
     from ..agent.torch_agent import HoldfastAgent
 
     torch_compat.hide_closing_signal_logs()
     mismatch = torch_compat.missing_internals()
     if mismatch is not None:
-        tell(f"{mismatch}: ranks are not replaced, this is plain torchrun")
+        tell(f"{mismatch}: running as plain torchrun, so lost ranks are not replaced")
         yield
         return
     with torch_compat.use_agent(partial(HoldfastAgent, run=run)):
@@ -380,28 +372,29 @@ def _agent(run: LocalRun) -> Iterator[None]:
 
 
 def _without_hangup(names: str) -> str:
-    """The signals that end the job; SIGHUP is none of them under nohup, and the job outlives its terminal.
+    """Remove SIGHUP from the stop signals under nohup, so that the job outlives its terminal.
 
-    Only that one: a shell also ignores SIGINT for what a script starts with &, and `kill -INT` is to end that, too.
+    Other ignored signals are not removed: a shell ignores SIGINT in commands that a script starts with &, and `kill
+    -INT` must still stop those.
     """
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         return names
-    signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike "ignored" it ends here: ranks start without it
+    signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, ranks do not inherit a handler
     return ",".join(name for name in names.split(",") if name.strip() != "SIGHUP")
 
 
 @contextlib.contextmanager
 def _signals(names: str, run: LocalRun) -> Iterator[None]:
-    """Death signals raise from the beginning: torch sets its handlers only when the ranks start."""
+    """Make stop signals raise from the beginning, because torch installs its handlers only when the ranks start."""
     from torch.distributed.elastic.multiprocessing.api import SignalException
 
-    heard = False
+    received = False
 
     def stop(number: int, frame: FrameType | None) -> None:
-        # Schedulers often say it twice, and the last checkpoint must not be broken off. Ctrl-C may do that.
-        nonlocal heard
-        if number == signal.SIGINT or not (heard or (run.host is not None and run.host.ending)):
-            heard = True
+        # Schedulers often signal twice, which must not interrupt the last checkpoint. Only Ctrl-C may interrupt it.
+        nonlocal received
+        if number == signal.SIGINT or not (received or (run.host is not None and run.host.ending)):
+            received = True
             raise SignalException(f"got signal {number}", sigval=signal.Signals(number))
 
     known = [name.strip() for name in names.split(",") if name.strip() in signal.Signals.__members__]
@@ -414,26 +407,26 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
             signal.signal(signal.Signals[name], handler)
 
 
-def _last_words(error: str) -> None:
-    """Print the error, if any. The exit code stands even if nobody reads: a scheduler's signal ends a `tee` too."""
+def _print_error(error: str) -> None:
+    """Print the error, if any. A closed pipe must not change the exit code: a scheduler's signal also kills a `tee`."""
     error = printable(error, keep="\n\t")
     for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"holdfast: error: {error}\n")):
         try:
             print(text, end="", file=stream, flush=True)
         except OSError:
-            discard(stream.fileno())  # else Python's own flush exits with 120
+            discard(stream.fileno())  # otherwise Python's own flush exits with 120
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Entry point of `holdfast run`; returns the exit code."""
+    """Entry point of `holdfast run`. Returns the exit code."""
     argv = sys.argv[1:] if argv is None else list(argv)
-    # Stock restarts of the whole group find the dead ranks' addresses in the shared store and fail with gloo.
+    # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
     os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    # As PID 1 a process never gets a signal that it has no handler for; and to raise would break torch's import.
+    # PID 1 never receives a signal for which it has no handler, and raising here would break the import of torch.
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
-    zygote = begin_early(argv, os.environ)  # what takes longest first: it imports while we do
-    # The first host may be lost: torch's rendezvous in C++ would print a stack for each word it cannot say to it.
+    zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
+    # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
     quiet = CPP_LOG not in os.environ
     os.environ.setdefault(CPP_LOG, "ERROR")
     run = None
@@ -441,22 +434,22 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments, run = parse(argv)
         run.zygote = zygote
         if quiet:
-            del os.environ[CPP_LOG]  # read by now, and not meant for the ranks
+            del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
         launch(arguments, run, early)
     except Stopped as stopped:
-        _last_words(stopped.message)
+        _print_error(stopped.message)
         return stopped.code
     except HoldfastError as error:
-        _last_words(str(error))
+        _print_error(str(error))
         return error.exit_code
     except KeyboardInterrupt:
         return 130  # nothing had started
     finally:
         if zygote is not None:
             zygote.close()
-        # srun --kill-on-bad-exit signals all hosts when the first has ended: that must not replace the exit code.
+        # srun --kill-on-bad-exit signals all hosts when the first one exits, which must not replace the exit code.
         signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
-        gc.freeze()  # Python looks for garbage when it ends, in all that torch made too: half a second
+        gc.freeze()  # saves half a second of garbage collection over torch's objects at exit
     return 0
 
 

@@ -1,9 +1,9 @@
-"""The same program in a fresh process and in a fork of a warm one, and all that is left of it.
+"""Runs the same program in a fresh process and in a fork of the fork server, and collects the results of both.
 
     with Forks(folder) as forks:
         fresh, forked = forks.both("script.py")
 
-The fresh process is the oracle: nothing in here says what is right.
+The fresh process is the oracle. This module does not define any expected results.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ PR_SET_CHILD_SUBREAPER = 36
 
 @dataclass(frozen=True)
 class Left:
-    """What a program left behind; without addresses of objects, and lines of source in tracebacks.
+    """The results of a program, without object addresses and without source lines in tracebacks.
 
-    A process that ends can read no source any more, and ours still can.
+    An exiting interpreter can no longer read source files, while a fork still can.
     """
 
     code: int
@@ -44,7 +44,7 @@ class Left:
 
 
 class Forks:
-    """A zygote, started in `folder`."""
+    """A fork server, started in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -89,7 +89,7 @@ class Forks:
             socket.send_fds(self.zygote.control, [FORK], [theirs.fileno()])
         is_module = argv[0] == "-m"
         assignment = Assignment(self.environment, list(argv[is_module:]), is_module, str(place))
-        with ours.dup() as said:  # an assignment that is there already spares the standby its warm-up, and us time
+        with ours.dup() as reply:  # an assignment that is already waiting skips the standby's warm-up
             Standby(ours).become(0, assignment, stdout=str(place / "out"), stderr=str(place / "err"))
-            said.settimeout(DEADLINE_S)
-            return AdoptedProcess(json.loads(said.recv(4096))["ready"]).wait(DEADLINE_S)
+            reply.settimeout(DEADLINE_S)
+            return AdoptedProcess(json.loads(reply.recv(4096))["ready"]).wait(DEADLINE_S)

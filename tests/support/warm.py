@@ -1,16 +1,16 @@
-"""Programs as forks of one process that has imported torch: they start in milliseconds, not in 2 to 4 s of a core.
+"""Starts programs as forks of a process that has imported torch, in milliseconds instead of 2 to 4 s of CPU time.
 
     warm.Popen([sys.executable, "-m", "holdfast.launcher.cli", "run", ...], env=..., cwd=..., stdout=...)
-        │ command, environment, descriptors                    in every respect a subprocess.Popen
+        │ command, environment, descriptors                    behaves like subprocess.Popen
         ▼
-    image (started at first use) ──fork──▶ agent ──fork──▶ its zygote ──fork──▶ ranks
-        └── waits for its forks, tells their exit status
+    image (started at first use) ──fork──▶ agent ──fork──▶ its fork server ──fork──▶ ranks
+        └── waits for its forks and reports their exit status
 
-The image is the launcher's own zygote module, with what an agent imports besides; a fork becomes the program just as a
-standby becomes a rank. What cannot be had so is started as subprocess.Popen does: programs that are not ours, `-c`.
-Tests of the start itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
+The image is the launcher's own fork server module plus the agent's imports. A fork becomes the program just as a
+standby becomes a rank. Other programs, and `python -c`, are started as by subprocess.Popen. Tests of the start-up
+itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
 
-Nothing of the image is left when the test process has ended.
+The image exits with the test process.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ AGENT: Final = (
     "torch.distributed.run",
 )
 SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "holdfast.ckpt.memory.manager")
-"""Their imports take up to a third of a second, and each host of each job has them."""
-# Read when Python, torch or gRPC start: a program that has others gets an image of its own.
+"""These take up to a third of a second to import, and every host of every job runs them."""
+# Read when Python, torch or gRPC start, so a program with different values gets its own image.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_")
 RANKS: Final = "WARM_RANKS"
-"""Variable: so many of the ranks that a stock torchrun starts are warm too."""
+"""Environment variable: this many of the ranks that plain torchrun starts are forked too."""
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
@@ -56,7 +56,7 @@ _IMAGES: Final[dict[frozenset[tuple[str, str]], socket.socket]] = {}
 
 
 class Popen(subprocess.Popen):
-    """subprocess.Popen, warm where it can be. `place` is a network namespace, and what is mounted where there."""
+    """A subprocess.Popen that forks from the image where it can, also under `nsenter` (see `_enter`)."""
 
     def __init__(self, command: Sequence[str], **options: Any) -> None:
         self._status: socket.socket | None = None
@@ -95,7 +95,7 @@ class Popen(subprocess.Popen):
         return self.returncode
 
     def _try_wait(self, wait_flags: int) -> tuple[int, int]:
-        """(pid, status) as of os.waitpid. The image is the parent, and says how its fork ended."""
+        """Return (pid, status) like os.waitpid. The image is the parent, and reports the status of its fork."""
         if self._status is None:
             return super()._try_wait(wait_flags)
         poller = select.poll()
@@ -103,12 +103,12 @@ class Popen(subprocess.Popen):
         if not poller.poll(0 if wait_flags else None):
             return 0, 0
         with self._status:
-            said = self._status.recv(64)
-        return self.pid, int(said or signal.SIGKILL)  # nothing: the image was killed, and its forks are nobody's
+            status = self._status.recv(64)
+        return self.pid, int(status or signal.SIGKILL)  # empty if the image was killed and its forks are orphans
 
 
 def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]] | None:
-    """(arguments, whether the first names a module, how its place is entered) of a Python program; else None."""
+    """For a Python program: its arguments, whether the first is a module, and its `nsenter` prefix. Otherwise None."""
     words = [str(word) for word in command]
     enter = words[: words.index(sys.executable)] if sys.executable in words else words
     words = words[len(enter) + 1 :]
@@ -122,13 +122,13 @@ def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]]
 
 
 def _image(environment: dict[str, str]) -> socket.socket:
-    """The socket to an image that has imported everything with this environment; it is started if there is none."""
+    """The socket to an image that has imported everything with this environment. Starts one if necessary."""
     read = frozenset(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
     if read not in _IMAGES:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MOST)
         others = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_IMPORT)}
-        room = "." * 1000  # `ps` shows of a fork as much as all these arguments take
+        room = "." * 1000  # a fork's title in `ps` cannot be longer than these arguments
         with theirs:
             subprocess.Popen(
                 [sys.executable, "-u", str(Path(__file__).resolve()), str(theirs.fileno()), room],
@@ -144,8 +144,8 @@ def _image(environment: dict[str, str]) -> socket.socket:
 
 
 def serve(control: socket.socket) -> None:
-    """Fork on request and say how forks end, until the test process is gone."""
-    forks: dict[int, tuple[int, socket.socket]] = {}  # pidfd -> pid, who waits for its end
+    """Fork on request and report exit statuses, until the test process is gone."""
+    forks: dict[int, tuple[int, socket.socket]] = {}  # pidfd -> pid, and the socket that waits for its status
     watched = select.poll()
     watched.register(control, select.POLLIN)
     while True:
@@ -155,7 +155,7 @@ def serve(control: socket.socket) -> None:
                 pid, waits = forks.pop(pidfd)
                 watched.unregister(pidfd)
                 os.close(pidfd)
-                with waits, contextlib.suppress(OSError):  # nobody may wait any more
+                with waits, contextlib.suppress(OSError):  # the client may be gone
                     waits.send(str(os.waitpid(pid, 0)[1]).encode())
         if control.fileno() in ready:
             request, descriptors, _, _ = socket.recv_fds(control, REQUEST_BYTES_MOST, 4)
@@ -174,7 +174,7 @@ def serve(control: socket.socket) -> None:
 
 
 def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
-    """Become the program that is asked for."""
+    """Become the requested program."""
     from holdfast.launcher.agent.forkserver import server as zygote
     from holdfast.launcher.agent.forkserver import standby_pool as standby
 
@@ -193,12 +193,12 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
         subprocess.Popen._execute_child = lambda popen, *given: _assign_rank(waiting, popen, *given)
     sys.modules.pop(_main_of(argv[0]), None)  # runpy would warn
     program = zygote.become(zygote.Assignment(environment, argv, is_module, cwd))
-    zygote.show(" ".join(argv))  # no rank
+    zygote.show(" ".join(argv))  # not a rank
     zygote.run_to_exit(program)
 
 
 def _fork_rank() -> tuple[int, socket.socket]:
-    """A child of torchrun, made before that has threads, which waits to become a rank."""
+    """Fork a child that waits to become a rank, before torchrun has started any threads."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     if pid := os.fork():
         theirs.close()
@@ -211,7 +211,7 @@ def _fork_rank() -> tuple[int, socket.socket]:
 
 
 def _assign_rank(waiting: list[tuple[int, socket.socket]], popen: subprocess.Popen, *given: Any) -> None:
-    """`python -u script ...` of torchrun, with its streams; fresh once no child waits any more."""
+    """Run torchrun's `python -u script ...` in a waiting child, or in a fresh process if none is left."""
     if not waiting:
         EXECUTE(popen, *given)
         return
@@ -227,7 +227,7 @@ def _main_of(name: str) -> str:
 
 
 def _close_all_but(*kept: int) -> None:
-    """What subprocess.Popen closes in a child."""
+    """Close the descriptors that subprocess.Popen closes in a child."""
     for name in os.listdir("/proc/self/fd"):
         if int(name) > 2 and int(name) not in kept:
             with contextlib.suppress(OSError):  # the one that listed them
@@ -235,7 +235,7 @@ def _close_all_but(*kept: int) -> None:
 
 
 def _enter(command: list[str]) -> None:
-    """What `nsenter --net=NAME [unshare --uts --mount sh -ec SCRIPT sh HOSTNAME SHM HOSTS]` does: see hosts.py."""
+    """Do what `nsenter --net=NAME [unshare --uts --mount sh -ec SCRIPT sh HOSTNAME SHM HOSTS]` does in hosts.py."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def call(name: str, *arguments: Any) -> None:
@@ -256,7 +256,7 @@ def _enter(command: list[str]) -> None:
 
 
 def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
-    """An agent's first services as its forks. Once it uses gRPC, which cannot fork, they are fresh."""
+    """Start an agent's first daemons as its forks. Once it uses gRPC, which cannot fork, start fresh processes."""
     call = inspect.signature(EXECUTE).bind(popen, *given).arguments
     words = call["args"]
     if not isinstance(words, list) or "".join(map(str, words[2:3])) not in SERVICES or "grpc._channel" in sys.modules:
@@ -268,7 +268,7 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
         return
     code = 1
     try:
-        gc.freeze()  # the agent's garbage has descriptors whose numbers will be ours
+        gc.freeze()  # collecting the agent's garbage would close descriptor numbers that are reused here
         os.setsid()
         for number, name in enumerate(("p2cread", "c2pwrite", "errwrite")):
             os.dup2(call[name], number)
@@ -287,7 +287,7 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
 
 
 def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[str, str]) -> Any:
-    """The agent's zygote as a fork of the agent, which has imported everything and has no thread yet."""
+    """Start the fork server as a fork of the agent, which has imported everything and has no threads yet."""
     from holdfast.launcher.agent.forkserver import server as zygote
     from holdfast.launcher.processes import AdoptedProcess
 
@@ -301,7 +301,7 @@ def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[s
     pid = os.fork()
     if not pid:
         os.setsid()
-        _close_all_but(*descriptors)  # among them the agent's end of `control`: with it nobody would see the agent go
+        _close_all_but(*descriptors)  # including the agent's end of `control`, which would hide the agent's exit
         subprocess.Popen._execute_child = EXECUTE
         os.environ.clear()
         os.environ.update(environment)
@@ -315,12 +315,12 @@ if __name__ == "__main__":
     from holdfast.launcher.agent.forkserver import standby_pool as standby
 
     if not sys.flags.safe_path:
-        sys.path.pop(0)  # ours; a program gets its own folder
-    zygote.show("image for tests")  # before any fork changes its environment: that ends the room for titles
+        sys.path.pop(0)  # this file's folder; a program gets its own
+    zygote.show("image for tests")  # before any fork changes its environment, which ends the room for titles
     START: Final = standby.Zygote.start
     zygote.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
     zygote.preload([*map(_main_of, SERVICES)])
-    # torch finds this name for its log by inspect.stack(), which is half of an agent's processor time.
+    # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     zygote.settle()

@@ -1,10 +1,10 @@
-"""The agent's stream to the coordinator in charge: carries what AgentProtocol hears and says.
+"""The agent's gRPC stream to the leader. It carries the messages of `AgentProtocol`, which holds all the rules.
 
-    say() ──▶ outbox ──▶ stream, of one thread ──▶ coordinator
-    hooks ◀── what AgentProtocol returns      ◀── orders
+    say() ──▶ outbox ──▶ stream (one thread)  ──▶ coordinator
+    hooks ◀── actions that AgentProtocol returns ◀── orders
 
-Not here: any rule of the protocol (protocol.py), what orders mean (supervisor.py). Invariant: the outbox is
-swapped under the lock under which the protocol says what the new stream begins with, so nothing falls between two.
+The outbox is swapped under the same lock under which the protocol chooses the first messages of a new stream, so no
+message is lost between two streams.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _OPTIONS: Final = (
 
 
 def answers(address: str, timeout_s: float = CONNECT_S) -> bool:
-    """Whether something takes connections there."""
+    """Whether something accepts connections at `address`."""
     try:
         with socket.create_connection(split(address), timeout_s):
             return True
@@ -51,15 +51,15 @@ def answers(address: str, timeout_s: float = CONNECT_S) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """What the session calls, from its thread."""
+    """Callbacks that the session calls from its own thread."""
 
     on_order: Callable[[AgentOrder], None]
-    on_leader: Callable[[str], None] = lambda address: None  # another coordinator is in charge
-    on_fenced: Callable[[], None] = lambda: None  # this host was given up: its ranks must end
+    on_leader: Callable[[str], None] = lambda address: None  # the leader has changed
+    on_fenced: Callable[[], None] = lambda: None  # this host was declared lost, and its ranks must be killed
 
 
 class CoordinatorSession:
-    """See the module's docstring. Every method may be called from any thread."""
+    """The connection to the leader, which reconnects by itself. Every method may be called from any thread."""
 
     def __init__(self, *, me: Host, token: str, world_size: int, hooks: Hooks) -> None:
         self._token = token
@@ -73,41 +73,41 @@ class CoordinatorSession:
         self._beats = threading.Thread(target=self._beat, name="holdfast-beat", daemon=True)
 
     def start(self, address: str) -> None:
-        """Begin, with the coordinator at `address`."""
+        """Start the threads and connect to the coordinator at `address`."""
         self._protocol.address = address
         self._thread.start()
         self._beats.start()
 
     @property
     def address(self) -> str:
-        """Where the coordinator in charge was last heard."""
+        """The address at which the leader was last heard."""
         return self._protocol.address
 
     @property
     def index(self) -> int:
-        """This host's number, from the coordinator in charge; -1 before that."""
+        """This host's number as assigned by the leader, or -1 before that."""
         return self._protocol.me.index
 
     @property
     def own_address(self) -> str:
-        """Where other hosts reach this one."""
+        """The address at which other hosts reach this one."""
         return self._protocol.me.address
 
     @property
     def liveness_ports(self) -> list[str]:
-        """Of this host, and of all others that are not given up."""
+        """The liveness ports of this host and of all others that have not been declared lost."""
         return sorted(
             {host.liveness_port for host in (self._protocol.me, *self._protocol.cluster.hosts) if not host.lost}
         )
 
     @property
     def silence_s(self) -> float:
-        """Seconds since a coordinator in charge said anything; 0 in a job of one host."""
+        """Seconds since a leader was last heard. Always 0 in a single-host job."""
         return self._protocol.silence_ns(time.monotonic_ns()) / 1e9
 
     @property
     def last_beat(self) -> Beat:
-        """The newest beat of a coordinator in charge."""
+        """The newest heartbeat from a leader."""
         return self._protocol.last_beat
 
     @property
@@ -116,45 +116,45 @@ class CoordinatorSession:
         return bool(self._protocol.cluster.members)
 
     def is_lost(self, index: int) -> bool:
-        """Whether the host of that number was given up."""
+        """Whether the host with this number was declared lost."""
         return any(host.index == index and host.lost for host in self._protocol.cluster.hosts)
 
     def overdue(self, deadlines: StartupDeadlines) -> str:
-        """Why the job cannot start any more; empty while it can."""
+        """Why the job can no longer start, or an empty string while it can."""
         with self._changed:
             return self._protocol.overdue(time.monotonic_ns(), deadlines)
 
     def lost_host(self, deadlines: StartupDeadlines) -> str:
-        """Which host of the rendezvous is known to be gone; empty if none is."""
+        """Describe a host of the rendezvous that is known to be gone, or return an empty string."""
         with self._changed:
             return self._protocol.lost_host(time.monotonic_ns(), deadlines)
 
     @property
     def hosts(self) -> tuple[Host, ...]:
-        """All hosts that have connected to the coordinator, this one and lost ones too."""
+        """All hosts that have connected to the coordinator, including this one and lost ones."""
         return self._protocol.cluster.hosts
 
     def probed(self, leader: str) -> None:
-        """A caller of the liveness port says that the coordinator in charge listens at `leader`."""
+        """Handle a probe of the liveness port, which claims that the leader listens at `leader`."""
         with self._changed:
             self._do(self._protocol.on_probed(time.monotonic_ns(), leader))
 
     def moved(self, address: str) -> None:
-        """Our own coordinator listens at `address` now."""
+        """Record the new address of this host's own coordinator."""
         with self._changed:
             self._protocol.moved(address)
             self._changed.notify_all()
 
     def say(self, message: AgentMessage) -> None:
-        """Tell the coordinator in charge, now or when there is one. Never waits."""
+        """Send a message to the leader, now or as soon as there is one. Never blocks."""
         with self._changed:
             self._protocol.say(message)
             self._outbox.put(message)
 
     def leave(self, drain_s: float, serve_s: float) -> bool:
-        """Ask the other hosts to go on without this one. Returns whether they do; if not, its state must be saved.
+        """Ask the other hosts to continue without this one. If this returns False, the host must save its own state.
 
-        Waits `drain_s` seconds for its ranks to be taken, and `serve_s` more for the others to fetch their state.
+        It waits `drain_s` seconds for its ranks to be taken, and `serve_s` more for the others to fetch their state.
         """
         protocol = self._protocol
 
@@ -167,15 +167,15 @@ class CoordinatorSession:
             if not self._changed.wait_for(answered, drain_s) and self.index not in protocol.cluster.holders.values():
                 self._changed.wait_for(answered, serve_s)
             protocol.leaving = False
-            if protocol.notice() == "draining":  # out of time: it is enough that a generation stands without it
+            if protocol.notice() == "draining":  # out of time; a generation without this host is sufficient
                 return self.index not in protocol.cluster.members.values()
             return protocol.notice() == "released"
 
     def await_others(self, timeout_s: float) -> None:
-        """After JobDone, wait until the other agents have closed their liveness ports, which shows that they heard it.
+        """After JobDone, wait until the other agents have closed their liveness ports, which shows that they got it.
 
-        An agent that was stalled, or between two streams, learns it only from this host's coordinator. Without that it
-        would take the hosts that have left for lost.
+        An agent that was stalled or between two streams can get it only from this host's coordinator. Without it, that
+        agent would treat the hosts that have left as lost.
         """
         if not self._closed:
             return
@@ -185,13 +185,13 @@ class CoordinatorSession:
                 pause.wait(LEFT_POLL_S)
 
     def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
-        """Our ranks have ended because nobody in charge was heard: this is a host without any, with these snapshots."""
+        """Reconnect as a host without ranks that holds the snapshots `held`, after the local ranks were killed."""
         with self._changed:
             self._protocol.fenced(held)
             self._hang_up()
 
     def close(self, timeout_s: float = 2.0) -> None:
-        """End the stream and the threads."""
+        """Close the stream and stop the threads."""
         with self._changed:
             self._closed = True
             self._hang_up()
@@ -232,7 +232,7 @@ class CoordinatorSession:
         return self._closed or self._protocol.address != address
 
     def _stream(self, address: str) -> None:
-        """One stream to its end."""
+        """Run one stream until it ends."""
         with grpc.insecure_channel(address, options=_OPTIONS) as channel:
             with self._changed:
                 if self._closed:
@@ -248,7 +248,7 @@ class CoordinatorSession:
                         self._changed.notify_all()
                     self._do(actions)
             except grpc.RpcError:
-                pass  # a broken stream is no news: the coordinator's process is watched elsewhere
+                pass  # the coordinator's process is monitored elsewhere
             finally:
                 self._call = None
                 outbox.end()
@@ -269,6 +269,6 @@ class CoordinatorSession:
                 case AgentWelcome():
                     self._hooks.on_fenced()
                 case _:
-                    # When the job is done coordinators go, one by one: nobody is to take over.
+                    # After the job is done the coordinators exit one by one, and no other one should take over.
                     self._closed = self._closed or isinstance(deed, JobDone)
                     self._hooks.on_order(deed)

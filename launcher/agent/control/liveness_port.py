@@ -1,10 +1,10 @@
-"""The agent's liveness port: a socket that accepts connections for as long as the agent lives.
+"""The agent's liveness port: a socket that accepts connections for as long as the agent is alive.
 
-A refused connection proves to other hosts that the agent is dead. A coordinator in charge that probes the port also
-leaves its address. Anyone can connect, so that address is only a hint (AgentProtocol.on_probed).
+A refused connection proves to other hosts that the agent is dead. A leader that probes the port also sends its own
+address. Anyone can connect, so that address is only a hint (AgentProtocol.on_probed).
 
-Until a rank protects its state, an agent that exits because its script has ended leaves a farewell at the other ports,
-so that the other hosts do not take it for lost.
+Until a rank protects its state, an agent that exits because its script has ended sends a farewell to the other ports,
+so that the other hosts do not treat it as lost.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ Ending = Literal["finished", "failed"]
 
 
 def farewell(token: str, ending: Ending) -> str:
-    """The message for that ending, which only a host with the job's token can write."""
+    """The farewell message for this ending. Only a host with the job's token can produce it."""
     return hmac.new(token.encode(), f"farewell {ending}".encode(), "sha256").hexdigest()
 
 
 def refuses(address: str, timeout_s: float, message: str = "") -> bool:
-    """Whether the process of that port is certainly gone: silence proves nothing. A live one gets `message`."""
+    """Whether the port refuses connections, which proves its process gone. A timeout does not. Sends `message`."""
     try:
         with socket.create_connection(split(address), timeout_s) as connection:
             connection.sendall(message.encode())
@@ -43,10 +43,10 @@ def refuses(address: str, timeout_s: float, message: str = "") -> bool:
 
 
 class LivenessPort:
-    """See the module's docstring. Runs in the loop's thread."""
+    """The listening side. It runs in the loop thread."""
 
     def __init__(self, loop: Loop, host: str, on_probed: Callable[[str], None]) -> None:
-        """`on_probed` gets what a caller has written."""
+        """`on_probed` is called with the text that a caller has sent."""
         self._loop = loop
         self._on_probed = on_probed
         self._pending: set[socket.socket] = set()
@@ -76,6 +76,6 @@ class LivenessPort:
             self._on_probed(caller.recv(ADDRESS_BYTES).decode(errors="replace"))
 
     def close(self) -> None:
-        """From now on the port refuses (any thread, once the loop has stopped)."""
+        """Refuse connections from now on (any thread, once the loop has stopped)."""
         for one in (self._listener, *self._pending):
             one.close()

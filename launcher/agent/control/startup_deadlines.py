@@ -1,10 +1,9 @@
-"""Deadlines of a job's start-up, until its first generation has formed. Pure.
+"""Deadlines for a job's start-up, until its first generation has formed. No I/O.
 
 Before the first generation no other coordinator can take over, and the agents may not even know that the script
-protects its state. So each agent judges for itself, from what the coordinator has told it, whether the job can still
-start. Nothing has been trained yet: an agent that gives up exits with 75. docs/design/fault-model.md lists every
-wait of the
-start-up with its deadline.
+protects its state. So each agent decides by itself, from the coordinator's messages, whether the job can still start.
+Nothing has been trained yet, so an agent that gives up exits with 75. docs/design/fault-model.md lists every wait of
+the start-up with its deadline.
 """
 
 from __future__ import annotations
@@ -14,16 +13,16 @@ from typing import Final
 from ...messages import ClusterState
 
 ARRIVAL_NS: Final = 20_000_000_000
-"""Least time that a host gets to start its services after the rendezvous, however short --host-wait is."""
+"""Minimum time that a host gets to start its services after the rendezvous, however short --host-wait is."""
 COORDINATOR_NS: Final = 15_000_000_000
-"""Least time that the first host gets to notice a frozen coordinator and to restart it."""
+"""Minimum time that the first host gets to notice a frozen coordinator and restart it."""
 
 
 class StartupDeadlines:
     """The deadlines of one agent, counted from when its services are up."""
 
     def __init__(self, now_ns: int, *, hosts: int, wait_ns: int, lease_ns: int) -> None:
-        """`hosts`: how many met at the rendezvous; `wait_ns`: --host-wait; `lease_ns`: --host-lease."""
+        """`hosts` is the number of hosts at the rendezvous, `wait_ns` is --host-wait and `lease_ns` is --host-lease."""
         self._began_ns = now_ns
         self._hosts = hosts
         self._wait_ns = wait_ns
@@ -51,12 +50,12 @@ class StartupDeadlines:
             return ""
         return (
             f"host {lost[0].index} ({lost[0].name}) was lost ({lost[0].lost}), and no rank has reached protect() or "
-            f"a Trainer within {self._wait_ns / 1e9:g} s (--host-wait), so they probably wait for its ranks"
+            f"a Trainer within {self._wait_ns / 1e9:g} s (--host-wait), so they are probably waiting for its ranks"
         )
 
     def lost_host(self, now_ns: int, cluster: ClusterState, *, heard_ns: int) -> str:
-        """Which host of the rendezvous is known to be gone, and why; empty if none is."""
-        live = {host.liveness_port for host in cluster.hosts if not host.lost}  # one that is back has a new number
+        """Describe a host of the rendezvous that is known to be gone, or return an empty string."""
+        live = {host.liveness_port for host in cluster.hosts if not host.lost}  # a host that returns has a new number
         for host in cluster.hosts:
             if host.index < self._hosts and host.lost and host.liveness_port not in live:
                 return f"host {host.index} ({host.name}) was lost ({host.lost})"

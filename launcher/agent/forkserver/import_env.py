@@ -1,11 +1,11 @@
-"""What a script sets in its environment before it imports torch, found before it runs.
+"""Finds, by static analysis, the environment variables that a script sets before it imports torch.
 
     os.environ["OMP_NUM_THREADS"] = "2"      Settings(given=[("set", "OMP_NUM_THREADS", "2")])
     os.environ["OMP_NUM_THREADS"] = f(x)     Settings(open="OMP_NUM_THREADS")
 
-torch and the libraries below it read hundreds of variables once, when they are imported. A rank is forked from a
-process that has imported them; so that process makes these settings before (`apply`), as the script would. Where a
-value is known only once the script runs, ranks must be fresh processes. Not seen: what modules elsewhere set.
+torch and its libraries read hundreds of variables once, on import. Ranks are forked from a process that has already
+imported them, so that process applies the script's settings first (`apply`). If a value is known only at run time, the
+ranks must be fresh processes. Settings made by modules outside the script's folder are not found.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
 
-# Read at import by torch or what it loads; of the second, by parts of torch that a script loads only as it runs.
+# AT_IMPORT is read when torch is imported, LATER by parts of torch that are loaded on demand, and AT_USE when used.
 AT_IMPORT: Final = ("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "ATEN_", "DNNL_", "ONEDNN_", "TORCH", "PYTORCH_")
 LATER: Final = ("TORCHDYNAMO", "TORCHINDUCTOR", "TORCH_COMPILE", "TORCH_FAKE_TENSOR")
 AT_USE: Final = ("TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_", "TORCHELASTIC_", "TORCH_EXTENSIONS_DIR", "TORCH_HOME")
@@ -33,14 +33,14 @@ Setting = tuple[str, str, str]  # "set", "default" or "drop"; name; value
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """In the script's order. `open`: a variable whose value cannot be told from the text, if there is one."""
+    """The settings in the script's order. `open` names a variable whose value is not a constant, if there is one."""
 
     given: tuple[Setting, ...] = ()
     open: str = ""
 
 
 def apply(settings: Sequence[Sequence[str]]) -> None:
-    """Do to our environment what the script will do to its own."""
+    """Make the changes to this process's environment that the script will make to its own."""
     for how, name, value in settings:
         if how == "drop":
             os.environ.pop(name, None)
@@ -49,7 +49,7 @@ def apply(settings: Sequence[Sequence[str]]) -> None:
 
 
 def settings_of_program(program: str, *, is_module: bool) -> Settings:
-    """Read a script or module, and what it imports from its own folder before torch. Runs and imports nothing."""
+    """Analyse a script or module, and what it imports from its own folder before torch. Nothing is executed."""
     if not is_module:
         return settings_of(Path(program), Path(program).parent)
     source = _source_of_module(program)
@@ -59,7 +59,7 @@ def settings_of_program(program: str, *, is_module: bool) -> Settings:
 
 
 def protects_state(program: str, *, is_module: bool) -> bool:
-    """Whether the text of a script or module names protect(), the Trainer or an entry for a framework."""
+    """Whether the source of a script or module mentions protect(), Trainer or one of the framework integrations."""
     source = _source_of_module(program) if is_module else Path(program)
     try:
         return source is not None and source.is_file() and _PROTECTS.search(source.read_bytes()) is not None
@@ -80,7 +80,7 @@ def _source_of_module(name: str) -> Path | None:
 
 
 def settings_of(source: Path, folder: Path) -> Settings:
-    """Read a file; what it imports is looked for in `folder`."""
+    """Analyse a file, looking for its imports in `folder`."""
     reader = _Reader(folder)
     reader.read(source)
     return Settings(tuple(reader.given), reader.open)
@@ -91,18 +91,18 @@ class _Reader:
         self._folder = folder
         self.given: list[Setting] = []
         self.open = ""
-        self._loaded = False  # torch, at this point of the script
+        self._loaded = False  # whether the script has imported torch at this point
         self._seen: set[Path] = set()
 
     def read(self, path: Path) -> None:
-        """Follow the top level of a file."""
+        """Analyse the top level of a file."""
         if path in self._seen:
             return
         self._seen.add(path)
         try:
             body = ast.parse(path.read_bytes()).body
         except (OSError, SyntaxError, ValueError, RecursionError):
-            return  # whoever runs it will say so
+            return  # running the script reports the error
         for statement in body:
             plain = list(_changes(statement)) if isinstance(statement, (ast.Assign, ast.Expr, ast.Delete)) else []
             for change in plain:
@@ -135,13 +135,13 @@ class _Reader:
             self.given.append((how, name, value))
 
     def _doubt(self, changes: Iterator[tuple[str, str, str | None]]) -> None:
-        """Of those inside a function or a condition nobody knows whether and when they are made."""
+        """Mark changes inside a function or a condition as unknown, since they may or may not be executed."""
         for _, name, _ in changes:
             self._take(("set", name, None))
 
 
 def _imports(node: ast.AST) -> list[tuple[int, str]]:
-    """(folders up, 0: not relative; dotted name) of all modules that a statement may import."""
+    """The modules that a statement may import, as (relative level or 0, dotted name)."""
     if isinstance(node, ast.Import):
         return [(0, alias.name) for alias in node.names]
     if isinstance(node, ast.ImportFrom):
@@ -151,7 +151,7 @@ def _imports(node: ast.AST) -> list[tuple[int, str]]:
 
 
 def _changes(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
-    """What one statement or expression does to os.environ: (how, name, value); no value: not a constant."""
+    """The changes that a node makes to os.environ, as (how, name, value). The value is None if not a constant."""
     if isinstance(node, ast.Expr):
         yield from _changes(node.value)
     elif isinstance(node, (ast.Assign, ast.Delete)):
@@ -185,7 +185,7 @@ def _is_environment(node: ast.AST) -> bool:
 
 
 def _text(node: ast.AST | None) -> str | None:
-    """The text that a constant stands for, or str() of one."""
+    """The value of a string constant or of str(constant), or None for any other expression."""
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "str" and len(node.args) == 1:
         node = node.args[0]
         return str(node.value) if isinstance(node, ast.Constant) else None

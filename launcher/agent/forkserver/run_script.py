@@ -1,12 +1,11 @@
-"""A program in a process that was forked with libraries loaded: it sees what `python -u script.py` would see.
+"""Runs a program in a process forked with libraries loaded, so that it behaves as under `python -u script.py`.
 
-    become()       environment, folder, arguments, random numbers: what a process begins with
-    run_to_exit()  the program as __main__, then all of the interpreter's end that a program can observe:
-                   threads joined, exit handlers, streams flushed, objects destroyed and so their files written
+    become()       sets the environment, working directory, arguments and RNG state that a process starts with
+    run_to_exit()  runs the program as __main__, then every part of interpreter shutdown that a program can observe:
+                   joining threads, exit handlers, flushing streams, destroying objects and thus writing their files
 
-Only the end of what was loaded before the program is left out: with torch it takes half a second, and nobody sees it.
-What still differs from a fresh process is listed in docs/reference/torchrun-compatibility.md. Not here: who forks,
-and who tells what to run.
+Only the teardown of preloaded modules is skipped. It takes half a second with torch and is not observable.
+docs/reference/torchrun-compatibility.md lists the remaining differences from a fresh process.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ HEADER: Final = struct.Struct("!I")
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
 
-# ---- the beginning ---------------------------------------------------------------------------------------
+# ---- start-up ----- ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """What a standby is to become. `argv` starts with the script or the module's name."""
+    """The program that a standby must run. `argv` starts with the script or the module's name."""
 
     environment: dict[str, str]
     argv: list[str]
@@ -52,18 +51,18 @@ class Assignment:
     cwd: str
 
     def encode(self) -> bytes:
-        """As it goes over the standby's socket."""
+        """Encode for the standby's socket, with a length prefix."""
         body = json.dumps([self.environment, self.argv, self.is_module, self.cwd]).encode()
         return HEADER.pack(len(body)) + body
 
     @staticmethod
     def decode(body: bytes) -> Assignment:
-        """Inverse of encode, without the length."""
+        """Decode a message whose length prefix has been removed."""
         return Assignment(*json.loads(body))
 
 
 def become(assignment: Assignment) -> Callable[[], object]:
-    """Turn this process into what `python -u script.py` would be. Returns the program, not yet begun."""
+    """Set this process up as `python -u script.py` would. Returns a function that runs the program."""
     argv, cwd = assignment.argv, assignment.cwd
     os.environ.clear()
     os.environ.update({**assignment.environment, env.PRELOADED: str(len(sys.modules))})
@@ -71,8 +70,8 @@ def become(assignment: Assignment) -> Callable[[], object]:
     sys.argv = list(argv)
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:
-        del sys.path_importer_cache[folder]  # was not there when the libraries were loaded, and may be now
-    _forget_what_imports_drew()
+        del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
+    _reset_inherited_state()
     if assignment.is_module:
         _put_first_on_path(cwd)
         return lambda: _run_module(argv[0])
@@ -84,15 +83,15 @@ def become(assignment: Assignment) -> Callable[[], object]:
     return lambda: _run_script(path)
 
 
-def _forget_what_imports_drew() -> None:
-    """Random numbers, and what else an import takes from its process: all forks would share it.
+def _reset_inherited_state() -> None:
+    """Reset the RNG states and other per-process values from import time, which all forks would otherwise share.
 
-    A rank that starts again draws what it drew at first: a script that seeds nothing divides its data as it did then.
-    Of torch's generators only the one of the processor exists yet.
+    The seeds depend on the job and rank, so a restarted rank draws the same numbers, and a script that sets no seed
+    splits its data as before. Of torch's generators, only the CPU one exists at this point.
     """
     loaded: dict[str, Any] = sys.modules
-    who = [os.environ.get(name, "") for name in (env.JOB, "RANK")]
-    chance = random.Random(" ".join(who) if all(who) else None)
+    identity = [os.environ.get(name, "") for name in (env.JOB, "RANK")]
+    chance = random.Random(" ".join(identity) if all(identity) else None)
     random.seed(chance.getrandbits(64))
     if "numpy.random" in loaded:
         loaded["numpy.random"].seed(chance.getrandbits(32))
@@ -112,12 +111,12 @@ def _put_first_on_path(folder: str) -> None:
 
 
 def _new_main() -> types.ModuleType:
-    # A real __main__ module, unlike runpy's temporary one: what the program defines can be pickled by name and
-    # stays alive for its threads and exit handlers.
+    # Unlike runpy's temporary module, a real __main__ lets the program's definitions be pickled by name, and keeps them
+    # alive for its threads and exit handlers.
     main = types.ModuleType("__main__")
     main.__dict__.update(__annotations__={}, __builtins__=builtins)
     sys.modules["__main__"] = main
-    if "__mp_main__" in sys.modules:  # multiprocessing's name for the same, set when it was imported
+    if "__mp_main__" in sys.modules:  # multiprocessing's alias, set when it was imported
         sys.modules["__mp_main__"] = main
     return main
 
@@ -139,11 +138,11 @@ def _run_module(name: str) -> None:
     run._run_module_as_main(name, alter_argv=name != "__main__")  # what the interpreter itself calls
 
 
-# ---- the end ---------------------------------------------------------------------------------------------
+# ---- shutdown--------------------------------------------------------------------------------------------
 
 
 def run_to_exit(program: Callable[[], object]) -> NoReturn:
-    """Run the program and end this process as the interpreter would."""
+    """Run the program, then exit as the interpreter would."""
     loaded = frozenset(sys.modules) - {"__main__", "__mp_main__"}
     code, interrupted = 0, False
     try:
@@ -171,7 +170,7 @@ def _exit_code(error: SystemExit) -> int:
 
 
 def _show(error: BaseException) -> int:
-    """Print as the interpreter does, without our own frames. Returns the exit code."""
+    """Print an exception as the interpreter does, without this module's frames. Returns the exit code."""
     trace = _outside(error.__traceback__)
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(trace), trace
     try:
@@ -181,19 +180,19 @@ def _show(error: BaseException) -> int:
     except BaseException as another:
         another.__context__ = None
         for title, one in (("Error in sys.excepthook", another), ("\nOriginal exception was", error)):
-            _say(f"{title}:", one)
+            _print_uncatchable(f"{title}:", one)
     return 1
 
 
 def _outside(trace: types.TracebackType | None) -> types.TracebackType | None:
-    """The traceback from the first frame on that is not of this file."""
+    """The traceback without its leading frames from this file."""
     while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
     return trace
 
 
-def _say(title: str, error: BaseException) -> None:
-    """What nobody can catch any more."""
+def _print_uncatchable(title: str, error: BaseException) -> None:
+    """Print an exception that the program can no longer catch."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         print(title, file=sys.stderr)
         trace = _outside(error.__traceback__)
@@ -201,48 +200,48 @@ def _say(title: str, error: BaseException) -> None:
 
 
 def _finish(loaded: frozenset[str]) -> int:
-    """All that the interpreter does at its end, but for the modules in `loaded`. Returns an exit code, 0: none."""
+    """Do what the interpreter does at exit, except for the modules in `loaded`. Returns an exit code, or 0."""
     code, hook = 0, sys.unraisablehook
 
-    def without_us(told: Any) -> None:
-        if not threading.current_thread().daemon:  # the interpreter would have stopped those
-            hook(type(told)((told.exc_type, told.exc_value, _outside(told.exc_traceback), told.err_msg, told.object)))
+    def without_own_frames(args: Any) -> None:
+        if not threading.current_thread().daemon:  # the interpreter would have stopped daemon threads
+            hook(type(args)((args.exc_type, args.exc_value, _outside(args.exc_traceback), args.err_msg, args.object)))
 
-    sys.unraisablehook = without_us
+    sys.unraisablehook = without_own_frames
     internals: Any = threading
     for step in (internals._shutdown, atexit._run_exitfuncs):
         try:
             step()
-        except BaseException as error:  # Ctrl-C while a thread is waited for, for one
-            _say(f"Exception ignored in: {threading!r}", error)
+        except BaseException as error:  # for example, Ctrl-C while a thread is being joined
+            _print_uncatchable(f"Exception ignored in: {threading!r}", error)
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None and not stream.closed:
                 stream.flush()
         except Exception as error:
             code = UNFLUSHED
-            _say(f"Exception ignored in: {stream!r}", error)
+            _print_uncatchable(f"Exception ignored in: {stream!r}", error)
     _destroy_objects(loaded)
-    ctypes.CDLL(None).fflush(None)  # what libraries in C have printed
+    ctypes.CDLL(None).fflush(None)  # flush the output of C libraries
     return code
 
 
 def _destroy_objects(loaded: frozenset[str]) -> None:
-    """Let go of the program's modules, so that its objects end: files are written, `__del__` is called.
+    """Release the program's modules, so that its objects are destroyed: files are written and `__del__` is called.
 
-    The interpreter would have stopped daemon threads by now. Ours go on for these milliseconds: what they miss is not
-    said, and modules that something still refers to keep their names.
+    The interpreter would have stopped daemon threads by now. Here they keep running for these milliseconds, so their
+    errors are suppressed, and modules that are still referenced keep their globals.
     """
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
     for name in ("last_type", "last_value", "last_traceback"):
         sys.__dict__.pop(name, None)
-    sys.excepthook, threading.excepthook = sys.__excepthook__, lambda told: None
-    gc.collect()  # orders objects from holders to held: a file's text is to end before the file below it
+    sys.excepthook, threading.excepthook = sys.__excepthook__, lambda args: None
+    gc.collect()  # orders objects from owner to owned, so a text wrapper is closed before its file
     modules = []
     for name in [name for name in list(sys.modules) if name not in loaded]:  # another thread may be importing
-        with contextlib.suppress(TypeError):  # anything may stand there
+        with contextlib.suppress(TypeError):  # sys.modules may hold any object
             modules.append(weakref.ref(sys.modules[name]))
         sys.modules[name] = None  # type: ignore[assignment]
     gc.collect()
@@ -254,7 +253,7 @@ def _destroy_objects(loaded: frozenset[str]) -> None:
 
 
 def _clear(module: object) -> None:
-    """Unbind all names of a module that something still refers to, in the interpreter's order: `_x` first."""
+    """Clear the globals of a module that is still referenced, in the interpreter's order: `_x` names first."""
     if not isinstance(module, types.ModuleType):
         return
     names = module.__dict__
@@ -265,10 +264,10 @@ def _clear(module: object) -> None:
 
 
 def _flush_files() -> None:
-    """Write what lies in buffers of files that something still holds. Text before the bytes below it."""
+    """Flush the files that are still referenced, text wrappers before their underlying buffers."""
     left = [one for one in gc.get_objects() if issubclass(type(one), io.IOBase)]
     for kind in (io.TextIOWrapper, io.BufferedIOBase):
         for file in left:
             if issubclass(type(file), kind):
-                with contextlib.suppress(OSError, ValueError):  # closed, or for reading only
+                with contextlib.suppress(OSError, ValueError):  # closed or read-only
                     file.flush()

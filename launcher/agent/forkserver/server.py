@@ -1,13 +1,13 @@
-"""The zygote, `python -m holdfast.launcher.agent.forkserver.server FD`: imports torch once, then forks warm standbys.
+"""The fork server (zygote), which imports torch once and forks standbys. Run it with `python -m` and a descriptor.
 
-    agent ──"fork" + socket──▶ zygote ──fork──▶ (intermediate, exits) ──fork──▶ standby, now the agent's child
+    agent ──"fork" + socket──▶ server ──fork──▶ (intermediate, exits) ──fork──▶ standby, now the agent's child
     agent ◀──────{"ready": pid}──────────────────────────────────────────────── standby
     agent ──{env, argv, cwd} + log descriptors──▶ standby ──▶ runs the script as __main__
 
-A fresh process needs 1-2.4 s until torch is imported; a standby needs under a millisecond to its first line.
-The zygote only imports: it starts no thread, opens no channel, makes no group, and runs no operation on
-tensors, since one parallel region before a fork makes every child hang in its first matmul. Lifelines: the
-zygote ends at EOF of FD, a standby at EOF of its own socket; neither outlives the agent.
+A fresh process needs 1-2.4 s to import torch, while a standby reaches the script's first line in under a millisecond.
+The server only imports. It starts no thread, opens no channel, creates no process group and runs no tensor operation,
+because one parallel region before a fork makes every child hang in its first matmul. The server and each standby exit
+when their socket closes, so neither outlives the agent.
 """
 
 from __future__ import annotations
@@ -51,48 +51,50 @@ PRELOADED: Final = (
     "xxhash",
     "holdfast.proto.gen.control_pb2_grpc",
 )
-WHO: Final = frozenset(("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES"))
-"""Variables that are another process' in each rank."""
+PER_RANK: Final = frozenset(
+    ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES")
+)
+"""Variables whose values differ between ranks."""
 OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.proto")
 
 
-# ---- zygote ----------------------------------------------------------------------------------------------
+# ---- fork server-----------------------------------------------------------------------------------------
 
 
 @uncollected()
 def preload(modules: Sequence[str]) -> None:
-    """Import what ranks need. What is missing is left to the ranks: they will say it better."""
+    """Import what the ranks need. A missing module is left for the ranks to report."""
     for name in (*PRELOADED, *_own_modules(), *modules):
         try:
             importlib.import_module(name)
-        except Exception as error:  # any module of any user: none of them may cost all the others
+        except Exception as error:  # a user's module may raise anything, and must not prevent the other imports
             if name in modules or not isinstance(error, ImportError):
                 print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
 
 
 def settle() -> None:
-    """All is imported: prepare what forks share."""
-    # What libraries would clean up when their process ends is the zygote's, not each rank's: 40 ms with torch's.
+    """After all imports, prepare the state that the forks share."""
+    # The libraries' exit-time finalizers belong to the fork server. Running torch's in each rank would take 40 ms.
     finalize: Any = weakref.finalize
     for finalizer in list(finalize._registry):
         finalizer.atexit = False
-    # Never scanned again, in any child: the pages stay shared and a collection in a rank stays cheap.
+    # No child scans these objects again, so their pages stay shared and garbage collection in a rank stays cheap.
     gc.freeze()
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """What the ranks of a job have imported, and what they had set in their environment by then."""
+    """The modules that a job's ranks have imported, and the changes that they had made to their environment by then."""
 
     modules: tuple[str, ...]
     environment: dict[str, str | None]
-    """Variables that all ranks have set to the same; None: taken away."""
+    """Variables that all ranks have set to the same value. None means removed."""
     own: tuple[str, ...]
-    """Variables that not all have set to the same."""
+    """Variables that the ranks have set to different values, or that only some have set."""
 
     @staticmethod
     def of(modules: Sequence[str], ranks: Sequence[tuple[Mapping[str, str], Mapping[str, str]]]) -> Imported:
-        """`ranks`: the environment that each was started with, and the one that it has now."""
+        """`ranks` holds each rank's initial and current environment."""
         changed: list[dict[str, str | None]] = [
             {name: now.get(name) for name in began.keys() | now.keys() if began.get(name) != now.get(name)}
             for began, now in ranks
@@ -102,11 +104,11 @@ class Imported:
         return Imported(tuple(modules), {name: changed[0][name] for name in names if name not in own}, tuple(own))
 
     def encode(self) -> bytes:
-        """As the zygote gets it."""
+        """Encode for the fork server."""
         return json.dumps([self.modules, self.environment, self.own]).encode()
 
     def set_environment(self) -> None:
-        """Libraries read it when they are imported: HF_HOME, for one."""
+        """Apply the common variables, since libraries read some of them, such as HF_HOME, on import."""
         for name, value in self.environment.items():
             if value is None:
                 os.environ.pop(name, None)
@@ -116,22 +118,23 @@ class Imported:
 
 @uncollected()
 def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
-    """Import what the ranks of this job have imported, but for these packages. Returns packages that must not be.
+    """Import the modules that the ranks have imported, except for the packages in `without`.
 
-    What all forks are to share may neither start a thread nor a device, nor ask who it is: the forks will be ranks, and
-    this process is none.
+    Returns:
+        Packages that are unsafe to share between forks, because their import starts a thread, initialises a device or
+        reads a per-rank variable.
     """
     wrong: set[str] = set()
-    who = WHO.union(learnt.own)
+    per_rank = PER_RANK.union(learnt.own)
     kind: Any = type(os.environ)
     read = kind.__getitem__
 
-    def heard(self: Any, name: str) -> Any:
-        if name in who:
+    def traced(self: Any, name: str) -> Any:
+        if name in per_rank:
             wrong.update(_being_imported())
         return read(self, name)
 
-    kind.__getitem__ = heard
+    kind.__getitem__ = traced
     try:
         for name in learnt.modules:
             package = name.partition(".")[0]
@@ -140,8 +143,8 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
             before = _threads_and_devices()
             try:
                 importlib.import_module(name)
-            except Exception as error:  # a rank can import it, and will
-                if name == package:  # a part of one may need the order in which the script came to it
+            except Exception as error:  # the rank will import it itself
+                if name == package:  # a submodule may depend on the script's import order
                     print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
             if _threads_and_devices() > before:
                 wrong.add(package)
@@ -156,7 +159,7 @@ def _threads_and_devices() -> int:
 
 
 def _being_imported() -> set[str]:
-    """Installed packages whose modules are running at this moment: each of them imports the next."""
+    """The installed packages whose modules are being imported on the current call stack."""
     found, frame = set(), sys._getframe(1)
     while frame.f_back is not None:
         frame = frame.f_back
@@ -173,13 +176,13 @@ def _own_modules() -> list[str]:
         except ImportError:
             continue
         found = pkgutil.walk_packages(path, package + ".", onerror=lambda name: None)
-        # Programs are for other processes. What is public is there in a checkout only, and imports Lightning.
+        # Skip programs of other processes, and `public`, which is there only in a checkout and imports Lightning.
         names += [module.name for module in found if not re.search(r"\.(__main__|manager|public\b.*)$", module.name)]
     return names
 
 
 def serve(control: socket.socket) -> socket.socket:
-    """Fork on request until the agent is gone, then end. Returns in each standby: its socket."""
+    """Fork on request, and exit when the agent is gone. It returns only in a standby, with that standby's socket."""
     while True:
         try:
             data, descriptors, _, _ = socket.recv_fds(control, 64, 1)
@@ -193,7 +196,7 @@ def serve(control: socket.socket) -> socket.socket:
             ordinary_signals()
             middle = os.getpid()
             if os.fork():
-                os._exit(0)  # its child becomes the agent's, which can then wait for it
+                os._exit(0)  # the agent inherits the child, and can then wait for it
             os.setsid()
             show("standby")
             _await_end(middle)
@@ -204,7 +207,7 @@ def serve(control: socket.socket) -> socket.socket:
 
 
 def ordinary_signals() -> None:
-    """The zygote is deaf, and a shell may have had the agent ignore some: a rank must hear that it is to end."""
+    """Restore default signal handling. The fork server blocks signals, and the agent may have inherited SIG_IGN."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_DFL)
@@ -212,20 +215,20 @@ def ordinary_signals() -> None:
 
 
 def _await_end(parent: int) -> None:
-    """Wait until our parent has ended. An agent that heard of us before could not wait for us, and took us for lost."""
+    """Wait for the parent to exit. Until then the agent cannot wait for this process, and would consider it lost."""
     try:
         pidfd = os.pidfd_open(parent)
     except ProcessLookupError:
         return
     poller = select.poll()
     poller.register(pidfd, select.POLLIN)
-    if os.getppid() == parent:  # else it has ended, and the number may be another's
+    if os.getppid() == parent:  # otherwise it has exited, and its pid may have been reused
         poller.poll()
     os.close(pidfd)
 
 
 def show(what: str) -> None:
-    """What `ps` shows this process as, cut to the room that the zygote's arguments took. The environment stays."""
+    """Set the title that `ps` shows, cut to the length of the server's arguments. The environment is left intact."""
     try:
         from setproctitle import setproctitle
     except ImportError:
@@ -237,24 +240,24 @@ def show(what: str) -> None:
 
 
 def warm_up() -> None:
-    """Run one tiny training step: the first one in a process costs 30-50 ms more than the next (measured).
+    """Run one tiny training step, because the first step in a process takes 30-50 ms longer than the next (measured).
 
-    In the standby, never in the zygote; and only where no device is, whose driver would be initialised before
-    the assignment tells which device it is. The generator's state is put back.
+    This runs in the standby, never in the fork server. It is skipped on hosts with a GPU, whose driver would be
+    initialised before the assignment selects the device. The RNG state is restored afterwards.
     """
     if "torch" not in sys.modules or os.path.exists("/dev/nvidiactl") or os.path.exists("/dev/kfd"):
         return
     try:
         _tiny_step()
-    except Exception as error:  # a torch that cannot do this will tell the user in the user's own code
+    except Exception as error:  # a real problem will show again in the user's own code
         print(f"[holdfast] standby not warmed up: {type(error).__name__}: {error}", file=sys.stderr)
 
 
 @contextlib.contextmanager
 def _single_thread(before: int) -> Iterator[None]:
-    """No other thread may come to be: a process that the script forks would wait for it in its first matmul.
+    """Keep OpenMP from starting threads. A process that the script forks would wait for them in its first matmul.
 
-    Asks OpenMP itself, since torch.set_num_threads leaves more changed than the number.
+    It calls OpenMP directly, because torch.set_num_threads changes more than the thread count.
     """
     openmp = ctypes.CDLL(None)
     openmp.omp_set_num_threads(1)
@@ -282,11 +285,11 @@ def _tiny_step() -> None:
 
 
 def await_assignment(agent: socket.socket) -> Assignment:
-    """Say that we are warm and wait. Ends this process if the agent goes away or needs us no more."""
+    """Report readiness and wait for an assignment. Exits if the agent is gone or discards this standby."""
     try:
         agent.sendall(json.dumps({"ready": os.getpid()}).encode() + b"\n")
         if not readable(agent):
-            warm_up()  # nobody waits for us; an assignment that comes meanwhile loses nothing by it
+            warm_up()  # no assignment is waiting, and one that arrives meanwhile would pay this cost anyway
         data, descriptors, _, _ = socket.recv_fds(agent, HEADER.size, 2)
         if not data:
             os._exit(0)
@@ -313,20 +316,20 @@ def _receive(agent: socket.socket, size: int) -> bytes:
 
 
 def main() -> NoReturn:
-    """Entry point: the zygote, and in each fork of it a standby and then a rank."""
+    """Entry point of the fork server. Each fork continues here as a standby and then as a rank."""
     parser = argparse.ArgumentParser(prog="holdfast-zygote", description="forks warm standbys for the agent")
     parser.add_argument("fd", type=int, help="descriptor of the socket to the agent")
-    parser.add_argument("--preload", default="", help="modules to import besides ours, separated by commas")
-    parser.add_argument("--learnt", type=int, default=-1, help="descriptor of what ranks have imported")
+    parser.add_argument("--preload", default="", help="modules to import besides Holdfast's, separated by commas")
+    parser.add_argument("--learnt", type=int, default=-1, help="descriptor of a file that lists the ranks' imports")
     parser.add_argument("--without", action="append", default=[], help="a package that must not be imported here")
-    parser.add_argument("--settings", type=json.loads, default=(), help="what the script does to its environment")
-    parser.add_argument("--room", help="any text: what `ps` shows of ranks is as long as all these arguments at most")
+    parser.add_argument("--settings", type=json.loads, default=(), help="the script's changes to its environment")
+    parser.add_argument("--room", help="padding: a rank's title in `ps` cannot be longer than these arguments")
     arguments = parser.parse_args()
     began = dict(os.environ)
     show("zygote")
     if not sys.flags.safe_path:
-        sys.path.pop(0)  # `python -m` put the working directory there; a script gets its own folder
-    # Same meaning as for a rank: --preload finds modules beside the working directory's code.
+        sys.path.pop(0)  # `python -m` put the working directory there, but a script gets its own folder
+    # As in a rank, --preload also finds modules in the working directory.
     control = socket.socket(fileno=arguments.fd)
     os.set_inheritable(arguments.fd, False)
     modules = [name for name in arguments.preload.split(",") if name]
@@ -340,16 +343,16 @@ def main() -> NoReturn:
         learnt = Imported(*json.loads(os.pread(arguments.learnt, 1 << 24, 0)))
         learnt.set_environment()
         if wrong := import_learnt(learnt, arguments.without):
-            # Each time there are more that are left out, so this ends.
+            # Each restart excludes more packages, so this terminates.
             os.set_inheritable(arguments.fd, True)
             more = [word for package in sorted(wrong) for word in ("--without", package)]
             os.execve(sys.executable, [*sys.orig_argv, *more], began)
         os.close(arguments.learnt)
     settle()
     agent = serve(control)
-    told = await_assignment(agent)
-    program = become(told)
-    show(f"rank {told.environment.get('RANK', '?')}: {' '.join(told.argv)}")
+    assignment = await_assignment(agent)
+    program = become(assignment)
+    show(f"rank {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
     run_to_exit(program)
 
 

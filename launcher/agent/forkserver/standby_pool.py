@@ -1,11 +1,10 @@
-"""The agent's side of the zygote: a pool of warm standbys, refilled on request.
+"""The agent's side of the fork server (`Zygote`): a pool of standbys that is refilled on request.
 
-    Zygote() ──▶ imports (2 s) ──▶ refill() ──▶ "ready" ──┬─▶ assign(): one rank is replaced
-                                                          └─▶ claim(): all ranks of a start at once
+    Zygote() ──▶ imports (2 s) ──▶ refill() ──▶ "ready" ──┬─▶ assign(): replace one rank
+                                                          └─▶ claim(): start all ranks at once
 
-The first zygote may have been started before the agent itself has imported torch (`begin_early`). All calls of the
-pool but `claim` are made by the loop's thread. A zygote or standby that dies costs warmth, never correctness:
-the caller then starts a fresh process. Not here: when to refill, and who gets a standby.
+The first fork server may be started before the agent has imported torch (`begin_early`). The death of the server or of
+a standby costs only time, because the caller then starts a fresh process.
 """
 
 from __future__ import annotations
@@ -32,24 +31,24 @@ from .import_env import Setting, settings_of_program
 from .run_script import Assignment
 from .server import FORK, Imported
 
-ZYGOTE_STARTS: Final = 3  # so many in a row without a standby are worth a line
+ZYGOTE_STARTS: Final = 3  # this many consecutive starts without a standby are logged
 ZYGOTE_RETRY_MOST_S: Final = 60.0
 ASSIGN_TIMEOUT_S: Final = 2.0
-SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in its own process, once it has parsed its arguments
+SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
 FLAGS: Final = frozenset(  # options without a value; a test compares them with the parser's
     ["-h", "--help", "-m", "--module", "--no-python", "--run-path", "--virtual-local-rank", "--standalone", "--spare"]
 )
 ROOM: Final = "." * 200
 ZYGOTE_ENVIRONMENT: Final = {
-    "SPT_NOENV": "1",  # setproctitle would take the room of the environment, which /proc shows too
+    "SPT_NOENV": "1",  # otherwise setproctitle overwrites the environment, which /proc shows
     "GRPC_ENABLE_FORK_SUPPORT": "0",
-    # Asking whether there is a CUDA device must not initialise the driver, which does not survive a fork.
+    # Checking for a CUDA device must not initialise the driver, which does not survive a fork.
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
 
 
 class Zygote:
-    """The process that forks standbys, and the socket by which it is asked to."""
+    """The fork server's process, and the socket on which forks are requested."""
 
     def __init__(
         self,
@@ -58,7 +57,7 @@ class Zygote:
         settings: Sequence[Setting] = (),
         learnt: Imported | None = None,
     ) -> None:
-        """`preload`: modules that the user asks for; `learnt`: those that ranks have imported."""
+        """`preload` lists the modules that the user asked for, and `learnt` those that the ranks have imported."""
         self.environment = dict(environment)
         self.preload = tuple(preload)
         self.settings = tuple(settings)
@@ -92,27 +91,27 @@ class Zygote:
 
     @staticmethod
     def start(command: list[str], descriptors: list[int], environment: dict[str, str]) -> subprocess.Popen[bytes]:
-        """Start its process, which inherits the descriptors; the first is its socket."""
-        # A session of its own: Ctrl-C is for the agent, which then ends everything in order.
+        """Start the process. It inherits the descriptors, of which the first is its socket."""
+        # In its own session it does not get Ctrl-C, which is for the agent to handle in an orderly shutdown.
         return subprocess.Popen(command, pass_fds=descriptors, env=environment, start_new_session=True)
 
     def fits(self, environment: Mapping[str, str], preload: Sequence[str], settings: Sequence[Setting] = ()) -> bool:
-        """Whether it imports what is asked for, as it would with this environment and these settings."""
+        """Whether this server was started with the given environment, modules and settings."""
         differs = {name for name, _ in self.environment.items() ^ environment.items()}
         return differs <= SET_BY_TORCHRUN and (self.preload, self.settings) == (tuple(preload), tuple(settings))
 
     def close(self) -> None:
-        """End it; harmless to repeat."""
+        """Kill the process. Idempotent."""
         self.control.close()
-        # It may be in the middle of its imports, and then hears nothing of the closed socket.
+        # In the middle of its imports it would not notice the closed socket.
         self.process.kill()
         self.process.wait()
 
 
 def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> Zygote | None:
-    """A zygote for `holdfast run` with these arguments, before torch is there to parse them; None: it takes none.
+    """Start a fork server for `holdfast run` before torch is available to parse `argv`. None if it would be unused.
 
-    It imports what the agent imports at the same time, and is used only if what is guessed here was right.
+    The server imports torch at the same time as the agent. It is used only if the settings guessed here were right.
     """
     guessed = early_environment(argv, environment)
     _, program = early_arguments(argv)
@@ -123,9 +122,9 @@ def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> Zygote |
 
 
 def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:
-    """Where the script or module is named in these arguments; what follows it is its own. len(argv): nowhere.
+    """The index of the script or module in `argv`, or len(argv) if there is none. Later arguments are the script's.
 
-    `is_flag` tells of an option whether it is one that takes no value.
+    `is_flag` returns whether an option takes no value.
     """
     index = 0
     while index < len(argv) and argv[index].startswith("-"):
@@ -138,7 +137,7 @@ def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:
 
 
 def early_arguments(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Our options and torchrun's, and the program: [script], ["-m", module] or []."""
+    """Split `argv` into Holdfast's and torchrun's options, and the program: [script], ["-m", module] or []."""
     at = program_at(argv, lambda name: name.replace("_", "-") in FLAGS)
     options: dict[str, str] = {}
     for word, following in pairwise([*argv[:at], ""]):
@@ -149,35 +148,35 @@ def early_arguments(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
 
 
 def early_environment(argv: Sequence[str], environment: Mapping[str, str]) -> dict[str, str] | None:
-    """The environment that ranks will have, as far as a process keeps it from its start; None if it cannot be told."""
+    """The environment that the ranks will have, as far as it matters at process start, or None if it is unknown."""
     options, _ = early_arguments(argv)
     other = {"--preload", "--no-python", "--numa-binding", "-h", "--help"} & options.keys()
     if other or options.get("--standbys") == "0":
         return None
     count = options.get("--nproc-per-node", "1")
     several = count.isdecimal() and int(count) > 1
-    # torchrun's rule: with several ranks on a host, one thread each unless the user says otherwise.
+    # torchrun's rule: with several ranks on a host, each gets one thread unless the user sets the variable.
     return {**({"OMP_NUM_THREADS": "1"} if several else {}), **environment}
 
 
 @dataclass(slots=True)
 class Standby:
-    """A forked process that waits for an assignment; `pid` is 0 until it says that it is ready."""
+    """A forked process that waits for an assignment. `pid` is 0 until it has reported that it is ready."""
 
     socket: socket.socket
     pid: int = 0
     learnt: bool = False
-    """Whether it has imported what the job's ranks have."""
+    """Whether it has imported the modules that the job's ranks use."""
 
     def become(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
-        """Make it a rank, its output appended to these files ("": inherited). None if it does not listen any more."""
+        """Make it a rank that appends its output to these files ("" inherits). Returns None if it is gone."""
         with self.socket, append_logs(stdout, stderr) as (out, err):
             message = assignment.encode()
             try:
                 self.socket.settimeout(ASSIGN_TIMEOUT_S)
                 descriptors = [1 if out is None else out, 2 if err is None else err]
                 sent = socket.send_fds(self.socket, [message], descriptors)
-                if sent < len(message):  # else the standby may have closed its end by now
+                if sent < len(message):  # otherwise the standby may already have closed its end
                     self.socket.sendall(message[sent:])
             except OSError:
                 self.discard()
@@ -185,22 +184,33 @@ class Standby:
         return RankHandler(local_rank, AdoptedProcess(self.pid))
 
     def discard(self) -> None:
-        """It is not needed."""
+        """Kill the standby."""
         if self.pid:
-            kill_group(self.pid)  # our child, not waited for yet
+            kill_group(self.pid)  # safe: it is a child that has not been reaped
         self.socket.close()
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """So many standbys are wanted at once; `given` gets them, or none."""
+    """A request for `count` standbys at once. `given` receives all of them or none."""
 
     count: int
     given: Future[list[Standby]]
 
 
 class StandbyPool:
-    """See the module's docstring."""
+    """The standbys of one host. Except for `claim` and `close`, its methods are called by the loop thread.
+
+    Args:
+        loop: The agent's event loop.
+        target: Number of standbys to keep ready.
+        preload: Modules that the fork server imports in addition to its defaults.
+        environment: Environment of the fork server.
+        on_ready: Called with the pid of each standby before it can become a rank.
+        on_change: Called when a standby has become ready or is lost.
+        settings: The script's changes to its environment.
+        early: A fork server that is already running. It is used if it matches the other arguments.
+    """
 
     def __init__(
         self,
@@ -214,8 +224,6 @@ class StandbyPool:
         settings: Sequence[Setting] = (),
         early: Zygote | None = None,
     ) -> None:
-        """`on_ready` gets the pid of each standby before it can be a rank. `on_change` is called when one became ready
-        or can no longer be hoped for. `early`: if it fits."""
         self._loop = loop
         self._target = target
         self._preload = preload
@@ -237,7 +245,7 @@ class StandbyPool:
         self._learnt: Imported | None = None
 
     def learn(self, learnt: Imported) -> None:
-        """Ranks have imported these: from now on standbys have too. Those that there are serve until then."""
+        """Restart the fork server with the ranks' imports. Existing standbys stay in use until new ones are ready."""
         if self._learnt is not None or self._control is None:
             return
         self._learnt = learnt
@@ -246,17 +254,17 @@ class StandbyPool:
 
     @property
     def warm(self) -> bool:
-        """Whether the zygote has delivered, so that a fork takes milliseconds."""
+        """Whether the fork server has delivered a standby, so that another fork takes milliseconds."""
         return self._warm and self._control is not None
 
     @property
     def pids(self) -> list[int]:
-        """Zygote and standbys."""
+        """Process ids of the fork server and the standbys."""
         zygote = [self._zygote.process.pid] if self._zygote is not None else []
         return zygote + [standby.pid for standby in (*self._ready, *self._pending) if standby.pid]
 
     def start(self) -> None:
-        """Start the zygote and ask for the first standbys; they come when it has imported everything."""
+        """Start the fork server and request the first standbys, which arrive when it has finished importing."""
         self._zygote = self._early or Zygote(self._environment, self._preload, self._settings, self._learnt)
         self._early = None
         self._starts += 1
@@ -265,7 +273,7 @@ class StandbyPool:
         self.refill()
 
     def refill(self, at_least: int = 0) -> None:
-        """Ask for as many standbys as are still lacking, to have the target, or `at_least` so many."""
+        """Request enough standbys to reach the target, or `at_least` if that is higher."""
         there = [standby for standby in (*self._ready, *self._pending) if standby.learnt == (self._learnt is not None)]
         for _ in range(max(self._target, at_least) - len(there)):
             if self._control is None:
@@ -275,14 +283,14 @@ class StandbyPool:
                 try:
                     socket.send_fds(self._control, [FORK], [theirs.fileno()])
                 except OSError:
-                    ours.close()  # the zygote's end is handled where its socket shows it
+                    ours.close()  # _zygote_ended() handles the server's exit
                     return
             standby = Standby(ours, learnt=self._learnt is not None)
             self._pending.append(standby)
             self._loop.watch(ours.fileno(), partial(self._on_standby, standby))
 
     def assign(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
-        """Make a standby a rank; None if there is none (or none that listens)."""
+        """Make a standby a rank. Returns None if no live standby is ready."""
         while self._ready:
             standby = self._ready.popleft()
             self._loop.unwatch(standby.socket.fileno())
@@ -292,9 +300,9 @@ class StandbyPool:
         return None
 
     def claim(self, count: int, timeout_s: float) -> list[Standby]:
-        """`count` standbys, which are the caller's from then on; none of them if they cannot be had in that time.
+        """Take `count` standbys out of the pool, or none if they are not all ready within `timeout_s`.
 
-        For any other thread than the loop's. The time is that of the zygote's imports, if it has just been started.
+        It must not be called by the loop thread. The wait includes the imports of a fork server that has just started.
         """
         claim = Claim(count, Future())
         self._loop.post(lambda: self._enter(claim))
@@ -321,7 +329,7 @@ class StandbyPool:
             claim.given.set_result(given)
 
     def close(self) -> None:
-        """End zygote and standbys (any thread, once the loop has stopped)."""
+        """Kill the fork server and the standbys (any thread, once the loop has stopped)."""
         for standby in (*self._ready, *self._pending):
             standby.discard()
         self._ready.clear()
@@ -371,10 +379,10 @@ class StandbyPool:
         self._pending.clear()
 
     def _zygote_ended(self) -> None:
-        # It never says anything: readable means that it is gone.
+        # The server never sends anything, so a readable socket means that it has exited.
         self._end_zygote()
         if self._starts == ZYGOTE_STARTS:
-            tell("the zygote keeps failing: replacements start as fresh processes meanwhile")
+            tell("the fork server keeps failing: replacements start as fresh processes until it recovers")
         self._loop.later(min(ZYGOTE_RETRY_MOST_S, 2.0 ** (self._starts - 1)), self.start)
         self._serve_claim()
         self._on_change()

@@ -1,14 +1,16 @@
-"""`HOLDFAST_MEMORY`: a folder in memory for checkpoints that a script writes itself, with whatever framework.
+"""`HOLDFAST_MEMORY`: a folder in shared memory for checkpoints that a script writes itself, with any framework.
 
-    script ──▶ step-20.pt, checkpoint-30/ ──┬─▶ tidy()      older ones go when they take too much memory
-                                            ├─▶ restart()   what was being written goes before the ranks start again
-    disk ◀──────────────────────────────────┴── copy_to()   the newest whole one, at the end; fill() is the way back
+    script ──▶ step-20.pt, checkpoint-30/ ──┬─▶ tidy()      removes old entries when they take too much memory
+                                            ├─▶ restart()   removes partial entries before the ranks restart
+    disk ◀──────────────────────────────────┴── copy_to()   saves the newest complete entry; fill() loads it
 
-It outlives the ranks and ends with the job, whatever way that ends: the snapshot manager removes it if we are killed.
-An *entry* is a file or folder directly in it with a number in its name; all else is the script's alone. Nobody says
-when one is whole: that is told from what a killed process cannot have left (`whole`). Not here: how entries get to
-other hosts (memory_mirror.py). Invariants: the newest whole entry is never removed while ranks run; after restart() no
-entry is there that is not whole.
+The folder outlives the ranks and is removed however the job ends: the snapshot manager removes it if the agent is
+killed. An *entry* is a file or folder directly inside it with a number in its name. Everything else is left to the
+script. The script does not report when an entry is complete, so `is_complete` looks for evidence that a killed writer
+could not have left. Invariants:
+
+* The newest complete entry is never removed while ranks are running.
+* After `restart()` every entry is complete.
 """
 
 from __future__ import annotations
@@ -31,32 +33,32 @@ from ...processes import has_descriptors, tell
 MEMORY: Final = Path("/dev/shm")
 ROOM_LEAST_BYTES: Final = 256 << 20
 OLDER_PART: Final = 0.25
-"""Part of the memory available at the start that entries may take before older ones go."""
+"""The fraction of the initially available memory that entries may take before old ones are removed."""
 KEPT: Final = 2
-"""Whole entries that each of several hosts keeps at least: another one may not have finished the newest."""
+"""Minimum number of complete entries per host in a multi-host job: another host may not have finished the newest."""
 TIDY_S: Final = 1.0
 SETTLED_S: Final = 1.0
-"""Other ranks write their small files into a folder at the same time as the one that writes its last."""
+"""Other ranks may still be writing their small files into a folder when one rank writes the final file."""
 LAST_WRITTEN: Final = (".metadata", "trainer_state.json")  # by torch.distributed.checkpoint; by transformers' Trainer
 _ENTRY: Final = re.compile(r"(?!\.|tmp).*\d.*(?<!\.tmp)(?<!\.part)")
 
 
 @dataclass(frozen=True, slots=True)
 class OwnCheckpoint:
-    """A checkpoint, or what is to become one."""
+    """An entry: a checkpoint that is complete or still being written."""
 
     path: Path
     changed_s: float
-    """When anything in it was last written, made or removed (seconds since 1970)."""
+    """When anything in it was last written, created or removed, in seconds since the epoch."""
     nbytes: int
 
 
 def entries(folder: Path) -> list[OwnCheckpoint]:
-    """Oldest first; none if there is no such folder."""
+    """The entries of a folder, oldest first. Empty if the folder does not exist."""
     found = []
     for path in folder.iterdir() if folder.is_dir() else ():
         if _ENTRY.fullmatch(path.name):
-            with contextlib.suppress(FileNotFoundError):  # the script removes it, or moves it
+            with contextlib.suppress(FileNotFoundError):  # the script is removing or moving it
                 inside = [one.lstat() for one in (path, *path.rglob("*"))]
                 found.append(
                     OwnCheckpoint(path, max(one.st_mtime for one in inside), sum(one.st_size for one in inside))
@@ -64,10 +66,10 @@ def entries(folder: Path) -> list[OwnCheckpoint]:
     return sorted(found, key=lambda entry: entry.changed_s)
 
 
-def whole(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -> bool:
-    """Whether all of an entry is there, though its writer may have been killed at any time after `lived_until_s`.
+def is_complete(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -> bool:
+    """Whether an entry is complete, given that its writer may have been killed at any time after `lived_until_s`.
 
-    `followed`: a newer one has been begun, so that its writer was done with this one.
+    `followed` means that a newer entry has been started, so the writer had finished this one.
     """
     try:
         if entry.path.is_file() and _begins_as_zip(entry.path):
@@ -76,7 +78,7 @@ def whole(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -> bool
     except FileNotFoundError:  # the script has just removed it
         return False
     if status.st_ctime_ns > status.st_mtime_ns:
-        return True  # it was given its name after it was written
+        return True  # it was renamed after it was written
     ended = any((entry.path / name).exists() for name in LAST_WRITTEN)
     return followed or (ended and entry.changed_s + SETTLED_S < lived_until_s)
 
@@ -87,12 +89,12 @@ def _begins_as_zip(path: Path) -> bool:
 
 
 class MemoryFolder:
-    """See the module's docstring. All calls but held() are made by torch's main thread."""
+    """One host's folder. Only torch's main thread calls its methods, except for `held()`."""
 
     def __init__(self, job: str, *, number: int = 0, memory: Path = MEMORY) -> None:
-        """`number`: of this host. Raises OSError if there is no memory for it."""
+        """`number` is this host's number. Raises OSError if there is not enough shared memory."""
         if not os.path.ismount(memory):
-            raise OSError(f"{memory} is no file system in memory")
+            raise OSError(f"{memory} is not a mounted in-memory file system")
         free = min(room().available_bytes, shutil.disk_usage(memory).free)
         if free < ROOM_LEAST_BYTES:
             raise OSError(f"{memory} has {free >> 20} MiB left")
@@ -105,44 +107,44 @@ class MemoryFolder:
         self._lived_until_s = 0.0
         self._tidied_s = 0.0
         self.ended_well = False
-        """All ranks have ended by themselves: nothing was broken off."""
+        """All ranks have exited by themselves, so no write was interrupted."""
 
     @property
     def path(self) -> Path:
-        """What ranks are told."""
+        """The folder that the ranks are given."""
         return self.root / "memory"
 
     def mirror_of(self, writer: int) -> Path:
-        """Where copies of that host's entries lie."""
+        """The folder that holds the copies of that host's entries."""
         return self.root / f"mirror-{writer}"
 
     def held(self) -> dict[int, list[OwnCheckpoint]]:
-        """Number of a host -> its whole entries that are here, oldest first."""
+        """The complete entries stored here, oldest first, by the number of the host that wrote them."""
         copies = {int(path.name.removeprefix("mirror-")): entries(path) for path in self.root.glob("mirror-*")}
-        return {**copies, self.number: self._whole(entries(self.path))}
+        return {**copies, self.number: self._complete(entries(self.path))}
 
     def begin_with(self, entry: Path | None, number: int, *, writes: bool) -> None:
-        """All hosts have agreed on an entry, which lies below `root`: it takes the place of all others."""
+        """Replace all entries with the one that the hosts have agreed on, which is staged below `root`."""
         for path in [*(one.path for one in entries(self.path)), *self.root.glob("mirror-*")]:
             remove(path)
         self.number, self._borrowed = number, entry.name if entry is not None and not writes else ""
         if entry is not None:
-            os.utime(entry, (time.time() - SETTLED_S,) * 2)  # named after it was written, also by a coarse clock
+            os.utime(entry, (time.time() - SETTLED_S,) * 2)  # so it counts as renamed, even with a coarse clock
             entry.rename(self.path / entry.name)
 
     def move(self) -> None:
-        """Give it another name: the snapshot manager that is about to end removes what has the old one."""
+        """Rename the folder, because the snapshot manager that is about to exit removes the old path."""
         self.root = self.root.rename(tempfile.mkdtemp(prefix=self.root.name[:-8], dir=self.root.parent))
 
     def tidy(self) -> None:
-        """All ranks live. Older entries than the newest whole one go, oldest first, while all take too much memory."""
+        """While all ranks are alive, remove entries older than the newest complete one until the rest fit the limit."""
         self._lived_until_s = time.time()
         self._restore()
         if time.monotonic() < self._tidied_s + TIDY_S or not has_descriptors():
             return
         self._tidied_s = time.monotonic()
         found = entries(self.path)
-        newest, taken = self._whole(found)[-self.kept :], sum(entry.nbytes for entry in found)
+        newest, taken = self._complete(found)[-self.kept :], sum(entry.nbytes for entry in found)
         for entry in found:
             if not newest or entry is newest[0] or taken <= self._most_bytes:
                 return
@@ -150,52 +152,53 @@ class MemoryFolder:
             taken -= entry.nbytes
 
     def restart(self) -> None:
-        """No rank lives, and all are about to start again. What they find is whole."""
+        """Remove the entries that may be partial. Call it when no rank is alive and all are about to restart."""
         self._restore()
         found = entries(self.path)
-        torn = [entry for entry, is_whole in self._judged(found) if not is_whole]
+        torn = [entry for entry, complete in self._judged(found) if not complete]
         for entry in torn:
-            tell(f"{entry.path.name} may not be whole: removed from {self.path}")
+            tell(f"{entry.path.name} may be incomplete: removed from {self.path}")
             remove(entry.path)
 
     def fill(self, folder: Path) -> None:
-        """Begin with the newest entry that copy_to() has left there."""
+        """Load the newest entries that `copy_to()` wrote to `folder`."""
         for entry in entries(folder)[-self.kept :]:
             _copy(entry.path, self.path)
 
     def copy_to(self, folder: Path, writer: int | None = None) -> Path | None:
-        """Copy the newest whole entry into a folder on disk, over one of the same name. None: there is none.
+        """Copy the newest complete entry to a folder on disk, replacing one of the same name. None if there is none.
 
-        `writer`: of that host instead, unless it has done so itself.
+        With `writer`, copy that host's mirrored entry instead, unless that host has already saved it.
         """
         newest = self.held()[self.number if writer is None else writer][::-1][: self.kept]
         copied = [_copy(one.path, folder) for one in newest if writer is None or not (folder / one.path.name).exists()]
         return next(iter(copied), None)
 
     def close(self) -> None:
-        """The job is over."""
+        """Remove the folder."""
         shutil.rmtree(self.root, ignore_errors=True)
 
     def _restore(self) -> None:
-        """A logout removes a user's files in memory where systemd has RemoveIPC=yes."""
-        with contextlib.suppress(OSError):  # the script that writes there will tell
+        """Recreate the folder. With systemd's RemoveIPC=yes, a logout removes the user's files in shared memory."""
+        with contextlib.suppress(OSError):  # the script reports the error when it writes there
             if not self.root.exists():
                 self.root.mkdir(0o700)
-                tell(f"somebody has removed {self.root}: what was kept in it is lost")
+                tell(f"{self.root} was removed by another process: the checkpoints in it are lost")
             self.path.mkdir(exist_ok=True)
 
     def _judged(self, found: list[OwnCheckpoint]) -> list[tuple[OwnCheckpoint, bool]]:
+        until_s = self._lived_until_s
         return [
-            (entry, self.ended_well or whole(entry, followed=entry is not found[-1], lived_until_s=self._lived_until_s))
+            (entry, self.ended_well or is_complete(entry, followed=entry is not found[-1], lived_until_s=until_s))
             for entry in found
         ]
 
-    def _whole(self, found: list[OwnCheckpoint]) -> list[OwnCheckpoint]:
-        return [entry for entry, is_whole in self._judged(found) if is_whole and entry.path.name != self._borrowed]
+    def _complete(self, found: list[OwnCheckpoint]) -> list[OwnCheckpoint]:
+        return [entry for entry, complete in self._judged(found) if complete and entry.path.name != self._borrowed]
 
 
 def _copy(path: Path, folder: Path) -> Path:
-    """It has its name there once it is whole."""
+    """Copy an entry into `folder`. It gets its final name only when the copy is complete."""
     target, partial = folder / path.name, folder / f".{path.name}.{path.parent.name}.part"
     folder.mkdir(parents=True, exist_ok=True)
     remove(partial)
@@ -208,7 +211,7 @@ def _copy(path: Path, folder: Path) -> Path:
 
 
 def remove(path: Path) -> None:
-    """A file or a folder, if it is there."""
+    """Remove a file or folder if it exists."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
     else:

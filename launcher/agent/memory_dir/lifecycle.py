@@ -91,9 +91,9 @@ def save_to_disk(memory: MemoryFolder, saving: Saving, run_folder: Path | None) 
         if memory.hosts > 1 or (folder / HOST_COUNT_FILE).exists():
             (folder / HOST_COUNT_FILE).write_text(str(memory.hosts))
     except OSError as error:
-        tell(f"the checkpoint in {env.MEMORY} is lost: {error}")
+        tell(f"the checkpoint in {env.MEMORY} cannot be saved and is lost: {error}")
         return False
-    advice = f"; go on with --checkpoint-dir {as_typed(folder)} --resume latest"
+    advice = f"; continue with --checkpoint-dir {as_typed(folder)} --resume latest"
     tell(f"{path.name} saved: {path}{'' if memory.ended_well else advice}")
     return True
 
@@ -108,7 +108,9 @@ def load_from_disk(memory: MemoryFolder, folder: Path) -> None:
     with contextlib.suppress(FileNotFoundError, ValueError):
         hosts = int((folder / HOST_COUNT_FILE).read_text())
     if any(_disk_folder(folder, host).is_dir() for host in range(memory.hosts, hosts)):
-        raise ConfigError(f"{folder} has checkpoint parts of {hosts} hosts: resume on as many, not {memory.hosts}")
+        raise ConfigError(
+            f"{folder} has checkpoint parts of {hosts} hosts: resume on {hosts} hosts, not {memory.hosts}"
+        )
     if memory.number < hosts:
         memory.fill(_disk_folder(folder, memory.number))
 

@@ -1,12 +1,12 @@
-"""`HOLDFAST_MEMORY` on several hosts: each host mirrors the newest checkpoints of the one before it, in a ring.
+"""`HOLDFAST_MEMORY` on several hosts: each host mirrors the newest checkpoints of the previous host in a ring.
 
     while ranks run    host i ◀── list, read ── host i-1           into mirror-<i-1>/, in the background
-    before a restart   all tell what they hold ──▶ choose(): the newest entry that is left of every host that writes
-                       ──▶ each host fetches all of its files, so that ranks find what a shared disk would show
+    before a restart   all hosts list their entries ──▶ choose(): the newest entry that survives for every writer
+                       ──▶ each host fetches all its files, so that ranks see what a shared disk would show
 
-Of files with one name on several hosts a host gets those of its own number. Servers only read; a client checks the
-names that it is given. For scripts that torchrun's agent restarts; protect() has parity. Not here: what an entry is,
-and when it is whole (memory_folder.py). Invariant: ranks of all hosts start with the same entry, or the job ends.
+If several hosts wrote a file of the same name, a host gets the one written under its own number. Servers only read, and
+a client checks the names that it receives. This is for scripts that torchrun's agent restarts; protect() uses parity
+instead. Invariant: the ranks of all hosts start from the same entry, or the job ends.
 """
 
 from __future__ import annotations
@@ -34,14 +34,20 @@ LOOK_S: Final = 0.5
 PATIENCE_S: Final = 10.0
 BLOCK_BYTES: Final = 4 << 20
 Gather = Callable[[Any], list[Any]]
-"""Gives a value to all hosts and returns theirs, by their numbers."""
+"""Sends a value to all hosts and returns their values, ordered by host number."""
 
 
 def choose(held: Sequence[dict[int, list[str]]]) -> tuple[str, dict[int, int]]:
-    """The entry to go on from ("": nobody wrote any), and for each writer the host that has its part of it.
+    """Choose the entry to resume from.
 
-    `held`: of each host, number of a writer -> its entries that are there. Raises JobFailed if no entry is left
-    of all writers.
+    Args:
+        held: For each host, the names of the entries that it stores, by the number of their writer.
+
+    Returns:
+        The entry's name, which is empty if no host wrote any, and for each writer the host that stores its part.
+
+    Raises:
+        JobFailed: No entry survives for all writers.
     """
     names: dict[int, list[str]] = {}
     for host in held:
@@ -53,18 +59,20 @@ def choose(held: Sequence[dict[int, list[str]]]) -> tuple[str, dict[int, int]]:
     common = set.intersection(*map(set, names.values()))
     if not common:
         newest = ", ".join(f"{listed[-1]} of host {writer}" for writer, listed in names.items())
-        raise JobFailed(f"no checkpoint in {env.MEMORY} is whole on all hosts that write ({newest}): keep more of them")
+        raise JobFailed(
+            f"no checkpoint in {env.MEMORY} is complete on all hosts that write ({newest}): keep more of them"
+        )
     name = max(common, key=_in_order)
     return name, {w: next(i for i, host in enumerate(held) if name in host.get(w, ())) for w in names}
 
 
 def _in_order(name: str) -> tuple[list[int], str]:
-    """By their numbers: the clocks of hosts cannot be compared."""
+    """Sort key that uses the numbers in a name, because the clocks of different hosts cannot be compared."""
     return [int(number) for number in re.findall(r"\d+", name)], name
 
 
 class MemoryMirror:
-    """See the module's docstring. Called by torch's main thread; it has a thread that serves, and one that fetches."""
+    """One host's mirror. torch's main thread calls it, and it has one thread that serves and one that fetches."""
 
     def __init__(self, memory: MemoryFolder, key: Key, address: str) -> None:
         self._memory = memory
@@ -78,37 +86,40 @@ class MemoryMirror:
 
     @property
     def follows(self) -> bool:
-        """Whether it mirrors a host."""
+        """Whether it is mirroring a host."""
         return self._follower is not None
 
     def follow(self, writer: int, address: str) -> None:
-        """Mirror the host of that number from now on."""
+        """Start mirroring the host with number `writer`."""
         self._stopped.clear()
         self._follower = threading.Thread(target=self._follow, args=(writer, address), daemon=True)
         self._follower.start()
 
     def close(self) -> None:
-        """The job is over, or has other hosts. Never waits."""
+        """Stop serving and fetching, because the job has ended or its hosts have changed. Never blocks."""
         self._stopped.set()
         self._server.close()
 
     def agree(self, number: int, gather: Gather) -> None:
-        """No rank lives on any host, and this one has that number from now on. Collective. Raises JobFailed."""
+        """Fetch the entry that all hosts resume from. Collective; no rank may be alive. Raises JobFailed.
+
+        `number` is this host's number from now on.
+        """
         self._stopped.set()
         if self._follower is not None:
             self._follower.join()
         self._follower, memory = None, self._memory
         held = {writer: [entry.path.name for entry in found] for writer, found in memory.held().items()}
-        told = gather((self.address, list(held.items())))
-        name, holders = choose([dict(theirs) for _, theirs in told])
+        answers = gather((self.address, list(held.items())))
+        name, holders = choose([dict(theirs) for _, theirs in answers])
         staged = memory.root / "staged"
         try:
             for writer in sorted(holders, key=lambda writer: writer != number):
-                with self._connected(told[holders[writer]][0]) as channel:
+                with self._connected(answers[holders[writer]][0]) as channel:
                     self._fetch(channel, writer, name, staged)
         except (HoldfastError, OSError, EOFError) as error:
-            raise JobFailed(f"{name} in {env.MEMORY} cannot be had from the other hosts: {error}") from None
-        gather(None)  # nobody reads here any more
+            raise JobFailed(f"{name} in {env.MEMORY} cannot be fetched from the other hosts: {error}") from None
+        gather(None)  # a barrier: no host is still reading from this one
         memory.begin_with(staged / name if name else None, number, writes=number in holders)
         if name and not number:
             tell(f"all hosts have {name} in {env.MEMORY}")
@@ -119,7 +130,7 @@ class MemoryMirror:
         return contextlib.closing(connect(address, self._key, patience_s=PATIENCE_S))
 
     def _follow(self, writer: int, address: str) -> None:
-        folder, told = self._memory.mirror_of(writer), False
+        folder, warned = self._memory.mirror_of(writer), False
         while not self._stopped.wait(LOOK_S):
             try:
                 with self._connected(address) as channel:
@@ -127,11 +138,11 @@ class MemoryMirror:
                         if not (folder / _inside(name)).exists():
                             self._mirror(channel, writer, name, folder)
             except (PeerLost, SnapshotIncomplete, EOFError, ConnectionError, TimeoutError) as error:
-                log.info("no copy of host %d for now: %s", writer, error)  # it is lost, or has a newer one
+                log.info("no copy of host %d for now: %s", writer, error)  # it is lost, or has a newer entry
             except (HoldfastError, OSError) as error:
-                if not told and not self._stopped.is_set():
-                    tell(f"the checkpoint in {env.MEMORY} of host {writer} has no copy here: {error}")
-                told = True
+                if not warned and not self._stopped.is_set():
+                    tell(f"the checkpoint in {env.MEMORY} of host {writer} cannot be mirrored here: {error}")
+                warned = True
 
     def _mirror(self, channel: Channel, writer: int, name: str, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -163,7 +174,7 @@ class MemoryMirror:
     def _list(self, call: Call) -> None:
         listing = {}
         for entry in self._memory.held().get(call.integer("writer"), ()):
-            with contextlib.suppress(FileNotFoundError):  # the script removes it
+            with contextlib.suppress(FileNotFoundError):  # the script is removing it
                 found = [(path, path.stat()) for path in sorted((entry.path, *entry.path.rglob("*")))]
                 listing[entry.path.name] = [
                     (str(path.relative_to(entry.path.parent)), -1 if path.is_dir() else it.st_size, it.st_mtime_ns)
@@ -183,7 +194,7 @@ class MemoryMirror:
 
 
 def _listing(channel: Channel, writer: int) -> dict[str, list[tuple[str, int, int]]]:
-    """Entry -> (path, bytes or -1 for a folder, when it was written) of all that is in it; oldest entry first."""
+    """Each entry's files as (path, size or -1 for a folder, modification time), oldest entry first."""
     return dict(json.loads(channel.ask({"op": "list", "writer": writer})[1]))
 
 

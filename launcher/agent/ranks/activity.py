@@ -1,11 +1,11 @@
-"""What a process does that shows no progress, as the kernel tells it. Read only when there is a reason to ask.
+"""Asks the kernel what a process without progress is doing. It is read only for ranks that are silent.
 
-    /proc/PID/stat of it and all below it ──▶ processor time, running, reading a disk ──┐
-    /proc/PID/task/TID/status             ──▶ woke up since; a debugger is attached    ─┼─▶ Signs
-    /proc/PID/task/TID/syscall            ──▶ sleeps for a while; waits for ever       ─┘
+    /proc/PID/stat of it and its descendants ──▶ CPU time, runnable, waiting for a disk ──┐
+    /proc/PID/task/TID/status                ──▶ has woken up, a debugger is attached   ──┼─▶ Signs
+    /proc/PID/task/TID/syscall               ──▶ timed sleep, endless wait              ──┘
 
-A compiler's processes are below the rank that waits for them. What cannot be read (a kernel that hides system calls)
-is no sign of anything: then the judgement takes longer. Not here: the judgement.
+Descendants count because a rank may be waiting for a compiler that it started. What cannot be read, for example on a
+kernel that hides system calls, counts as no evidence, so that detection takes longer.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from ...processes import ProcStat, children, read_stat
 
 LOOK_NS: Final = 1_000_000_000
 BUSY: Final = 0.05
-"""Part of a core that counts as work: threads that only ask for the GIL take 1 or 2 %."""
+"""The fraction of a core that counts as busy. Threads that only contend for the GIL use 1 or 2 %."""
 
 _TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _SLEEPS: Final = {"x86_64": {35, 230}, "aarch64": {101, 115}}.get(os.uname().machine, set())
 """nanosleep, clock_nanosleep."""
 _HALTS: Final = {"x86_64": {34, 130}, "aarch64": {133}}.get(os.uname().machine, set())
-"""pause, rt_sigsuspend: nothing ends them but a signal."""
+"""pause and rt_sigsuspend, which only a signal ends."""
 _PPOLL: Final = {"x86_64": 271, "aarch64": 73}.get(os.uname().machine, -1)
-"""Of no descriptor and without a time limit it is what pause is where there is no call of that name."""
+"""With no descriptors and no timeout, ppoll implements pause on architectures that lack that call."""
 
 
 def system_call(pid: int, thread: int) -> tuple[int, ...]:
-    """Number and arguments of the call that a thread is blocked in; empty if it is in none, or that cannot be told."""
+    """Number and arguments of the system call that a thread is blocked in. Empty if there is none or it is unknown."""
     try:
         first, *rest = Path(f"/proc/{pid}/task/{thread}/syscall").read_text().split()
         return (int(first), *(int(word, 16) for word in rest[:6])) if int(first) >= 0 else ()
@@ -43,20 +43,20 @@ def system_call(pid: int, thread: int) -> tuple[int, ...]:
 
 
 def halted(pid: int, thread: int) -> bool:
-    """Whether a thread is blocked in a call that nothing ends, short of a signal."""
+    """Whether a thread is blocked in a call that only a signal can end."""
     call = system_call(pid, thread)
     return bool(call) and (call[0] in _HALTS or (call[0] == _PPOLL and call[2] == call[3] == 0))
 
 
 @dataclass(slots=True)
 class Signs:
-    """Signs of life of one process during one silence; times are on the watcher's clock."""
+    """Signs of life of one process during one silence. Times are on the watcher's clock."""
 
     pid: int
     since_ns: int
     debugged: bool = False
-    halted: bool = False  # some thread waits for ever, and nothing else in the process does anything
-    told: bool = False  # the operator knows that it takes long
+    halted: bool = False  # a thread is waiting forever, and the rest of the process is idle
+    logged: bool = False  # the silence has been reported to the user
     _looked_ns: int = 0
     _active_ns: int = 0
     _ticks: int = 0
@@ -67,17 +67,17 @@ class Signs:
 
     @property
     def rest_ns(self) -> int:
-        """For how long neither the process nor one that it started has done anything, up to the last look."""
+        """How long the process and its descendants had been idle at the last check."""
         return self._looked_ns - self._active_ns
 
     def summary(self, finding: Finding) -> str:
-        """What it does, in words that follow its name."""
+        """What the process is doing, as the predicate of a sentence."""
         if self.debugged or finding is Finding.DEBUGGED:
             return "is at a debugger's prompt"
-        return "does nothing" if self.rest_ns > LOOK_NS else "works"
+        return "is idle" if self.rest_ns > LOOK_NS else "is busy"
 
     def look(self, clock_ns: int, thread: int, *, gil_is_held: bool) -> None:
-        """Look again, if the last time is long enough ago. `thread`: the training thread's number."""
+        """Check again, unless the last check was too recent. `thread` is the id of the training thread."""
         passed_ns = clock_ns - self._looked_ns
         if passed_ns < LOOK_NS:
             return
@@ -87,8 +87,8 @@ class Signs:
         woke = status.get("voluntary_ctxt_switches", "")
         active = (
             abs(ticks - self._ticks) * _TICK_NS > BUSY * passed_ns
-            or any(stat.state in "RD" for stat in family)  # also when it gets no processor, or a disk no answer
-            or (woke != self._woke and not gil_is_held)  # else it wakes up only to ask for the GIL
+            or any(stat.state in "RD" for stat in family)  # even if starved of CPU, or if the disk hangs
+            or (woke != self._woke and not gil_is_held)  # otherwise it woke only to ask for the GIL
             or system_call(self.pid, thread)[:1] in {(number,) for number in _SLEEPS}
         )
         self.debugged = status.get("TracerPid", "0") != "0"
@@ -99,12 +99,12 @@ class Signs:
 
 
 def processor_ns(pid: int) -> int:
-    """Processor time that the process and its descendants have used."""
+    """CPU time that the process and its descendants have used."""
     return sum(stat.ticks for stat in _family(pid)) * _TICK_NS
 
 
 def _family(pid: int) -> list[ProcStat]:
-    """The process and all below it."""
+    """The process and its descendants."""
     found, waiting = [], [pid]
     while waiting:
         member = waiting.pop()

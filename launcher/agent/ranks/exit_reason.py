@@ -1,10 +1,10 @@
-"""Why a rank ended, where its exit code does not say: the exception that it raised; or the kernel, short of memory.
+"""Finds out why a rank exited when its exit code does not show it: an exception, or the kernel's OOM killer.
 
-    rank ── {"what", "where", "trace"} ──▶ Raised.heard() ──▶ the rank's own log, if torchrun gave it one; else stderr
-    memory.events (cgroup v2) | memory.oom_control (v1) of our own group, else /proc/vmstat ──▶ OomKills.one_more()
+    rank ── {"what", "where", "trace"} ──▶ Raised.record() ──▶ the rank's log if torchrun gave it one, otherwise stderr
+    memory.events (cgroup v2), memory.oom_control (v1) or /proc/vmstat ──▶ OomKills.one_more()
 
-The same error of several ranks, or of a replacement, is shown once. A SIGKILL does not say who sent it, but the kernel
-counts before it kills, so a death that is seen is counted. Not here: what becomes of the rank.
+An error that several ranks or a replacement repeat is shown once. A SIGKILL does not identify its sender, but the
+kernel counts an OOM kill before it sends the signal, so the count is up to date when the death is noticed.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _COUNT: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 class Raised:
-    """What the ranks of this host said."""
+    """The exceptions that this host's ranks have reported."""
 
     def __init__(self) -> None:
-        self._shown: set[tuple[str | int, str]] = set()  # log or rank, and where
+        self._shown: set[tuple[str | int, str]] = set()  # (log file or rank, location of the exception)
         self._last: dict[int, str] = {}
 
-    def heard(self, rank: int, message: Mapping[str, Any], log: str) -> None:
-        """A rank is about to end by this. `log`: the file of its errors, or nothing."""
+    def record(self, rank: int, message: Mapping[str, Any], log: str) -> None:
+        """Log the exception with which a rank is about to exit. `log` is its stderr file, or empty."""
         where, trace = str(message["where"]), str(message["trace"])
         self._last[rank] = where
         if self._is_new(log, where):
-            # A full disk, or a closed stderr: the line below still says what it was.
+            # If the disk is full or stderr is closed, the line below still names the exception.
             with (
                 contextlib.suppress(OSError, ValueError),
                 Path(log).open("a") if log else contextlib.nullcontext(sys.stderr) as file,
@@ -44,24 +44,24 @@ class Raised:
             tell(f"rank {rank}: {message['what']}")
 
     def take(self, rank: int) -> str:
-        """Where the process that has just ended raised what ended it; empty: it did not say."""
+        """Where the process that just exited raised its fatal exception, or an empty string if it reported none."""
         return self._last.pop(rank, "")
 
-    def _is_new(self, whose: str | int, where: str) -> bool:
-        new = (whose, where) not in self._shown
-        self._shown.add((whose, where))
+    def _is_new(self, target: str | int, where: str) -> bool:
+        new = (target, where) not in self._shown
+        self._shown.add((target, where))
         return new
 
 
 class OomKills:
-    """Counts them from now on. `root` is that of the file system."""
+    """Counts the OOM kills since its creation. `root` is the root of the file system."""
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._files = list(_files(root))
         self._known = self._count()
 
     def one_more(self) -> bool:
-        """Whether there was one that nobody was told of yet; it is then."""
+        """Whether there is an OOM kill that has not been reported yet. Each kill is reported once."""
         more = self._count() > self._known
         self._known += more
         return more
@@ -75,7 +75,7 @@ class OomKills:
 
 
 def _files(root: Path) -> Iterator[Path]:
-    """Where the count may be, the narrowest first."""
+    """The files that may hold the count, from the narrowest scope to the widest."""
     try:
         groups = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -87,6 +87,6 @@ def _files(root: Path) -> Iterator[Path]:
             yield mounted / path.lstrip("/") / "memory.events"
         elif "memory" in controllers.split(","):
             yield mounted / "memory" / path.lstrip("/") / "memory.oom_control"
-    yield mounted / "memory.events"  # in a container the path is that of the host
+    yield mounted / "memory.events"  # in a container, the path above is the host's
     yield mounted / "memory/memory.oom_control"
     yield root / "proc/vmstat"

@@ -1,29 +1,29 @@
-"""Is a rank alive, is it replaced, and may it be ended? Three pure functions; others take the samples and act.
+"""Decides whether a rank is alive, whether it is replaced, and when it may be terminated. No I/O.
 
     /proc/PID/stat ──┐
     pidfd            ├──▶ Sample ──▶ judge(sample, limits) ──▶ Verdict(health, reason, proof)
     lease page       │
-    signs of life  ──┘
+    activity.py    ──┘
     deaths so far  ─────▶ decide_replacement(...)          ──▶ Replace | Refuse(reason)
 
-Slow is not dead. Silence alone ends nobody within seconds: that takes a proof that the process cannot go on by itself.
-Without one, ending it is a guess, which waits longer than all that a healthy program is known to do, and longer still
-while the process works:
+A slow rank is not a dead rank. A rank is killed within seconds only with proof that it cannot continue by itself.
+Without proof, a hang is a guess, so the timeout exceeds anything that a healthy program is known to do. It is longer
+still while the process is busy:
 
-    what is seen                                                 how long it may be silent
-    a loop without a way out; an end that nobody can bring;
-    the GIL held by a thread that waits for ever                 lease_min_ns (2 s)
-    nothing at all happens in it, or in what it started          user_ns (300 s), the cost of a replacement, or 10 x the
-                                                                 longest that one phase took: the longest of these
-    it works, polls, sleeps, reads a disk                        10 x that
-    a debugger                                                   for as long as somebody likes
+    observation                                                  allowed silence
+    an endless loop, a wait that no thread can end, or the GIL
+    held by a thread that waits forever                          lease_min_ns (2 s)
+    no activity in the process or its descendants                the longest of user_ns (300 s), the cost of a
+                                                                 replacement, and 10 x the longest phase so far
+    it computes, polls, sleeps or reads a disk                   10 x the above
+    a debugger is attached                                       unlimited
 
-Ages in a Sample are *observed* ages: the watcher adds up only time in which it looked itself. A suspended
-machine or a starved agent makes nobody look hung. Not here: clocks, signals, processes. Invariants:
+Ages in a Sample count only time during which the watcher was running, so a suspended machine or a starved agent does
+not make a rank look hung. Invariants:
 
-* a rank that never said hello is judged by the kernel's word only, until its start lease runs out;
-* a rank that is blocked on a peer (WAITING) is never hung by its progress: its peer is;
-* exit status 0 is an end, not a death.
+* A rank that has not sent a hello is judged only by its kernel state, until its start lease expires.
+* A rank that is blocked on a peer (WAITING) is never declared hung for lack of progress. Its peer is.
+* Exit status 0 means finished, not dead.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
 from ...options import Limits
 
 SAME_STEP_DEATHS: Final = 3
-"""So many deaths of one rank by its own doing without one newly committed step: a replacement repeats the bug."""
+"""After this many self-inflicted deaths with no new committed step, a replacement would only repeat the bug."""
 
 SAME_ERRORS: Final = 2
-"""The same for an exception that was raised at the same place: a replacement has shown that it comes again."""
+"""The same limit for an exception raised at the same place: one replacement shows that it recurs."""
 
 SAME_STEP_KILLS: Final = 10
-"""The same for deaths of any cause: somebody kills it (the kernel for its memory, say) and will again."""
+"""The same limit for deaths of any cause: something, such as the OOM killer, keeps killing the rank."""
 
 FROM_OUTSIDE: Final = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"})
-"""Deaths that a process seldom causes itself."""
+"""Signals that a process seldom sends to itself."""
 
 
 class Health(Enum):
@@ -56,16 +56,16 @@ class Health(Enum):
 
     ALIVE = "alive"
     FINISHED = "finished"  # exit status 0
-    EXITED = "exited"  # dead, or dying with the status already fixed
-    STOPPED = "stopped"  # SIGSTOP for longer than the grace: to be killed
-    HUNG = "hung"  # it cannot go on, or was silent for too long: to be killed
+    EXITED = "exited"  # dead, or exiting with a status that is already fixed
+    STOPPED = "stopped"  # stopped for longer than --stop-grace; must be killed
+    HUNG = "hung"  # cannot continue, or was silent for too long; must be killed
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`reason` is what the operator reads: "SIGKILL", "exit 1", "hung in backward for 2.1 s".
+    """The judgement of one sample. `reason` is shown to the user: "SIGKILL", "exit 1", "hung in backward for 2.1 s".
 
-    `proof` says of a hang why it is one, `option` which option of `holdfast run` would have waited longer.
+    For a hang, `proof` is the evidence and `option` is the option of `holdfast run` that sets the timeout.
     """
 
     health: Health
@@ -76,43 +76,43 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """One look at one rank. `status` is the kernel's wait status once it is certain, else None."""
+    """One observation of one rank. `status` is the kernel's wait status once that is certain, and None before."""
 
     status: int | None = None
-    stopped_ns: int = 0  # observed time in state T without a break
+    stopped_ns: int = 0  # observed time in state T without interruption
     hello: bool = False
     phase: Phase = Phase.STARTING
     idle_ns: int = 0  # observed time since the training thread last made progress
-    beat_idle_ns: int = 0  # observed time since the monitor thread last showed itself
-    rest_ns: int = 0  # observed time since the process, or one that it started, last did anything
+    beat_idle_ns: int = 0  # observed time since the monitor thread's last heartbeat
+    rest_ns: int = 0  # observed time since the process or a descendant was last active
     finding: Finding = Finding.NOTHING
-    halted: bool = False  # a thread waits for what only a signal ends, and no other one works
-    debugged: bool = False  # another process traces it
-    longest_ns: int = 0  # the longest that one phase of it has taken
-    cost_ns: int = 0  # what its replacement would need to come as far as the first step
+    halted: bool = False  # a thread is in a wait that only a signal ends, and no other thread is active
+    debugged: bool = False  # another process is tracing it
+    longest_ns: int = 0  # its longest phase so far
+    cost_ns: int = 0  # the time that a replacement would need to reach its first step
 
     @property
     def silence_ns(self) -> int:
-        """Who waits for a peer makes no progress, but its monitor thread beats."""
+        """Time since the last sign of life. For a rank that waits for a peer, that is the heartbeat, not progress."""
         return self.beat_idle_ns if self.phase in (Phase.WAITING, Phase.SCRIPT) else self.idle_ns
 
 
 PHASES_BEFORE: Final = 10
-"""A phase may be silent for so many times the longest one before it."""
+"""A phase may be silent for this many times the longest earlier phase."""
 
 WORKING: Final = 10
-"""So many times longer is waited for a process that does something."""
+"""A busy process gets this many times the timeout of an idle one."""
 
 ALIVE: Final = Verdict(Health.ALIVE)
 
 
 def describe_status(status: int) -> str:
-    """A wait status in an operator's words: "SIGKILL", "exit 1"."""
+    """Describe a wait status for the user: "SIGKILL", "exit 1"."""
     return describe_exit(-(status & 0x7F) or status >> 8 & 0xFF)
 
 
 def describe_exit(code: int) -> str:
-    """The same of an exit code as Popen gives it."""
+    """Describe a `Popen` return code in the same way."""
     try:
         return signal.Signals(-code).name if code < 0 else f"exit {code}"
     except ValueError:
@@ -120,7 +120,7 @@ def describe_exit(code: int) -> str:
 
 
 def judge(sample: Sample, limits: Limits) -> Verdict:
-    """What to make of `sample`. Pure."""
+    """Judge one sample."""
     if sample.status is not None:
         if sample.status == 0:
             return Verdict(Health.FINISHED)
@@ -137,23 +137,23 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
     patience_ns = max(limits.start_ns if starts else limits.user_ns, PHASES_BEFORE * sample.longest_ns, sample.cost_ns)
     silence_ns = sample.silence_ns
     if silence_ns > WORKING * patience_ns:
-        guess = f"no proof: it works, but for {WORKING} times longer than it may be silent"
+        guess = f"no proof: it is busy, but has made no progress for {WORKING} times the timeout"
     elif min(silence_ns, sample.rest_ns) > patience_ns:
-        guess = "no proof: nothing has happened in the process for as long as that"
+        guess = "no proof: the process has been idle for longer than the timeout"
     else:
         return ALIVE
     return Verdict(Health.HUNG, _hung(sample, silence_ns), guess, "--lease-start" if starts else "--lease-user")
 
 
 def _proof(sample: Sample, limits: Limits) -> str:
-    """Why the process cannot go on by itself; empty if it may."""
+    """Why the process cannot continue by itself, or an empty string if it might."""
     if sample.finding is Finding.ENDLESS:
-        return "it is in a loop that has no way out"
-    # Between steps a program may wait for a person or a signal; a layer or an optimizer does not.
+        return "it is in an endless loop"
+    # Between steps a program may wait for a person or a signal, but a layer or an optimizer does not.
     if sample.finding is Finding.ABANDONED and sample.phase in COMPUTE_PHASES:
-        return "it waits without a time limit for another thread, and there is none that could end that"
+        return "it is waiting for another thread without a timeout, and no thread exists that could wake it"
     if sample.halted and sample.beat_idle_ns > limits.lease_min_ns:
-        return "it waits for a signal that nobody sends, and holds the GIL: none of its Python threads can run"
+        return "it is waiting for a signal while it holds the GIL, so none of its Python threads can run"
     return ""
 
 
@@ -168,27 +168,27 @@ class Replace:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """The job fails; `reason` says why replacing would not help."""
+    """Do not replace the rank. `reason` says why a replacement would not help."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """One death: the newest step committed anywhere by then; `injected` if it was done on purpose."""
+    """One death of a rank. `best_step` is the newest step committed by then; `injected` marks a deliberate fault."""
 
     best_step: int
     reason: str
     injected: bool = False
     raised: str = ""
-    """The exception that it ended by, and where: "ValueError at train.py:12"."""
+    """The fatal exception and its location: "ValueError at train.py:12"."""
 
 
 def decide_replacement(rank: int, deaths: Sequence[Death], used: int, budget: int) -> Replace | Refuse:
-    """Whether `rank`, whose deaths are listed oldest first, gets another process. Pure.
+    """Decide whether `rank`, whose deaths are listed oldest first, gets another process.
 
-    `used` counts replacements so far of all ranks. Injected deaths count against the budget only: they say
-    nothing about the program.
+    `used` counts the replacements of all ranks so far. Injected deaths count only against the budget, because they are
+    no evidence of a bug in the program.
     """
     if used >= budget:
         why = f"all {budget} replacements are used up" if budget else "--max-restarts 0 allows no replacement"
@@ -210,23 +210,23 @@ def _seconds(duration_ns: int) -> str:
     return f"{duration_ns / 1e9:.1f} s"
 
 
-# ---- a job that is stopped ---------------------------------------------------------------------------------
+# ---- stopping a job ----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """How far a rank is."""
+    """The progress of a rank while the job is stopping."""
 
     step: int
     owes: bool
-    """It has passed a barrier, and not yet copied the state behind it."""
+    """It has passed a step barrier and has not yet snapshotted that step."""
     recovers: bool
     parked: bool = False
-    """It waits between two steps for its end."""
+    """It is waiting between two steps to be terminated."""
 
     @staticmethod
     def of(page: LeasePage) -> Standing:
-        """What the page tells."""
+        """Read the progress from a lease page."""
         recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING)
         return Standing(page.get(Word.STEP) - 1, bool(page.get(Word.OWED)), recovers, bool(page.get(Word.PARKED)))
 
@@ -235,17 +235,17 @@ LOST: Final = Standing(step=-1, owes=False, recovers=True)
 
 
 def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:
-    """Whether the ranks of a job that is stopped may be ended: waiting longer would keep nothing more. Pure.
+    """Whether the ranks of a stopping job may be terminated, because waiting longer would save nothing more.
 
-    Once a barrier is passed the step behind it counts: some rank has reported it, or is about to. So all ranks are let
-    through the optimizer, and through the copy of the new state; none begins another step meanwhile
-    (runtime/rank/shutdown.py). `others`: there are ranks on other hosts, which may pass a barrier with what these
-    have sent
-    already. Only a rank that is parked proves that none will.
+    A step counts once its barrier is passed, since some rank has reported it or is about to. So all ranks may finish
+    the optimizer step and the snapshot, and none starts another step (runtime/rank/shutdown.py).
+
+    `others` means that ranks on other hosts may still pass a barrier with what the local ranks have already sent. Only
+    a parked rank proves that they will not.
     """
     if any(rank.owes for rank in ranks):
         return False
-    # While one comes back the others cannot get on: what is copied is all there is.
+    # While a rank is recovering the others cannot advance, so the existing snapshots are final.
     if not ranks or any(rank.recovers for rank in ranks):
         return True
     return len({rank.step for rank in ranks}) == 1 and (not others or any(rank.parked for rank in ranks))

@@ -74,7 +74,7 @@ class JobStatus:
         """torch waits for the rank that failed the job to exit, but a process stuck in the kernel never does."""
         for slot in self._watcher.slots.values():
             if slot.state is SlotState.REFUSED and time.monotonic() > self._given_up_at + UNKILLABLE_S:
-                self.fail(JobFailed("a killed rank does not end: it is stuck in the kernel", rank=slot.rank))
+                self.fail(JobFailed("a killed rank does not exit: it is stuck in the kernel", rank=slot.rank))
 
     def _states(self) -> set[SlotState]:
         return {slot.state for slot in self._watcher.slots.values()}

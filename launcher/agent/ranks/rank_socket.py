@@ -1,10 +1,10 @@
-"""The agent socket: where a rank says hello, gets its lease page, and hears that the coordinator moved.
+"""The agent socket, on which a rank sends its hello, receives its lease page and learns the coordinator's address.
 
     rank ──{"hello": {rank, incarnation, pid}}──▶ agent ──{"welcome": {...}} + lease page──▶ rank
     rank ──{"config_error"} | {"done"}─────────▶        ──{"coordinator": "host:port"}────▶
 
-The open connection is also the rank's lifeline: its end tells the rank that the agent is gone. JSON lines
-over an abstract unix socket; only processes of our own user are heard. All calls are the loop thread's.
+When the connection closes, the rank concludes that the agent is gone. Messages are JSON lines over an abstract Unix
+socket, and only processes of the same user are accepted.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from holdfast.ckpt.ipc.sockets import user_of
 from ..event_loop import Loop
 
 LINE_LIMIT: Final = 1 << 20
-"""Names of some thousand modules are the longest that a rank says."""
+"""The longest message of a rank lists the names of a few thousand modules."""
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Answer to an accepted hello: the slot, the message, and the lease page's descriptor."""
+    """The answer to an accepted hello: the slot, the message, and the lease page's descriptor."""
 
     local_rank: int
     message: dict[str, Any]
@@ -36,7 +36,7 @@ class Welcome:
 
 @dataclass(slots=True, eq=False)
 class Connection:
-    """One rank's connection; `local_rank` is -1 until its hello was accepted."""
+    """One rank's connection. `local_rank` is -1 until its hello has been accepted."""
 
     socket: socket.socket
     local_rank: int = -1
@@ -44,7 +44,7 @@ class Connection:
 
 
 class AgentSocket:
-    """See the module's docstring."""
+    """The server side of the socket. Methods are called by the loop thread unless they say otherwise."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class AgentSocket:
         on_hello: Callable[[int, int, int], Welcome | None],
         on_message: Callable[[int, dict[str, Any]], None],
     ) -> None:
-        """`on_hello(rank, incarnation, pid)` answers None to refuse; `on_message(local_rank, message)`."""
+        """`on_hello(rank, incarnation, pid)` returns None to refuse. `on_message` gets the local rank and a message."""
         self._loop = loop
         self._on_hello = on_hello
         self._on_message = on_message
@@ -61,7 +61,7 @@ class AgentSocket:
         self._listener: socket.socket | None = None
 
     def listen(self, name: str) -> None:
-        """Take connections under that abstract name; before the loop starts."""
+        """Accept connections under this abstract name. Call it before the loop starts."""
         listener = self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         listener.bind("\0" + name)
         listener.listen(128)
@@ -69,7 +69,7 @@ class AgentSocket:
         self._loop.watch(listener.fileno(), partial(self._accept, listener))
 
     def push(self, message: dict[str, Any]) -> None:
-        """Send to every rank that said hello."""
+        """Send a message to every rank whose hello was accepted."""
         data = json.dumps(message).encode() + b"\n"
         for connection in [c for c in self._connections if c.local_rank >= 0]:
             try:
@@ -78,7 +78,7 @@ class AgentSocket:
                 self._drop(connection)
 
     def drop(self, local_rank: int) -> None:
-        """Close the connections of a slot's process: it is dead or fenced."""
+        """Close the connections of a slot's process, which is dead or being killed."""
         for connection in [c for c in self._connections if c.local_rank == local_rank]:
             self._drop(connection)
 
@@ -119,7 +119,7 @@ class AgentSocket:
         except OSError:
             data = b""
         if not data:
-            self._drop(connection)  # not a death yet: the kernel's word decides that
+            self._drop(connection)  # this does not count as a death; only the kernel's report does
             return
         connection.buffer += data
         *lines, rest = connection.buffer.split(b"\n")

@@ -69,7 +69,7 @@ class Replacer:
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""
-        self._raised.heard(slot.rank, message, self._starter.programs[slot.local_rank].stderr)
+        self._raised.record(slot.rank, message, self._starter.programs[slot.local_rank].stderr)
 
     def advance_trainer(self, number: int) -> bool:
         """If a rank has reached a new Trainer of the script, forget the steps and deaths so far and return True."""
@@ -99,7 +99,7 @@ class Replacer:
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         decision = decide_replacement(slot.rank, slot.deaths, self._used, self._budget)
         if self._may_shrink and verdict.reason == DEVICE_GONE:
-            decision = Refuse(f"rank {slot.rank} says that its device is gone")
+            decision = Refuse(f"rank {slot.rank} reported that its device is gone")
         if isinstance(decision, Refuse):
             self._give_up(slot, decision.reason, raised=bool(raised))
             return
@@ -171,7 +171,7 @@ class Replacer:
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired)
         self._starter.programs[local_rank] = template.for_adopted(rank, local_rank)
         self._watcher.slots[local_rank] = slot
-        tell(f"rank {rank} goes on here")
+        tell(f"rank {rank} was reassigned to this host")
         self._replace(slot)
 
     def retire(self, order: Retire) -> None:

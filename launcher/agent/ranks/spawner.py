@@ -1,11 +1,10 @@
-"""How a slot gets its next process: from a warm standby, from a fork that is on its way, or afresh.
+"""Starts the next process of a slot: in a ready standby, in a fork that is pending, or as a fresh process.
 
-    launch(slot) ──▶ standby ready      ──▶ Started(handler, "standby")          under a millisecond
-                 ──▶ zygote warm        ──▶ None: ask again when it has forked   tens of milliseconds
-                 ──▶ else, or too late  ──▶ Started(handler, "fresh")            seconds until it is up
+    launch(slot) ──▶ standby ready          ──▶ Started(handler, "standby")          under a millisecond
+                 ──▶ fork server warm       ──▶ None: call again after the fork      tens of milliseconds
+                 ──▶ otherwise, or too late ──▶ Started(handler, "fresh")            seconds until it is up
 
-It also decides when the standbys are refilled, and what they import. Calls are the loop's thread's unless they say
-otherwise. Not here: whether the slot gets one (detector.py), and what it means to torch's agent (supervisor.py).
+It also decides when the standby pool is refilled and what standbys import.
 """
 
 from __future__ import annotations
@@ -28,14 +27,14 @@ from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
 from .watcher import Slot
 
-REFILL_S: Final = 2.0  # standbys are refilled when the rank has committed again, at the latest after this
-FIRST_FORKS_S: Final = 60.0  # longest wait for the zygote's imports; each fresh rank would need as long for its own
-FORK_WAIT_S: Final = 1.0  # longest wait for a fork of a warm zygote before a fresh process is started
+REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
+FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
+FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
-    """How one rank is started: by command, and if it is a plain Python program, what a standby must run."""
+    """How to start one rank: its command and, for a plain Python program, what a standby must run."""
 
     command: tuple[str, ...]
     environment: Mapping[str, str]
@@ -45,9 +44,9 @@ class Program:
     python: tuple[tuple[str, ...], bool] | None  # argv and whether it is a module
 
     def for_adopted(self, rank: int, local_rank: int) -> Program:
-        """How a rank of another host is started here, in the place `local_rank`, with logs in a folder of its own.
+        """How to start another host's rank here, in the slot `local_rank`, with logs in a folder of its own.
 
-        All that torchrun puts into a rank's environment is the same on every host, but for these numbers.
+        Apart from the rank numbers, torchrun sets the same variables on every host.
         """
         named = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
         error_file = _adopted_log(self.error_file, rank)
@@ -62,14 +61,14 @@ class Program:
         )
 
     def keep_error_file(self, incarnation: int) -> None:
-        """Keep a dead process' error file as error.<incarnation>.json; its name is for the next one's error."""
+        """Rename a dead process's error file to error.<incarnation>.json, so that the next does not overwrite it."""
         if self.error_file != os.devnull and os.path.exists(self.error_file):
             stem, extension = os.path.splitext(self.error_file)
             os.replace(self.error_file, f"{stem}.{incarnation}{extension}")
 
 
 def _adopted_log(path: str, rank: int) -> str:
-    """.../attempt_0/1/stdout.log of one of our ranks becomes .../attempt_0/adopted-7/stdout.log of rank 7."""
+    """Turn a local rank's .../attempt_0/1/stdout.log into .../attempt_0/adopted-7/stdout.log for rank 7."""
     if not path or path == os.devnull:
         return path
     folder, name = os.path.split(path)
@@ -85,24 +84,24 @@ class Started:
 
 
 class Starter:
-    """See the module's docstring."""
+    """Starts rank processes. Methods are called by the loop thread unless they say otherwise."""
 
     def __init__(self) -> None:
         self.pool: StandbyPool | None = None
         self.on_started: Callable[[int], None] = lambda pid: None
-        """Gets 0 before a fresh process starts, then its pid."""
+        """Called with 0 before a fresh process starts, and then with its pid."""
         self.programs: dict[int, Program] = {}
         self.coordinator = ""
         self.store = ""
-        """HOST:PORT where ranks that start anew together find each other; empty: as torchrun told them."""
+        """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
-        self._replaced: tuple[Slot, float] | None = None  # the last one, until when the refill waits for it
-        self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # when started, and set since
-        self._asked: dict[int, float] = {}  # local rank -> until when a fork is waited for
+        self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
+        self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # at start, and now
+        self._asked: dict[int, float] = {}  # local rank -> deadline for its fork
 
     def launch(self, slot: Slot) -> Started | None:
-        """Start the slot's next process; None means that a fork, or a free descriptor, is awaited: call again."""
+        """Start the slot's next process. None means that a fork or a free descriptor is pending: call again."""
         if not has_descriptors():
             return None
         program = self.programs[slot.local_rank]
@@ -114,7 +113,8 @@ class Starter:
             handler = self.pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
-                # The zygote works. A lost host's ranks come at once, and each fresh process would slow down the rest.
+                # The fork server is working, so extend the other deadlines. A lost host's ranks all arrive at once, and
+                # each fresh process would slow down the rest.
                 self._asked = dict.fromkeys(self._asked, time.monotonic() + FORK_WAIT_S)
                 return Started(handler, "standby")
             if self.pool.warm and self._may_wait(slot.local_rank):
@@ -128,7 +128,7 @@ class Starter:
         return Started(handler, "fresh")
 
     def open_store(self, address: str) -> str:
-        """A store for the ranks that start now, on any free port. The one before goes, and those ranks are gone."""
+        """Open a store on a free port for the ranks that start now. It replaces the store of the previous ranks."""
         import torch.distributed as dist
 
         self._opened = dist.TCPStore(  # type: ignore[attr-defined]
@@ -137,25 +137,25 @@ class Starter:
         return join(address, self._opened.port)
 
     def meet(self, store: str, order: Adopt) -> None:
-        """Ranks that are started from now on find each other there, and are as many as `order` says."""
+        """Make ranks that start from now on meet at `store`, with the sizes that `order` gives."""
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
 
     def _rendezvous(self, incarnation: int) -> dict[str, str]:
-        """What tells torch's `env://` where the others are, and scripts how they lie on hosts: in torchrun's words."""
+        """The torchrun variables that give `env://` the store's address, and give scripts the layout of the hosts."""
         if not self.store:
             return {}
         names = ("LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "WORLD_SIZE", "ROLE_WORLD_SIZE")
-        told = {name: str(number) for name, number in zip(names, self._sizes, strict=True)}
+        variables = {name: str(number) for name, number in zip(names, self._sizes, strict=True)}
         address, port = split(self.store)
-        told |= {"MASTER_ADDR": address, "MASTER_PORT": str(port), "TORCHELASTIC_RESTART_COUNT": str(incarnation)}
-        return {**told, "TORCHELASTIC_USE_AGENT_STORE": "True"}
+        variables |= {"MASTER_ADDR": address, "MASTER_PORT": str(port), "TORCHELASTIC_RESTART_COUNT": str(incarnation)}
+        return {**variables, "TORCHELASTIC_USE_AGENT_STORE": "True"}
 
     def _may_wait(self, local_rank: int) -> bool:
         now = time.monotonic()
         return now < self._asked.setdefault(local_rank, now + FORK_WAIT_S)
 
     def forget(self) -> None:
-        """The slots that there were are closed."""
+        """Drop all references to slots, which have been closed."""
         self._asked.clear()
         self._replaced = None
 
@@ -163,25 +163,25 @@ class Starter:
 
     @property
     def pids(self) -> list[int]:
-        """Zygote and standbys."""
+        """Process ids of the fork server and the standbys."""
         return self.pool.pids if self.pool is not None else []
 
     def first_standbys(self, count: int) -> list[Standby]:
-        """For all ranks of a start (main thread, not under the supervisor's lock); none if they are not to be had."""
+        """Standbys for all ranks of a start, or none if unavailable (main thread, without the supervisor's lock)."""
         return self.pool.claim(count, FIRST_FORKS_S) if self.pool is not None else []
 
     def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str], ranks: int) -> None:
-        """A rank has imported these. Once all `ranks` of this host have said so, standbys import them in advance."""
+        """Record a rank's imports. Once all `ranks` of this host have reported, standbys import them in advance."""
         self._environments[local_rank] = self.programs[local_rank].environment, environment
         if self.pool is not None and len(self._environments) == ranks:
             self.pool.learn(Imported.of(modules, list(self._environments.values())))
 
     def refill_after(self, slot: Slot) -> None:
-        """Put refills off until the slot's new process has committed: until then the cores are for the recovery."""
+        """Postpone refills until the slot's new process has committed a step, to leave the cores to the recovery."""
         self._replaced = slot, time.monotonic() + REFILL_S
 
     def refill_if_due(self) -> None:
-        """Do the refill that was put off, if its time has come."""
+        """Do the postponed refill if it is due."""
         if self._replaced is not None:
             slot, until = self._replaced
             if slot.page.lease.get(Word.COMMIT_NS) or time.monotonic() > until:
@@ -189,18 +189,18 @@ class Starter:
                 self.refill()
 
     def refill(self) -> None:
-        """Bring the standbys up to their number, unless that is put off."""
+        """Refill the standby pool, unless refills are postponed."""
         if self._replaced is None and self.pool is not None and self.pool.warm and has_descriptors():
             self.pool.refill()
 
     def close(self) -> None:
-        """End zygote and standbys (any thread, once the loop has stopped)."""
+        """Kill the fork server and the standbys (any thread, once the loop has stopped)."""
         if self.pool is not None:
             self.pool.close()
 
 
 def python_argv(entrypoint: str, arguments: tuple[Any, ...]) -> tuple[tuple[str, ...], bool] | None:
-    """(argv, is_module) if a standby can run it: our interpreter with a script or module."""
+    """Return (argv, is_module) if the command runs a script or module with this interpreter, as a standby can."""
     rest = [str(argument) for argument in arguments]
     if entrypoint != sys.executable or rest[:1] != ["-u"]:
         return None

@@ -28,7 +28,7 @@ class StallMonitor:
             tell(line)
         waiting_ns = self._watcher.all_waiting_ns() if managed else 0
         if waiting_ns > WARN_NS and not self._warned:
-            tell(f"all ranks of {self._host} wait for peers since {waiting_ns // 10**9} s")
+            tell(f"all ranks of {self._host} have been waiting for peers for {waiting_ns // 10**9} s")
         self._warned = waiting_ns > WARN_NS
         if waiting_ns > STALL_NS and not several_hosts:
             self._on_stall()

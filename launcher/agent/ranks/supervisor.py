@@ -293,7 +293,7 @@ class Supervisor:
             if self._frozen:
                 return
             if self.watcher.slots:
-                tell(f"{reason}: the ranks of this host end, it waits to be given others")
+                tell(f"{reason}: killing this host's ranks and waiting to be assigned new ones")
             self._replacer.become_spare()
         self._session.fenced(self.held())
 
@@ -334,10 +334,12 @@ class Supervisor:
             self.starter.refill_if_due()
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
-            self._fence(f"no coordinator was heard for {silence_s:.1f} s")
+            self._fence(f"no coordinator has answered for {silence_s:.1f} s")
         if silence_s > NO_LEADER_S and not self._status.done:
             self._status.fail(
-                JobInterrupted(f"no coordinator was heard for {silence_s:.0f} s: the job has ended, or is out of reach")
+                JobInterrupted(
+                    f"no coordinator has answered for {silence_s:.0f} s: the job has ended or is unreachable"
+                )
             )
 
     def _housekeep(self) -> None:

@@ -1,11 +1,11 @@
-"""The watcher: what is known of each local rank, and the samples that the detector judges.
+"""Tracks each local rank and takes the samples that the failure detector judges.
 
-    pidfd, /proc/PID/stat, lease page ──▶ Slot.sample() ──▶ detector.judge() ──▶ (slot, verdict)
-    signs of life, once it is silent  ──┘
+    pidfd, /proc/PID/stat, lease page  ──▶ Slot.sample() ──▶ failure_detector.judge() ──▶ (slot, verdict)
+    activity.py, if the rank is silent ──┘
 
-A Slot is a rank's place on this host; processes come and go in it, each with a lease page of its own, so a
-killed one that still runs for an instant writes into a page that nobody reads any more. Ages are counted on
-the watcher's own clock, which stands still while the watcher is not running. Not here: what follows.
+A slot is a rank's place on this host, and successive processes occupy it. Each process has its own lease page, so a
+killed process that runs for another instant writes to a page that is no longer read. Ages are measured on the watcher's
+own clock, which does not advance while the watcher is not running.
 """
 
 from __future__ import annotations
@@ -35,41 +35,41 @@ from .failure_detector import LOST, Death, Health, Sample, Standing, Verdict, ju
 
 TICK_S: Final = 0.01
 JUDGE_NS: Final = 100_000_000
-"""Between whole samples of a process that runs; the ticks between only ask the kernel whether it still does."""
+"""Interval between full samples of a running process. The ticks in between only check that it is still running."""
 
 LONGEST_GAP_NS: Final = 100_000_000
-"""Time that one tick counts at most: longer gaps mean that we were not running ourselves."""
+"""The most that one tick adds to the clock. A longer gap means that the agent itself was not running."""
 
 HELD_NS: Final = 300_000_000
-"""A monitor thread, which beats every 100 ms, that is silent for so long may lack the GIL."""
+"""A rank's monitor thread beats every 100 ms. If it is silent for this long, another thread may hold the GIL."""
 
 STACK_S: Final = 0.1
 """Longest wait for the stack of a process that is about to be killed."""
 
-OWN_CODE: Final = str(Path(__file__).parents[2]) + os.sep
-"""What the paths of our modules begin with."""
+OWN_CODE: Final = str(Path(__file__).parents[3]) + os.sep
+"""The common prefix of the paths of Holdfast's modules."""
 
 SLOW_NS: Final = 60_000_000_000
-"""A silence of which the operator hears."""
+"""A silence of this length is logged."""
 
 SETTLE_POLL_S: Final = 0.002
 _PHASES: Final = {int(phase): phase for phase in Phase}
 
 
 class SlotState(Enum):
-    """What a slot holds."""
+    """The state of a slot."""
 
     RUNNING = "running"
-    REPLACING = "replacing"  # its process is lost, the next one is not there yet
-    LOST = "lost"  # the coordinator says when it starts anew, together with all others
+    REPLACING = "replacing"  # its process is lost, and the next one has not started yet
+    LOST = "lost"  # waiting for the coordinator to restart all ranks together
     FINISHED = "finished"  # exit code 0
-    RETIRED = "retired"  # the job goes on without it, until it is ordered here again
-    REFUSED = "refused"  # lost, and not to be replaced: the job fails
+    RETIRED = "retired"  # the job continues without it, until the coordinator assigns it here again
+    REFUSED = "refused"  # lost and not replaced, so the job fails
 
 
 @dataclass(slots=True)
 class Page:
-    """One incarnation's lease page: shared memory without a name."""
+    """The lease page of one incarnation, in anonymous shared memory."""
 
     fd: int
     memory: mmap.mmap
@@ -77,10 +77,10 @@ class Page:
 
     @staticmethod
     def create(now_ns: int, fired_mask: int) -> Page:
-        """A page for a new process; scripted faults that fired stay fired."""
+        """Create a page for a new process. `fired_mask` keeps scripted faults from firing a second time."""
         fd = os.memfd_create("holdfast-lease", os.MFD_CLOEXEC)
         os.ftruncate(fd, PAGE_BYTES)
-        os.lseek(fd, PAGE_BYTES, os.SEEK_SET)  # the process writes its stack there, through the same open file
+        os.lseek(fd, PAGE_BYTES, os.SEEK_SET)  # the process writes its stack here, through the same open file
         memory = mmap.mmap(fd, PAGE_BYTES)
         lease = LeasePage(memoryview(memory))
         lease.set(Word.BEAT_NS, now_ns)
@@ -89,11 +89,11 @@ class Page:
         return Page(fd, memory, lease)
 
     def written(self) -> str:
-        """What the process has written behind the page."""
+        """The text that the process has written after the page."""
         return os.pread(self.fd, 1 << 16, PAGE_BYTES).decode(errors="replace")
 
     def close(self) -> None:
-        """Drop our half; the process keeps its own."""
+        """Close the agent's mapping. The process keeps its own."""
         self.lease.release()
         with contextlib.suppress(BufferError):
             self.memory.close()
@@ -102,7 +102,7 @@ class Page:
 
 @dataclass(slots=True)
 class Marks:
-    """When, on the watcher's clock, each sign of life was last seen to change."""
+    """When each sign of life last changed, on the watcher's clock."""
 
     progress: tuple[int, int] = (0, 0)
     beat: int = 0
@@ -110,13 +110,13 @@ class Marks:
     beat_at_ns: int = 0
     stopped_at_ns: int = -1
     opened_at_ns: int = 0
-    committed_at_ns: int = -1  # its first step
-    signs: Signs | None = None  # while it is silent
+    committed_at_ns: int = -1  # when it committed its first step
+    signs: Signs | None = None  # set while it is silent
 
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A rank's place on this host, and the process that holds it now."""
+    """A rank's place on this host, and the process that currently occupies it."""
 
     local_rank: int
     rank: int
@@ -124,13 +124,13 @@ class Slot:
     proc: subprocess.Popen[bytes] | AdoptedProcess
     incarnation: int
     state: SlotState = SlotState.RUNNING
-    broken: bool = False  # it was retired since no process can go on here
-    adopted: bool = False  # a rank of a host that was lost: torch's agent here knows nothing of it
+    broken: bool = False  # retired because no process can run in this slot
+    adopted: bool = False  # taken over from a lost host, and unknown to torch's agent on this one
     hello: bool = False
     done: bool = False
-    trainer: int = 1  # number of the script's one that it is at
+    trainer: int = 1  # which of the script's Trainers the rank has reached
     fired_at_start: int = 0
-    ordered: bool = False  # a fault was injected into this process on somebody's order
+    ordered: bool = False  # a fault was injected into this process by an order
     deaths: list[Death] = field(default_factory=list)
     pidfd: int = -1
     stat_fd: int = -1
@@ -138,14 +138,14 @@ class Slot:
 
     @staticmethod
     def vacant(local_rank: int, rank: int, incarnation: int, now_ns: int, fired_mask: int = 0) -> Slot:
-        """A place for a rank that moves here: its last process, number `incarnation`, died elsewhere."""
+        """A slot for a rank that moves here. Its last process, number `incarnation`, died on another host."""
         gone = AdoptedProcess(0)
         gone.returncode = -signal.SIGKILL
         page = Page.create(now_ns, fired_mask)
         return Slot(local_rank, rank, page, gone, incarnation, SlotState.REPLACING, adopted=True)
 
     def inject(self, fault: FaultKind) -> None:
-        """Hurt the process on purpose. Kill and stop come from outside, so the detection is the real one."""
+        """Inject a fault. Kill and stop are real signals, so that the normal detection is exercised."""
         self.ordered = True
         if fault in (FaultKind.KILL, FaultKind.STOP):
             number = signal.SIGKILL if fault is FaultKind.KILL else signal.SIGSTOP
@@ -154,7 +154,7 @@ class Slot:
             self.page.lease.set(Word.FAULT_ORDER, fault + 1)
 
     def open(self, clock_ns: int) -> None:
-        """Begin to watch `proc`. Raises ProcessLookupError if it is gone and waited for."""
+        """Start watching `proc`. Raises ProcessLookupError if it has already been reaped."""
         self.pidfd = os.pidfd_open(self.proc.pid)
         self.stat_fd = os.open(f"/proc/{self.proc.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         self.marks = Marks(progress_at_ns=clock_ns, beat_at_ns=clock_ns, opened_at_ns=clock_ns)
@@ -163,7 +163,7 @@ class Slot:
         self.trainer = 1
 
     def give_to(self, proc: subprocess.Popen[bytes] | AdoptedProcess, clock_ns: int) -> None:
-        """The next incarnation holds the place, with a page of its own."""
+        """Give the slot to the next incarnation, with a new lease page."""
         self.close()
         fired = self.page.lease.get(Word.FIRED_MASK)
         self.page.close()
@@ -173,45 +173,45 @@ class Slot:
         self.state = SlotState.RUNNING
 
     def close(self) -> None:
-        """Watch it no more."""
+        """Stop watching the process."""
         for descriptor in (self.pidfd, self.stat_fd):
             if descriptor >= 0:
                 os.close(descriptor)
         self.pidfd = self.stat_fd = -1
 
     def kill(self) -> None:
-        """SIGKILL the process and its group. The pidfd makes sure that it is this process."""
+        """Send SIGKILL to the process and its group. The pidfd guards against a reused pid."""
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
         if self.proc.returncode is None:
             kill_group(self.proc.pid)
 
     def resume(self) -> None:
-        """SIGCONT, if it runs."""
+        """Send SIGCONT to the process, if there is one."""
         if self.pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self.pidfd, signal.SIGCONT)
 
     @property
     def phase(self) -> Phase:
-        """What the rank last said it does; a value that no phase has counts as user code."""
+        """The phase that the rank last reported. An unknown value counts as user code."""
         return _PHASES.get(self.page.lease.get(Word.PHASE), Phase.USER)
 
     @property
     def live_step(self) -> int:
-        """Step of its live state, -1 for none."""
+        """The step of the rank's live state, or -1."""
         return self.page.lease.get(Word.STEP) - 1
 
     @property
     def injected(self) -> bool:
-        """Whether somebody hurt this process on purpose."""
+        """Whether a fault was injected into this process."""
         return self.ordered or self.page.lease.get(Word.FIRED_MASK) != self.fired_at_start
 
     def sample(self, clock_ns: int) -> Sample:
-        """Look once; `clock_ns` is the watcher's clock."""
+        """Take one sample. `clock_ns` is the watcher's clock."""
         marks, lease = self.marks, self.page.lease
-        # After its goodbye a rank may take as long as it likes for what its user has left to do.
-        phase = Phase.DONE if self.done else self.phase  # before the progress: see LeasePage.renew()
+        # After a rank has reported that it is done, the rest of the script may take any amount of time.
+        phase = Phase.DONE if self.done else self.phase  # read before the progress; see LeasePage.renew()
         progress = (lease.get(Word.PROGRESS_NS), lease.get(Word.ACTION))
         if progress != marks.progress:
             marks.progress, marks.progress_at_ns = progress, clock_ns
@@ -239,7 +239,7 @@ class Slot:
         return sample if status is not None else self._with_signs(sample, clock_ns)
 
     def _with_signs(self, sample: Sample, clock_ns: int) -> Sample:
-        """Ask the kernel too, once there is a silence to explain: a healthy rank costs nothing."""
+        """Add the kernel's view of the process, but only if it is silent, so that a healthy rank costs nothing."""
         marks, pid = self.marks, self.proc.pid
         held = self.hello and sample.beat_idle_ns > HELD_NS
         thread = self.page.lease.get(Word.THREAD) or pid
@@ -256,7 +256,7 @@ class Slot:
         )
 
     def stack(self) -> str:
-        """Where the process is, in its own words; empty if it cannot tell. Only for one that is to be killed."""
+        """Make the process dump its stack, and return it or an empty string. Use it only just before a kill."""
         number = self.page.lease.get(Word.STACK_SIGNAL)
         if not number:
             return ""
@@ -271,21 +271,21 @@ class Slot:
         return users_part(text)
 
     def runs(self) -> bool:
-        """Whether it is neither ending nor stopped, nor was at the last sample."""
+        """Whether the process is neither exiting nor stopped, and was not stopped at the last sample."""
         try:
             return self.marks.stopped_at_ns < 0 and is_running(os.pread(self.stat_fd, 1024, 0))
         except OSError:
             return False
 
     def is_stopped(self) -> bool:
-        """Whether the kernel shows it as stopped (any thread)."""
+        """Whether the kernel reports the process as stopped (any thread)."""
         try:
             return parse_stat(os.pread(self.stat_fd, 1024, 0)).state == "T"
         except (OSError, ValueError):
             return False
 
     def _kernel_view(self) -> tuple[int | None, bool]:
-        """(wait status if the process has ended or is sure to end with it, whether it is stopped)."""
+        """The wait status, if the process has exited or is certain to exit with it, and whether it is stopped."""
         try:
             stat = parse_stat(os.pread(self.stat_fd, 1024, 0))
         except (OSError, ValueError):
@@ -293,15 +293,15 @@ class Slot:
         if stat.state == "Z":
             return self._collect(), False
         if stat.exiting and stat.status != 0:
-            return stat.status, False  # the memory is still being torn down: no need to wait for that
+            return stat.status, False  # there is no need to wait while its memory is torn down
         return None, stat.state == "T"
 
     def _collect(self) -> int | None:
-        # A leader that ended before its threads is a zombie too, without having ended.
+        # A main thread that exited before the other threads is also a zombie, although the process is still running.
         if not readable(self.pidfd):
             return None
-        # What it left behind in its group (data loaders) would keep ports, memory and devices. Before the
-        # wait: until then nobody else can have the group's number.
+        # Processes left in its group, such as data loaders, would hold ports, memory and devices. They are killed
+        # before the wait, because until then the group id cannot be reused.
         kill_group(self.proc.pid)
         code = self.proc.poll()
         if code is None:
@@ -310,7 +310,7 @@ class Slot:
 
 
 def users_part(stack: str) -> str:
-    """The frames of a stack, innermost first, up to where our runtime called the user's code."""
+    """The frames of a stack, innermost first, up to the point where Holdfast called the user's code."""
     frames = [line for line in stack.splitlines() if line.startswith("  File ")]
     ours = [OWN_CODE in frame for frame in frames]
     start = ours.index(False) if False in ours else len(frames)
@@ -319,7 +319,7 @@ def users_part(stack: str) -> str:
 
 
 class Watcher:
-    """All slots of the host, and the clock on which their ages are counted."""
+    """All slots of the host, and the clock on which their ages are measured."""
 
     def __init__(self, limits: Limits) -> None:
         self.slots: dict[int, Slot] = {}
@@ -328,7 +328,7 @@ class Watcher:
         self._last_ns = self._due_ns = 0
 
     def advance(self, now_ns: int) -> None:
-        """Let the watcher's clock go on, but by no more than it can have watched."""
+        """Advance the watcher's clock, but only by time during which it can have been watching."""
         if self._last_ns:
             self.clock_ns += min(now_ns - self._last_ns, LONGEST_GAP_NS)
         self._last_ns = now_ns
@@ -338,7 +338,7 @@ class Watcher:
         return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
 
     def verdicts(self) -> Iterator[tuple[Slot, Verdict]]:
-        """Judge every running slot; yields what is not alive."""
+        """Judge every running slot, and yield those that are not alive."""
         if due := self.clock_ns >= self._due_ns:
             self._due_ns = self.clock_ns + JUDGE_NS
         for slot in self.running():
@@ -348,32 +348,33 @@ class Watcher:
                     yield slot, verdict
 
     def slow(self) -> Iterator[str]:
-        """A line for each silence that has become long enough to be worth one; nothing follows from it yet."""
+        """Yield a log line for each rank that has newly been silent for a long time. No action is taken."""
         for slot in self.slots.values():
             signs, lease = slot.marks.signs, slot.page.lease
-            if signs is None or signs.told or slot.done or slot.state is not SlotState.RUNNING:
+            if signs is None or signs.logged or slot.done or slot.state is not SlotState.RUNNING:
                 continue
             silent_ns, before_ns = self.clock_ns - signs.since_ns, lease.get(Word.LONGEST_NS)
             if silent_ns > max(SLOW_NS, 2 * before_ns):
-                signs.told = True
+                signs.logged = True
                 yield (
-                    f"rank {slot.rank} (pid {slot.proc.pid}) is in {slot.phase.name.lower()} since "
-                    f"{silent_ns // 10**9} s and {signs.summary(lease.finding)}; no phase before took more than "
+                    f"rank {slot.rank} (pid {slot.proc.pid}) has been in {slot.phase.name.lower()} for "
+                    f"{silent_ns // 10**9} s and {signs.summary(lease.finding)}; no earlier phase took more than "
                     f"{before_ns / 1e9:.1f} s"
                 )
 
     def all_waiting_ns(self) -> int:
-        """For how long all running ranks of this host have been blocked on peers; 0 if one is not."""
+        """How long all running local ranks have been blocked on peers, or 0 if any is not blocked."""
         running = self.running()
         if not running or not all(slot.hello and slot.phase is Phase.WAITING and not slot.done for slot in running):
             return 0
         return self.clock_ns - max(slot.marks.progress_at_ns for slot in running)
 
     def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
-        """The job is stopped: have the ranks keep what they told, and end those that a signal would simply end.
+        """On a stop, let the ranks snapshot their last reported step, then kill those that do not handle the signal.
 
-        The others get it from torch: scripts that listen to it, and Ctrl-C, which Python raises.
-        `others`: the job has ranks on other hosts. For the main thread, once the supervisor is frozen.
+        torch signals the remaining ranks: scripts with their own handler, and all ranks on Ctrl-C, which Python raises
+        as an exception. `others` is whether the job has ranks on other hosts. The main thread calls this after it has
+        frozen the supervisor.
         """
         over = (SlotState.FINISHED, SlotState.RETIRED)
         slots = [slot for slot in self.slots.values() if slot.state not in over]
@@ -389,7 +390,7 @@ class Watcher:
             pause.wait(SETTLE_POLL_S)
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END):
-                # Its handler may only make a note, for the script's loop to find.
+                # The script's handler may only set a flag, so its loop must run on to see it.
                 slot.page.lease.set(Word.HOLD, LET_GO)
             elif slot.hello:
                 slot.kill()
@@ -403,7 +404,7 @@ class Watcher:
 
 
 def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
-    """What the coordinator is told of a slot's loss; of a process that is yet to be killed also where it is."""
+    """The coordinator's report of a lost rank. For a hung process that is still alive, it includes the stack."""
     return RankExited(
         rank=slot.rank,
         incarnation=slot.incarnation,
@@ -418,6 +419,6 @@ def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
 
 
 def describe_end(verdict: Verdict, exited: RankExited) -> str:
-    """What the operator reads of a process that is ended: why, what would have waited longer, and where it was."""
-    why = f"rank {exited.rank} is ended, {verdict.reason}: {verdict.proof} ({verdict.option} waits longer)"
+    """The log message for a rank that is killed: the reason, the option that sets the timeout, and the stack."""
+    why = f"killing rank {exited.rank}, {verdict.reason}: {verdict.proof} (raise {verdict.option} to wait longer)"
     return f"{why}\n{exited.stack}" if exited.stack else why

@@ -1,10 +1,10 @@
-"""How hosts find one another: what the first host publishes in torchrun's rendezvous, and where a host is reached.
+"""What the first host publishes in torchrun's rendezvous store, and how a host finds its own address.
 
-    first host ── publish ──▶ store of the rendezvous ──▶ receive ── the other hosts
-                          └─▶ the rendezvous' endpoint ──▶ running ── hosts that come later (a spare, one that is back)
+    first host ── publish ──▶ rendezvous store    ──▶ receive ── the other hosts
+                          └─▶ rendezvous endpoint ──▶ running ── hosts that arrive later (spares, returning hosts)
 
-Whoever can reach the rendezvous can read the job's token there, as it can read everything of torchrun's; with
-HOLDFAST_TOKEN set to one secret on every host nothing secret is published. Not here: the rendezvous itself.
+Anyone who can reach the rendezvous can read the job's token there, like all of torchrun's data. If HOLDFAST_TOKEN is
+set to the same secret on every host, the token is not published.
 """
 
 from __future__ import annotations
@@ -33,18 +33,19 @@ from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connec
 KEY: Final = "holdfast/bootstrap"
 PHASE: Final = "holdfast/phase"
 PLAIN, MANAGED, MEETING = b"plain", b"managed", b"meeting"
-"""No rank has protected its state so far; ranks have, and the job takes spares; torchrun gathers the hosts again."""
+"""Phases: no rank has protected its state yet; ranks have, and the job accepts spares; a new rendezvous is under way.
+"""
 ALONE, AWAITED = b"alone", b"awaited"
-"""As PLAIN, on a single host; another host has come, and the ranks are to start again with it."""
+"""Phases: like PLAIN, on a single host; another host has arrived, and the ranks must restart to include it."""
 PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
 ELSEWHERE: Final = ("198.51.100.1:9", "[2001:db8::1]:9")
-"""Addresses for documentation (RFC 5737, RFC 3849): the route to them is the default route."""
+"""Addresses reserved for documentation (RFC 5737, RFC 3849). The route to them is the default route."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap:
-    """What a host must know to take part in a job."""
+    """The information that a host needs to join a job."""
 
     job: str
     token: str
@@ -52,32 +53,32 @@ class Bootstrap:
     host: str
     world_size: int
     resume: str | None = None
-    """What the job started from (Saving.told); None: not known here."""
+    """The checkpoint that the job started from, encoded by `Saving`, or None if unknown."""
     checkpoints: bool | None = None
-    """Whether its hosts have --checkpoint-dir; None: not known here."""
+    """Whether the job's hosts have --checkpoint-dir, or None if unknown."""
     max_ranks: int = 0
-    """Ranks that it may grow to."""
+    """The number of ranks that the job may grow to."""
 
     def encoded(self) -> str:
-        """As JSON; without the token if every host was given it."""
-        told = replace(self, token="") if os.environ.get(env.TOKEN) else self
-        return json.dumps(asdict(told))
+        """Encode as JSON. The token is omitted if every host has it in its environment."""
+        public = replace(self, token="") if os.environ.get(env.TOKEN) else self
+        return json.dumps(asdict(public))
 
     @staticmethod
     def decoded(text: str | bytes) -> Bootstrap:
-        """From JSON. Raises ConfigError."""
+        """Decode from JSON. Raises ConfigError."""
         try:
-            told = Bootstrap(**json.loads(text))
+            found = Bootstrap(**json.loads(text))
         except (ValueError, TypeError) as error:
-            raise ConfigError(f"the rendezvous holds something else than a Holdfast job: {error}") from None
-        token = told.token or os.environ.get(env.TOKEN, "")
+            raise ConfigError(f"the rendezvous holds something other than a Holdfast job: {error}") from None
+        token = found.token or os.environ.get(env.TOKEN, "")
         if not token:
             raise ConfigError(f"the first host was started with {env.TOKEN} set: set it to the same secret here")
-        return replace(told, token=token)
+        return replace(found, token=token)
 
 
 def publish(store: Any, bootstrap: Bootstrap, phase: bytes) -> None:
-    """Tell the hosts of this rendezvous, and those that come when it is over."""
+    """Publish the job to the hosts of this rendezvous and to those that arrive after it."""
     text = bootstrap.encoded()
     announce(store, phase)
     store.set(KEY, text)
@@ -85,13 +86,13 @@ def publish(store: Any, bootstrap: Bootstrap, phase: bytes) -> None:
 
 
 def announce(store: Any, phase: bytes) -> None:
-    """Tell hosts that come later how to take part."""
-    with contextlib.suppress(RuntimeError):  # the store has gone with its host, and none of them asks there
+    """Publish the job's phase, from which hosts that arrive later learn how to join."""
+    with contextlib.suppress(RuntimeError):  # the store's host is lost, so no host can ask there
         _base(store).set(PHASE, phase)
 
 
 def is_awaited(store: Any) -> bool:
-    """Whether a host waits to take part in a job that is ALONE."""
+    """Whether a host is waiting to join a job that is ALONE."""
     return bool(_base(store).get(PHASE) == AWAITED)
 
 
@@ -101,20 +102,23 @@ def _base(store: Any) -> Any:
 
 def receive(store: Any) -> Bootstrap:
     """Wait for what the first host publishes. Raises ConfigError if this host cannot reach it."""
-    told = Bootstrap.decoded(store.get(KEY))
-    if told.host != socket.gethostname() and told.coordinator.startswith(("127.", "localhost", "[::1]")):
+    found = Bootstrap.decoded(store.get(KEY))
+    if found.host != socket.gethostname() and found.coordinator.startswith(("127.", "localhost", "[::1]")):
         raise ConfigError(
-            f"the coordinator on {told.host} listens on {told.coordinator}, out of reach of this host; "
+            f"the coordinator on {found.host} listens on {found.coordinator}, which this host cannot reach; "
             "give --local-addr or --coordinator-bind HOST:PORT on the first host"
         )
-    return told
+    return found
 
 
 def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) -> Bootstrap | None:
-    """The job that already runs at this rendezvous, if there is one that takes spares; waits until that is known.
+    """The job at this rendezvous, if one is running and accepts spares. Waits until that is known.
 
-    A job that is ALONE is asked to start again, unless by a `spare`. Raises ConfigError if the job is out of reach,
-    and TryAgain if the rendezvous accepts a connection and then does not answer for `timeout_s`.
+    A job that is ALONE is asked to restart with this host, unless this host is a `spare`.
+
+    Raises:
+        ConfigError: The job's coordinator is unreachable.
+        TryAgain: The rendezvous accepts a connection and then does not answer for `timeout_s`.
     """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -127,11 +131,12 @@ def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) ->
                 return None
             phase = store.get(PHASE)
         if phase == PLAIN:
-            tell(f"a job runs at {endpoint}: this host joins when its ranks protect their state, or start again")
-        with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would not hear signals
+            tell(f"a job is running at {endpoint}: this host joins when its ranks protect their state or restart")
+        with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would block signals
             while phase not in (MANAGED, MEETING):
                 if phase == ALONE and not spare:
-                    # Not by torch's wait list: ranks that protect their state just then would leave us there for good.
+                    # torch's wait list is not used: if the ranks protected their state just now, this host would stay
+                    # on it forever.
                     with deadline(endpoint, timeout_s):
                         store.compare_set(PHASE, ALONE.decode(), AWAITED.decode())
                 if readable(line, PHASE_POLL_S):
@@ -145,7 +150,7 @@ def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) ->
 
 
 def is_ours(endpoint: str) -> bool:
-    """Whether an address of this host is meant: something could listen there."""
+    """Whether the endpoint is an address of this host, so that a local server could listen on it."""
     try:
         host, _ = split(endpoint, RENDEZVOUS_PORT)
         family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
@@ -157,24 +162,24 @@ def is_ours(endpoint: str) -> bool:
 
 
 def own_address(given: str, endpoint: str) -> str:
-    """Where other hosts reach this one: what was given, else the address from which it reaches the rendezvous."""
+    """The address at which other hosts reach this one: `given`, or the one that routes to the rendezvous."""
     if given:
         return bare_host(given)
     if not endpoint:
         return _public_address()
     try:
         found = socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT), type=socket.SOCK_DGRAM)
-        found.sort(key=lambda one: one[0] != socket.AF_INET)  # of a name with both, as most networks have it
+        found.sort(key=lambda one: one[0] != socket.AF_INET)  # prefer IPv4, which most networks have
         family, _, _, _, address = found[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)  # sends nothing: asks for the route
+            probe.connect(address)  # sends nothing; only looks up the route
             return str(probe.getsockname()[0])
     except (OSError, ValueError) as error:
-        raise ConfigError(f"cannot tell which address reaches {endpoint}: {error}; give --local-addr") from None
+        raise ConfigError(f"cannot determine which address reaches {endpoint}: {error}; give --local-addr") from None
 
 
 def _public_address() -> str:
-    """The address of this host's name, unless that is loopback; else that of its default route; else loopback."""
+    """The address of this host's name unless it is loopback, then that of the default route, then loopback."""
     for towards in (join(socket.gethostname(), RENDEZVOUS_PORT), *ELSEWHERE):
         with contextlib.suppress(ConfigError):
             address = ipaddress.ip_address(own_address("", towards))
@@ -184,8 +189,8 @@ def _public_address() -> str:
 
 
 def await_name(endpoint: str, patience_s: float) -> None:
-    """Return once the endpoint's name resolves, or after so many seconds; whoever uses it next reports the error."""
-    until, told = time.monotonic() + patience_s, False
+    """Wait up to `patience_s` for the endpoint's name to resolve. The next use of the name reports any error."""
+    until, logged = time.monotonic() + patience_s, False
     while time.monotonic() < until:
         try:
             socket.getaddrinfo(*split(endpoint, RENDEZVOUS_PORT))
@@ -193,27 +198,27 @@ def await_name(endpoint: str, patience_s: float) -> None:
         except ValueError:
             return
         except OSError:
-            if not told:
+            if not logged:
                 tell(f"waiting for the name of {endpoint} to resolve")
-            told = True
+            logged = True
             threading.Event().wait(CONNECT_S / 4)
 
 
 def endpoint_of(arguments: argparse.Namespace) -> str:
-    """Where the rendezvous is."""
+    """The address of the rendezvous."""
     return arguments.rdzv_endpoint or join(arguments.master_addr, arguments.master_port)
 
 
 def place(arguments: argparse.Namespace) -> None:
-    """Tell torch's rendezvous what it would otherwise guess from host names, which need not resolve anywhere.
+    """Pass to torch's rendezvous the addresses that it would otherwise guess from host names, which may not resolve.
 
-    Also bounds its first connection, which the c10d backend makes before there is an agent to guard it.
+    Also set a deadline for its first connection, which the c10d backend makes before there is an agent to guard it.
     """
     bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf))
     endpoint = endpoint_of(arguments)
     arguments.local_addr = own_address(arguments.local_addr or "", endpoint)
     if arguments.rdzv_backend == "c10d" and "is_host" not in arguments.rdzv_conf:
-        # What it is told it insists on; where it guesses right it also copes with a second agent on the machine.
+        # Set is_host only if torch would guess wrong. Without it, torch also copes with a second agent on the machine.
         ours = is_ours(endpoint)
         if ours != guesses_store_is_local(split(endpoint, RENDEZVOUS_PORT)[0]):
             arguments.rdzv_conf = ",".join(filter(None, (arguments.rdzv_conf, f"is_host={ours}")))

@@ -1,14 +1,14 @@
-"""Hosts that find each other through --rdzv-file: all run the same command, and none is special.
+"""Rendezvous through --rdzv-file, in which all hosts run the same command and none is special.
 
-    the file says        this host
-    nothing, or is stale begins a round: opens a lobby, and gives each host there a seat once they are enough
-    gathering            waits in that lobby; one that leaves meanwhile is not counted
-    running              joins the coordinator in charge, as a spare
-    over                 ends as the job did, if it has the same --rdzv-id: it was still queued then
+    state of the file   what this host does
+    missing or stale    starts a round: opens a lobby, and assigns node ranks once enough hosts are in it
+    gathering           waits in that lobby; a host that leaves meanwhile is not counted
+    running             joins the leader as a spare (spare.py)
+    ended               exits with the job's code if it has the same --rdzv-id, since it was still queued at the end
 
-Seated hosts go through torchrun's static rendezvous. After that the host whose coordinator is in charge keeps the file
-current. A round is stale when all its liveness ports refuse, or when nobody has written for several leases. Not here:
-the file itself (rendezvous_file.py), spares (spare.py).
+Hosts with a node rank then go through torchrun's static rendezvous. After that, the leader's host keeps the file up to
+date. A round is stale when all its liveness ports refuse connections, or when the file has not changed for several host
+leases. file_format.py reads and writes the file.
 """
 
 from __future__ import annotations
@@ -41,42 +41,45 @@ from .file_format import RendezvousFile, Round
 POLL_S: Final = 0.1
 BEAT_S: Final = 2.0
 STALE_LEASES: Final = 5
-"""Another coordinator has taken over long before, if one can."""
+"""If another coordinator can take over, it does so long before this many leases have passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRank:
-    """A seat in torchrun's static rendezvous."""
+    """A host's place in torchrun's static rendezvous."""
 
     rank: int
     hosts: int
     endpoint: str
     run_id: str
-    """The first host's: the others may be jobs of their own to the scheduler."""
+    """The first host's run id. To the scheduler, the other hosts may be separate jobs."""
 
 
 class FileRendezvous:
-    """See the module's docstring."""
+    """One host's side of the rendezvous."""
 
     def __init__(self, path: Path, run_id: str, options: JobOptions, host: Callable[[], RunningHost | None]) -> None:
-        """`run_id`: what all starts of one job have in common, and no other job; empty: there is no such name."""
+        """`run_id` is shared by all starts of one job and by no other job. It is empty if there is no such name."""
         self._file = RendezvousFile(path)
         self._run_id = run_id
         self._options = options
         self._host = host
         self._deadline = time.monotonic() + options.host_wait_s
         self._seen: tuple[Round | None, float] = (None, 0.0)
-        self._round: Round | None = None  # that this host is part of
-        self._speaks = False  # for that round
+        self._round: Round | None = None  # the round that this host is part of
+        self._is_writer = False  # this host updates the file for that round
         self._store: Any = None
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._keep_current, name="holdfast-rendezvous", daemon=True)
 
     def meet(self, least: int, most: int, last_call_s: float, *, spare: bool) -> NodeRank | Bootstrap | int:
-        """A seat in a job that starts, the job that runs, or the exit code of the job that is over.
+        """Return a place in a starting job, the running job, or the exit code of a job that has ended.
 
-        A job starts with `most` hosts, or `last_call_s` after it had `least`. A `spare` takes no seat. Raises
-        ConfigError if the file cannot be used, TryAgain after --host-wait seconds.
+        A job starts when it has `most` hosts, or `last_call_s` after it had `least`. A `spare` takes no place.
+
+        Raises:
+            ConfigError: The file cannot be used.
+            TryAgain: --host-wait has passed.
         """
         try:
             self._file.path.parent.mkdir(parents=True, exist_ok=True)
@@ -98,21 +101,21 @@ class FileRendezvous:
             raise ConfigError(f"--rdzv-file {self._file.path} cannot be used: {error.strerror or error}") from None
 
     def close(self, exit_code: int | None, *, finished: bool = False) -> None:
-        """This host leaves. `exit_code`: of the whole job, if that ends too. `finished`: all its ranks ended well."""
+        """Leave. Pass `exit_code` if the entire job ends, and `finished` if all its ranks exited with 0."""
         self._closed.set()
         if self._thread.ident is not None:
             self._thread.join()
-        # Only the host in charge knows that the job has failed: another one may merely be cut off.
-        if self._round is not None and exit_code is not None and (self._speaks or finished):
+        # Only the leader's host can be sure that the job has failed. Another host may merely be cut off.
+        if self._round is not None and exit_code is not None and (self._is_writer or finished):
             self._write(Round(name=self._round.name, run_id=self._round.run_id, exit_code=exit_code))
 
-    # ---- coming ---------------------------------------------------------------------------------------
+    # ---- joining--------------------------------------------------------------------------------------
 
     def _read(self) -> Round | None:
         try:
             found = self._file.read()
         except OSError as error:
-            if error.errno != errno.ESTALE:  # NFS: it was replaced while we read it
+            if error.errno != errno.ESTALE:  # NFS: the file was replaced during the read
                 raise
             return self._seen[0]
         if found != self._seen[0]:
@@ -121,7 +124,7 @@ class FileRendezvous:
 
     def _is_stale(self, found: Round) -> bool:
         silent = time.monotonic() - self._seen[1] > STALE_LEASES * self._options.host_lease_s
-        # The lobby closes once the file names the next port: refusals count only if it still says the same.
+        # The lobby closes once the file names the next port, so refusals count only if the file is still unchanged.
         return silent or (all(refuses(door, CONNECT_S / 4) for door in found.doors) and self._read() == found)
 
     def _check_time(self, what: str) -> None:
@@ -133,10 +136,10 @@ class FileRendezvous:
         with contextlib.suppress(PeerLost), ControlClient(bootstrap.coordinator, bootstrap.token) as client:
             if not client.status(CONNECT_S).get("standby"):
                 return bootstrap
-        return None  # another coordinator is about to take over, or the round to become stale
+        return None  # another coordinator is about to take over, or the round is about to become stale
 
     def _queue(self, found: Round) -> NodeRank | None:
-        """Wait in its lobby; None if that closes without a seat for this host."""
+        """Wait in the round's lobby. Returns None if it closes without a place for this host."""
         if not found.lobby:
             return None
         with contextlib.suppress(OSError, ValueError), socket.create_connection(split(found.lobby), CONNECT_S) as line:
@@ -151,7 +154,7 @@ class FileRendezvous:
         return None
 
     def _begin(self, stale: Round | None, least: int, most: int, last_call_s: float) -> NodeRank | None:
-        """Gather the hosts of a new round; None if another host does."""
+        """Gather the hosts of a new round. Returns None if another host does so instead."""
         from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
         address = own_address(self._options.local_address, "")
@@ -160,20 +163,20 @@ class FileRendezvous:
         with contextlib.closing(Lobby(listener, new.name)) as lobby:
             if not self._file.begin(new, stale) or not self._gather(lobby, new, least, most, last_call_s):
                 return None
-            # torch's rendezvous shares this server: the port is never free in between.
+            # torch's rendezvous shares this server, so the port is never released in between.
             self._store = TCPStore(address, 0, is_master=True, wait_for_workers=False, multi_tenant=True)
             seat = NodeRank(
                 0, min(most, 1 + len(lobby.waiting)), join(address, self._store.port), self._run_id or "none"
             )
-            self._round, self._speaks = replace(new, lobby="", doors=[seat.endpoint]), True
+            self._round, self._is_writer = replace(new, lobby="", doors=[seat.endpoint]), True
             self._file.write(self._round)
             lobby.seat(seat)
         return seat
 
     def _gather(self, lobby: Lobby, new: Round, least: int, most: int, last_call_s: float) -> bool:
-        """Until enough hosts wait there. False if others took this host for dead, and have begun another round."""
+        """Wait for enough hosts. Returns False if the others took this host for dead and started another round."""
         beat_at = too_few_at = time.monotonic()
-        told = 0
+        logged = 0
         while (count := 1 + lobby.count(POLL_S)) < most:
             now = time.monotonic()
             if count < least:
@@ -182,9 +185,9 @@ class FileRendezvous:
             elif now - too_few_at > last_call_s:
                 break
             if now - beat_at > BEAT_S:
-                if count != told:
-                    tell(f"{count} of {most} hosts are there ({self._file.path})")
-                new, beat_at, told = replace(new, beat=new.beat + 1), now, count
+                if count != logged:
+                    tell(f"{count} of {most} hosts have arrived ({self._file.path})")
+                new, beat_at, logged = replace(new, beat=new.beat + 1), now, count
                 self._file.write(new)
                 if (self._read() or new).name != new.name:
                     return False
@@ -198,12 +201,12 @@ class FileRendezvous:
         while not self._closed.wait(POLL_S):
             current, host = self._round, self._host()
             if host is not None and host.is_cut_off() and self._file.is_replaced(current):
-                host.end(TryAgain("no coordinator is heard, and other hosts start the job again from disk"))
+                host.end(TryAgain("no coordinator answers, and other hosts are restarting the job from disk"))
             leading = host.leading() if host is not None else None
             if leading is not None:
                 current = replace(current, lobby="", bootstrap=leading[0].encoded(), doors=leading[1])
-            self._speaks = leading is not None or (self._speaks and not current.bootstrap)
-            if self._speaks and (current != self._round or time.monotonic() - written_at > BEAT_S):
+            self._is_writer = leading is not None or (self._is_writer and not current.bootstrap)
+            if self._is_writer and (current != self._round or time.monotonic() - written_at > BEAT_S):
                 self._round, written_at = replace(current, beat=current.beat + 1), time.monotonic()
                 writable = self._write(self._round, quiet=not writable)
 
@@ -218,7 +221,7 @@ class FileRendezvous:
 
 
 class Lobby:
-    """Hosts that wait for a seat, one connection each. They prove that they can read the file by its round's name."""
+    """The hosts waiting for a place, one connection each. Each sends the round's name to prove it can read the file."""
 
     def __init__(self, listener: socket.socket, password: str) -> None:
         self.waiting: list[socket.socket] = []
@@ -227,10 +230,10 @@ class Lobby:
         self._password = password.encode()
 
     def count(self, wait_s: float) -> int:
-        """How many wait now, after at most `wait_s` seconds for one more."""
+        """The number of waiting hosts, after waiting at most `wait_s` for another one."""
         while readable(self._listener, wait_s):
             line, wait_s = self._listener.accept()[0], 0.0
-            line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # one that loses its power says nothing
+            line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # detects a host that loses power
             for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT):
                 line.setsockopt(socket.IPPROTO_TCP, option, 2)
             self._unknown.append(line)
@@ -241,18 +244,18 @@ class Lobby:
                     self.waiting.append(line)
                     continue
             line.close()
-        for line in list(filter(readable, self.waiting)):  # they say nothing more, so that is their end
+        for line in list(filter(readable, self.waiting)):  # they send nothing more, so readable means closed
             self.waiting.remove(line)
             line.close()
         return len(self.waiting)
 
     def seat(self, first: NodeRank) -> None:
-        """Give the seats after `first` to those that have waited longest."""
+        """Assign the node ranks after `first` to the hosts that have waited longest."""
         for rank, line in zip(range(1, first.hosts), self.waiting, strict=False):
-            with contextlib.suppress(OSError):  # torch's rendezvous will say that it is missing
+            with contextlib.suppress(OSError):  # torch's rendezvous reports the missing host
                 line.sendall(json.dumps(asdict(replace(first, rank=rank))).encode() + b"\n")
 
     def close(self) -> None:
-        """Whoever has no seat looks at the file again."""
+        """Close all connections. Hosts without a place then read the file again."""
         for one in (self._listener, *self._unknown, *self.waiting):
             one.close()

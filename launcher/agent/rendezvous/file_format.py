@@ -1,12 +1,14 @@
-"""The file of --rdzv-file: where a job is, for any host that shares its folder.
+"""The file of --rdzv-file, from which any host that shares the folder can find the job.
 
-    gathering ──▶ running ──▶ over          one round; a job that is run again from disk has another
-    PATH                                    the current round, replaced whole by the host that speaks for the job
-    .PATH.after-ROUND                       a hard link made by whoever begins the round that follows ROUND
+    gathering ──▶ running ──▶ ended         one round; a job that restarts from disk has a new one
+    PATH                                    the current round, replaced atomically by the host that writes for the job
+    .PATH.after-ROUND                       a hard link made by the host that starts the round after ROUND
 
-link(2) fails if the name exists, also on NFS and on file systems without locks. Not here: what a host does with it
-(rendezvous.py). Invariants: a round has at most one successor; a late write of an old round never hides a newer one; no
-clocks of different hosts are compared; only the owner can read the files, which hold the job's token.
+link(2) fails if the name exists, even on NFS and on file systems without locks. Invariants:
+
+* A round has at most one successor, and a late write of an old round never hides a newer one.
+* Clocks of different hosts are never compared.
+* Only the owner can read the files, which contain the job's token.
 """
 
 from __future__ import annotations
@@ -27,41 +29,41 @@ class Round:
     """The content of the file."""
 
     name: str
-    """Random."""
+    """A random name."""
     run_id: str = ""
     lobby: str = ""
     """HOST:PORT where hosts gather, until the job has enough."""
     bootstrap: str = ""
-    """Bootstrap.encoded() with the coordinator in charge, once the job runs."""
+    """`Bootstrap.encoded()` with the leader's address, once the job is running."""
     doors: list[str] = field(default_factory=list)
-    """Liveness ports: HOST:PORT of a socket that each host keeps open as long as it lives."""
+    """Liveness ports: HOST:PORT of a socket that each host keeps open while it is alive."""
     beat: int = 0
-    """Changes every few seconds as long as some host is in charge."""
+    """Changes every few seconds while some host leads."""
     exit_code: int | None = None
-    """Of a job that is over."""
+    """Set when the job has ended."""
 
 
 class RendezvousFile:
-    """See the module's docstring."""
+    """Reads and writes the rounds at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read(self) -> Round | None:
-        """The newest round; None before the first. Raises OSError, and ConfigError for a file of another kind."""
-        os.close(os.open(self.path.parent, os.O_RDONLY))  # an NFS client checks its cache of a folder at open(2)
+        """The newest round, or None if there is none. Raises OSError, or ConfigError for an unrelated file."""
+        os.close(os.open(self.path.parent, os.O_RDONLY))  # makes an NFS client revalidate the folder
         newest = self._read(self.path)
         while newest is not None and (later := self._read(self._after(newest))) is not None:
             newest = later
         return newest
 
     def begin(self, new: Round, after: Round | None) -> bool:
-        """Make `new` the round that follows `after`. False if another host was first. Raises OSError."""
+        """Make `new` the round after `after`. Returns False if another host was first. Raises OSError."""
         with self._written(new) as aside:
             try:
                 os.link(aside, self.path if after is None else self._after(after))
             except FileExistsError:
-                if aside.stat().st_nlink < 2:  # NFS also says so when its answer to a good link(2) was lost
+                if aside.stat().st_nlink < 2:  # NFS also raises this if the reply to a successful link was lost
                     return False
         self.write(new)
         return True
@@ -98,5 +100,7 @@ class RendezvousFile:
         except (ValueError, TypeError):
             found = None
         if found is None or not str(found.name).isalnum():
-            raise ConfigError(f"--rdzv-file {path} is not a file of Holdfast's: give a path that does not exist yet")
+            raise ConfigError(
+                f"--rdzv-file {path} is not a Holdfast rendezvous file: give a path that does not exist yet"
+            )
         return found

@@ -1,7 +1,7 @@
 """Deadlines for the store of torchrun's rendezvous.
 
-torch's store client has no timeout that holds against a server that is frozen or without power: every call blocks for
-ever, the constructor too. Shutting down this process's connections to the server makes the call raise.
+torch's store client has no timeout that works against a server that is frozen or has lost power: every call blocks
+forever, including the constructor. Shutting down this process's connections to the server makes the call raise.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from holdfast.proto.errors import TryAgain
 
 from ..torch_compat import use_store
 
-RENDEZVOUS_PORT: Final = 29400  # torchrun's, where an endpoint names none
+RENDEZVOUS_PORT: Final = 29400  # torchrun's default port
 JOIN_S: Final = 600.0
 STATIC_JOIN_S: Final = 900.0
 """torchrun's defaults: `join_timeout`, and `timeout` of the static backend."""

@@ -1,10 +1,11 @@
-"""--metrics [HOST:]PORT: liveness and Prometheus metrics of one agent, over HTTP.
+"""--metrics [HOST:]PORT: the liveness and Prometheus metrics of one agent, over HTTP.
 
-    /healthz   200, or 503 when the agent has stopped watching its ranks
+    /healthz   200, or 503 when the agent has stopped monitoring its ranks
     /metrics   text format 0.0.4 (prometheus.io/docs/instrumenting/exposition_formats)
 
-A job that recovers, or waits for hosts, is alive: restarting its pod would destroy snapshots that it needs. Only the
-host in charge reports the job's figures, so they appear once, and a scrape of all hosts asks the coordinator once.
+A job that is recovering or waiting for hosts counts as alive, because restarting its pod would destroy snapshots that
+it needs. Only the leader's host reports the job's figures, so they appear once and a scrape of all hosts queries the
+coordinator once.
 """
 
 from __future__ import annotations
@@ -22,32 +23,35 @@ from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
 
 Status = Mapping[str, Any]
-"""What a coordinator answers (client.py)."""
+"""The coordinator's answer to a status request (coordinator_client.py)."""
 
 METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
     "training": ("1 while the job trains, 0 while it starts or recovers", lambda s: s["state"] == "running"),
     "step": ("Last committed step, -1 before the first", lambda s: s["step"]),
-    "loss": ("Loss of that step", lambda s: s["loss"]),
+    "loss": ("Loss of the last committed step", lambda s: s["loss"]),
     "generation": ("Number of the current membership", lambda s: s["generation"]),
     "recoveries_total": ("Recoveries under this coordinator", lambda s: s["recoveries"]),
     "exact": (
-        "0 once the run is known to differ from an unbroken one",
+        "0 once the run is known to differ from an uninterrupted run",
         lambda s: not (s["exactness"] or {}).get("inexact_since"),
     ),
     "ranks": ("Ranks that have a process", lambda s: sum(row["alive"] for row in s["ranks"])),
     "ranks_waiting": ("Ranks that no host has room for", lambda s: len(s["waiting"])),
     "hosts": ("Connected hosts", lambda s: sum(row["connected"] for row in s["hosts"])),
-    "spare_hosts": ("Those without ranks", lambda s: sum(row["connected"] and not row["ranks"] for row in s["hosts"])),
+    "spare_hosts": (
+        "Connected hosts without ranks",
+        lambda s: sum(row["connected"] and not row["ranks"] for row in s["hosts"]),
+    ),
     "host_losses_tolerated": (
-        "Hosts that parity can make up for now",
+        "Host losses that parity can currently recover from",
         lambda s: (s["redundancy"] or {}).get("losses_tolerated", 0),
     ),
 }
 
 
 def exposition(status: Status | None) -> str:
-    """The text of /metrics. `status` None: this host is not in charge. Pure."""
-    rows: list[tuple[str, str, float]] = [("leader", "1 on the host in charge", status is not None)]
+    """The text of /metrics. `status` is None unless this host's coordinator leads."""
+    rows: list[tuple[str, str, float]] = [("leader", "1 on the host whose coordinator leads", status is not None)]
     if status is not None:
         rows += [(name, about, value(status)) for name, (about, value) in METRICS.items()]
     return "".join(
@@ -60,7 +64,7 @@ def exposition(status: Status | None) -> str:
 
 @contextlib.contextmanager
 def serving(bind: str, alive: Callable[[], bool], status: Callable[[], Status | None]) -> Iterator[int]:
-    """Answer on `bind`, PORT (all addresses) or HOST:PORT, and yield the port. Raises ConfigError."""
+    """Serve on `bind`, which is PORT (all addresses) or HOST:PORT, and yield the port. Raises ConfigError."""
 
     class Handler(BaseHTTPRequestHandler):
         timeout = 10.0
@@ -79,11 +83,11 @@ def serving(bind: str, alive: Callable[[], bool], status: Callable[[], Status | 
             self.wfile.write(text.encode())
 
         def handle(self) -> None:
-            with contextlib.suppress(ConnectionError):  # a probe that has given up
+            with contextlib.suppress(ConnectionError):  # the client has disconnected
                 super().handle()
 
         def log_message(self, format: str, *args: Any) -> None:
-            """Probes would fill the job's log."""
+            """Log nothing, because probes would fill the job's log."""
 
     with _server(bind, Handler) as server:
         threading.Thread(target=server.serve_forever, name="holdfast-metrics", daemon=True).start()
@@ -94,12 +98,12 @@ def serving(bind: str, alive: Callable[[], bool], status: Callable[[], Status | 
 
 
 def _server(bind: str, handler: type[BaseHTTPRequestHandler]) -> socketserver.TCPServer:
-    """Not HTTPServer, which waits for a reverse lookup of its address."""
+    """Create the server. HTTPServer is avoided because it waits for a reverse lookup of its address."""
     anywhere = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
     try:
         host, port = split(bind if ":" in bind else f"{anywhere}:{bind}")
     except ValueError:
-        raise ConfigError(f"--metrics is PORT or HOST:PORT, got {bind!r}") from None
+        raise ConfigError(f"--metrics must be PORT or HOST:PORT, got {bind!r}") from None
 
     class Server(socketserver.ThreadingTCPServer):
         address_family = socket.AF_INET6 if ":" in host else socket.AF_INET

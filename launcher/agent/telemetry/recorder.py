@@ -1,9 +1,9 @@
-"""The recorder: copies what this host's lease pages show into the run's folder, and writes the report at the end.
+"""Copies data from this host's lease pages into the run's folder, and writes the report at the end.
 
-    rank 0's ring of commits ──▶ steps-N.bin         every rank's words ──▶ host-N.json         (observe/records.py)
+    rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (observe/records.py)
 
-It has a thread and mappings of its own, and takes no lock. Invariant: neither a rank nor the agent's loop ever waits
-for it; a slow or full disk costs records and nothing else.
+The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
+so a slow or full disk costs only records.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ STEPS_S: Final = 0.1
 """How often the ring is emptied: enough for 2,500 steps a second."""
 STATE_S: Final = 0.5
 STATES_PER_S: Final = 32
-"""Of all hosts together, which may share one file server."""
+"""The limit on state writes of all hosts together, which may share one file server."""
 CLOSE_S: Final = 10.0
 
 
 @dataclass(slots=True)
 class _Followed:
-    """One process. Its page stays readable after the slot has gone to the next one."""
+    """One process. Its page stays readable after the slot has passed to the next process."""
 
     slot: Slot
     pid: int
@@ -48,7 +48,7 @@ class _Followed:
     page: LeasePage
     logs: tuple[str, ...]
     taken: int = 0
-    layers: tuple[int, ...] = ()  # until it says its own: those of the process before
+    layers: tuple[int, ...] = ()  # those of the previous process, until this one reports its own
 
     def state(self) -> RankState:
         slot, page = self.slot, self.page
@@ -71,7 +71,7 @@ class _Followed:
 
 
 class Recorder:
-    """See the module's docstring. `index` gives the host's number, or -1 while it has none."""
+    """Records one host. `index` returns the host's number, or -1 while it has none."""
 
     def __init__(self, events: Path, job: str, name: str, index: Callable[[], int], hosts: int) -> None:
         self._events, self._folder = events, records_folder(events)
@@ -85,11 +85,11 @@ class Recorder:
         self._leads = self._warned = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="holdfast-recorder", daemon=True)
-        if events.is_file():  # not beside a device or a pipe
+        if events.is_file():  # no records are written beside a device or a pipe
             self._thread.start()
 
     def follow(self, slot: Slot, program: Program) -> None:
-        """A process has taken the slot (any thread; no file is touched)."""
+        """Start recording the process that has taken the slot (any thread; no file I/O)."""
         if not self._thread.is_alive():
             return
         try:
@@ -101,13 +101,13 @@ class Recorder:
         self._new.append(_Followed(slot, slot.proc.pid, slot.incarnation, page, logs))
 
     def stopping(self) -> None:
-        """This host was told to stop (any thread; no file is touched)."""
+        """Record that this host received a stop signal (any thread; no file I/O)."""
         self._stop_time, self._state_due = self._stop_time or time.time(), 0.0
 
     def close(self, outcome: str, *, leads: bool, deadline: float | None) -> None:
         """Write the last records and the report, within CLOSE_S and half the time to `deadline` (monotonic).
 
-        `leads`: this host's coordinator was in charge. That host writes the report, and the host of rank 0.
+        `leads` is whether this host's coordinator was the leader. That host and the host of rank 0 write the report.
         """
         self._outcome, self._leads = outcome, leads
         self._closing.set()
@@ -129,12 +129,12 @@ class Recorder:
         if (self._leads or 0 in self._ranks) and os.environ.get(env.REPORT) != "0":
             try:
                 self._write_report()
-            except Exception as error:  # whatever it is, the job has ended as it has
+            except Exception as error:  # a failed report must not change the job's outcome
                 tell(f"no report: {type(error).__name__}: {error}")
 
     def _warn(self, error: OSError) -> None:
         if not self._warned:
-            tell(f"the step record cannot be written: {error}; training goes on")
+            tell(f"the step record cannot be written: {error}; training continues")
         self._warned = True
 
     def _write_steps(self) -> None:
@@ -149,7 +149,7 @@ class Recorder:
             if commits:
                 self._folder.mkdir(exist_ok=True)
                 with (self._folder / f"steps-{source.incarnation:08}.bin").open("ab") as file:
-                    if torn := file.tell() % COMMIT.size:  # the disk was full in the middle of one
+                    if torn := file.tell() % COMMIT.size:  # the disk filled up in the middle of a record
                         file.truncate(file.tell() - torn)
                     file.write(commits)
 
@@ -174,11 +174,12 @@ class Recorder:
     def _write_report(self) -> None:
         model = RunRecords([self._events]).refresh()
         if not model.generation and not model.steps.count:
-            return  # it never trained, or it is a plain script, which runs as under torchrun
-        from ...observe.report import report_path, write_report  # not at the start of every job
+            return  # the job never trained, or is a plain script that ran as under torchrun
+        from ...observe.report import report_path, write_report  # imported late to keep start-up fast
 
         now, path = time.time(), report_path(self._events)
         write_report([model], path, now)
-        told = summarize(model, now)
-        figures = f"goodput {number(told.goodput, '.1%')}, {counted(told.recoveries, 'recovery')}, {told.exactness}"
+        summary = summarize(model, now)
+        recoveries = counted(summary.recoveries, "recovery")
+        figures = f"goodput {number(summary.goodput, '.1%')}, {recoveries}, {summary.exactness}"
         tell(f"report: {path} ({figures})")

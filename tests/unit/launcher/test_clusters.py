@@ -57,7 +57,7 @@ SRUN = {
         ({"SLURM_JOB_ID": "9", "SLURM_ARRAY_JOB_ID": "7"}, "--rdzv-file f", {"rdzv_id": "slurm-7"}),
     ],
 )
-def test_the_scheduler_says_what_the_command_does_not(
+def test_the_schedulers_variables_fill_in_missing_options(
     environment: dict[str, str], argv: str, wanted: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in environment.items():
@@ -108,20 +108,20 @@ def comer(tmp_path: Path) -> Iterator[Any]:
         yield make
 
 
-def test_of_four_hosts_three_get_seats_and_the_other_ends_as_the_job_does(comer: Any) -> None:
+def test_three_of_four_hosts_get_node_ranks_and_the_fourth_exits_with_the_jobs_code(comer: Any) -> None:
     with ThreadPoolExecutor(4) as pool:
         hosts = {pool.submit(host.meet, 3, 3, 0.0, spare=False): host for host in [comer() for _ in range(4)]}
         done = as_completed(hosts)
         seated = {one.result().rank: hosts[one] for one in (next(done), next(done), next(done))}
         assert sorted(seated) == [0, 1, 2]
-        seated[1].close(exits.FAILED)  # not in charge: its failure may be its own
+        seated[1].close(exits.FAILED)  # not the leader, so its failure may be local
         seated[0].close(exits.USAGE)
         assert next(done).result() == exits.USAGE
     with pytest.raises(TryAgain, match="only 1 of 2 hosts"):
         comer("another", host_wait_s=0.0).meet(2, 2, 0.0, spare=False)
 
 
-def test_a_round_whose_port_is_open_is_replaced_only_once_nobody_writes(comer: Any, tmp_path: Path) -> None:
+def test_a_round_with_an_open_port_is_replaced_only_after_writes_stop(comer: Any, tmp_path: Path) -> None:
     listener, liveness_port = listen("127.0.0.1")
     with listener:
         RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[liveness_port]), None)
@@ -131,9 +131,9 @@ def test_a_round_whose_port_is_open_is_replaced_only_once_nobody_writes(comer: A
 
 
 @pytest.mark.parametrize("text", ["", "notes", "[]", '{"name": "../x"}'])
-def test_somebody_elses_file_is_left_alone(comer: Any, tmp_path: Path, text: str) -> None:
+def test_an_unrelated_file_is_left_alone(comer: Any, tmp_path: Path, text: str) -> None:
     (tmp_path / "file").write_text(text)
-    with pytest.raises(ConfigError, match="is not a file of Holdfast's"):
+    with pytest.raises(ConfigError, match="is not a Holdfast rendezvous file"):
         comer().meet(2, 2, 0.0, spare=False)
     assert (tmp_path / "file").read_text() == text
 
@@ -151,7 +151,7 @@ def test_a_lobby_counts_neither_strangers_nor_hosts_that_have_left() -> None:
         assert any(lobby.count(0.05) == 0 for _ in range(200))
 
 
-def test_a_spare_that_says_hello_first_takes_no_starting_hosts_number() -> None:
+def test_a_spare_that_connects_first_does_not_take_a_starting_hosts_number() -> None:
     book = HostBook(1)
     book.reserved = 3
     known = [book.hello(0, Host(index, liveness_port=f"door{index}")) for index in (0, -1, 1, 2)]
@@ -170,7 +170,7 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
 
         assert [get(path)[0] for path in ("/healthz", "/healthz", "/")] == [200, 503, 404]
         assert get("/metrics")[1].endswith("\nholdfast_leader 0.0\n")
-        for bind, why in ((f"127.0.0.1:{port}", "cannot listen"), ("http", "is PORT or HOST:PORT")):
+        for bind, why in ((f"127.0.0.1:{port}", "cannot listen"), ("http", "must be PORT or HOST:PORT")):
             with pytest.raises(ConfigError, match=why), serving(bind, alive.pop, lambda: None):
                 pass
     assert "\nholdfast_step -1.0\n" in exposition(Job(2).status())

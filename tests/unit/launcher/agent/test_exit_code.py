@@ -55,7 +55,7 @@ def test_a_stop_without_the_last_step_is_requeued_only_if_it_can_resume_and_save
     ],
 )
 def test_an_error_asks_for_a_new_start_only_if_that_can_help(error: Exception, disk: OnDisk | None, code: int) -> None:
-    """`disk` None: this host has not started."""
+    """If `disk` is None, this host has not started."""
     run = SimpleNamespace(host=disk and object(), memory=None, saved=False, disk=disk or NO_FOLDER)
     assert _outcome(error, argparse.Namespace(run_path=False), run)[0] == code
 

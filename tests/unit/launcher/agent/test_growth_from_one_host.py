@@ -1,4 +1,4 @@
-"""Which jobs on a single host take further hosts, and what a host does that comes to one."""
+"""Which single-host jobs accept more hosts, and what an arriving host does."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_single_host_listens_beyond_loopback_only_if_its_job_can_grow(options:
 
 
 @pytest.mark.parametrize(("answer", "found"), [(MEETING, None), (MANAGED, JOB)], ids=["restarts", "protects its state"])
-def test_a_host_that_comes_asks_for_a_restart_and_follows_what_the_job_does(
+def test_an_arriving_host_requests_a_restart_and_follows_the_jobs_response(
     store: Any, answer: bytes, found: Bootstrap | None
 ) -> None:
     publish(store, JOB, ALONE)

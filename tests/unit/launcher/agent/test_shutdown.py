@@ -1,4 +1,4 @@
-"""How jobs end: when stopped ranks may go, who outlives an agent that was killed, what a signal does to a rank."""
+"""How jobs end: when stopped ranks may exit, cleanup after a killed agent, and how a rank handles signals."""
 
 from __future__ import annotations
 
@@ -30,28 +30,28 @@ def at(step: int, *, owes: bool = False, recovers: bool = False) -> Standing:
     ("ranks", "may_end"),
     [
         ([at(7), at(7)], True),
-        ([at(7), at(7, owes=True)], False),  # its copy of what the other one has reported is under way
+        ([at(7), at(7, owes=True)], False),  # it is still snapshotting the step that the other has reported
         ([at(7), at(6)], False),  # it is about to pass the barrier that the other one has passed
         ([at(7), at(6, owes=True)], False),  # it is in the optimizer
-        ([at(7), at(6), at(-1, recovers=True)], True),  # nobody gets on before that one is back
+        ([at(7), at(6), at(-1, recovers=True)], True),  # no rank advances until that one has recovered
         ([at(7, owes=True), at(-1, recovers=True)], False),
         ([at(7), LOST], True),
         ([at(-1, recovers=True)] * 2, True),
         ([], True),
     ],
 )
-def test_stopped_ranks_may_end_once_nothing_is_lost_that_anybody_was_told(ranks: list[Standing], may_end: bool) -> None:
+def test_stopped_ranks_may_exit_once_every_reported_step_is_snapshotted(ranks: list[Standing], may_end: bool) -> None:
     assert settled(ranks) is may_end
 
 
-def test_with_ranks_on_other_hosts_one_must_be_parked_for_those_may_still_finish_the_step() -> None:
+def test_with_remote_ranks_a_local_rank_must_be_parked() -> None:
     assert not settled([at(7), at(7)], others=True)
     assert settled([at(7), Standing(7, owes=False, recovers=False, parked=True)], others=True)
     assert settled([at(7), LOST], others=True)
     assert settled([], others=True)
 
 
-def test_a_rank_tells_by_its_lease_page_how_far_it_is() -> None:
+def test_a_ranks_progress_is_read_from_its_lease_page() -> None:
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     assert Standing.of(page) == at(-1, recovers=True), "it has just been started"
     page.renew(1, Phase.FORWARD)
@@ -71,7 +71,7 @@ def start(command: str) -> subprocess.Popen[bytes]:
     return started
 
 
-def test_what_a_killed_agent_leaves_is_ended_with_all_that_it_started() -> None:
+def test_the_ranks_of_a_killed_agent_are_killed_with_their_descendants() -> None:
     ranks = [start("echo up; sleep 100"), start("sleep 100 & setsid -w sleep 100 & echo up; wait")]
     stranger = start("echo up; sleep 100")
     ended = start("echo up")
@@ -89,8 +89,8 @@ def test_what_a_killed_agent_leaves_is_ended_with_all_that_it_started() -> None:
         stranger.wait()
 
 
-def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_ended_too() -> None:
-    """However slowly the kernel makes it that program."""
+def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_killed_too() -> None:
+    """This holds however long the exec takes."""
     ended: dict[str, int] = {}
     for announced in (b"", b"0\n", b"0\n1\n"):
         reading, writing = os.pipe()
@@ -98,16 +98,16 @@ def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_ended_to
         if not (pid := os.fork()):
             os.setsid()
             os.closerange(3, 1000)
-            time.sleep(0.1)  # the agent is gone, and this one not yet what it is to be
+            time.sleep(0.1)  # the agent is gone, and this process has not called exec yet
             os.execve("/bin/sleep", ["sleep", "1"], {"HOLDFAST_SMP": "job-of-this-test"})
         os.close(writing)
         with os.fdopen(reading, "rb") as pipe:
             watch_ranks(pipe, "job-of-this-test", agent=Path("/proc/self/environ").read_bytes())
         ended[announced] = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    assert ended == {b"": 0, b"0\n": -signal.SIGKILL, b"0\n1\n": 0}, "what its ranks start to outlive them may"
+    assert ended == {b"": 0, b"0\n": -signal.SIGKILL, b"0\n1\n": 0}, "processes that ranks detach may live on"
 
 
-def test_the_protector_of_a_trainer_that_is_over_makes_room_for_the_next_ones(tmp_path: Path) -> None:
+def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_path: Path) -> None:
     protector = Protection(LocalJob("j", "t", tmp_path), "p", smp="s", bind="", on_refused=lambda why: None)
     protector.command = ("sh", "-c", "exec sleep 100")
     protector.child.start()
@@ -123,7 +123,7 @@ def test_the_protector_of_a_trainer_that_is_over_makes_room_for_the_next_ones(tm
 # ---- signals -------------------------------------------------------------------------------------------------
 
 
-def test_helpers_never_hear_of_the_signals_that_stop_a_job() -> None:
+def test_daemons_do_not_receive_the_signals_that_stop_a_job() -> None:
     with deaf_children():
         helper = subprocess.Popen(["sleep", "100"], start_new_session=True)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
@@ -132,7 +132,7 @@ def test_helpers_never_hear_of_the_signals_that_stop_a_job() -> None:
         helper.wait(0.1)
     os.killpg(helper.pid, signal.SIGKILL)
     assert helper.wait(10) == -signal.SIGKILL
-    assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == set(), "we hear them"
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == set(), "this process still receives them"
 
 
 RANK = """
@@ -159,13 +159,13 @@ while True:
 @pytest.mark.parametrize(
     ("kind", "code"),
     [
-        ("alone", -signal.SIGTERM),  # nobody else was told: it ends as asked, a moment later
+        ("alone", -signal.SIGTERM),  # only this rank was signalled, so it exits a moment later
         ("own", 7),  # the script's own handler
-        ("fork", 100 - signal.SIGTERM),  # what the script forks ends at once
-        ("held", None),  # the whole job was told: the agent will end it
+        ("fork", 100 - signal.SIGTERM),  # a process that the script forked exits at once
+        ("held", None),  # the entire job was signalled, so the agent will terminate it
     ],
 )
-def test_a_rank_that_is_told_to_end_waits_for_the_agent_if_that_was_told_too(kind: str, code: int | None) -> None:
+def test_a_signalled_rank_waits_for_the_agent_if_the_agent_was_signalled_too(kind: str, code: int | None) -> None:
     command = [sys.executable, "-c", RANK, str(ROOT / "runtime/rank/shutdown.py"), kind]
     rank = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert rank.stdout is not None

@@ -1,4 +1,4 @@
-"""The parts that bound a job's start-up, each by itself. Whole start-ups are in sim/test_startup.py."""
+"""The individual deadlines of a job's start-up. sim/test_startup.py tests complete start-ups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ S = 1_000_000_000
 
 
 def overdue(seconds, hosts, *, heard=True, managed=False, members=None):
-    """After so long in that state, in a job of two hosts with --host-wait 30."""
+    """The verdict after `seconds` in the given state, in a job of two hosts with --host-wait 30."""
     deadlines = StartupDeadlines(0, hosts=2, wait_ns=30 * S, lease_ns=6 * S)
     cluster = ClusterState(hosts=hosts, members=members or {})
     assert not deadlines.overdue(0, cluster, heard_ns=0, managed=managed)
@@ -37,7 +37,7 @@ def test_each_wait_ends_at_its_deadline_and_not_before():
     assert "host 1 did not connect" in overdue(31, (Host(0), Host(2))), "a spare does not stand in for it"
     assert not overdue(30, lost)
     assert "host 1 (b) was lost" in overdue(31, lost)
-    assert not overdue(9999, lost, managed=True), "its ranks go on elsewhere"
+    assert not overdue(9999, lost, managed=True), "its ranks restart elsewhere"
     assert not overdue(9999, both), "ranks may load data for as long as they like"
     assert not overdue(9999, both, heard=False, members={0: 0, 1: 1}), "others can take over by now"
 
@@ -75,7 +75,7 @@ def test_the_join_timeout_is_the_one_that_the_backend_reads(backend, conf, secon
         ("# run = holdfast.protect(model)", False),
     ],
 )
-def test_a_script_shows_by_its_text_that_it_will_protect_its_state(text, protects, tmp_path):
+def test_a_scripts_source_shows_whether_it_will_protect_its_state(text, protects, tmp_path):
     (tmp_path / "train.py").write_text(text)
     assert protects_state(str(tmp_path / "train.py"), is_module=False) is protects
 
@@ -103,7 +103,7 @@ def test_the_liveness_port_passes_on_the_address_that_a_probe_leaves():
     try:
         with socket.create_connection(split(port.address)), socket.create_connection(split(port.address)) as probe:
             probe.sendall(b"leader:1")
-            assert heard.get(timeout=30.0) == "leader:1", "a caller that says nothing holds up nobody"
+            assert heard.get(timeout=30.0) == "leader:1", "a silent caller does not block others"
     finally:
         loop.stop()
         port.close()

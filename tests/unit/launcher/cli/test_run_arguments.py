@@ -1,15 +1,18 @@
-"""Which arguments are ours, and which the script's."""
+"""Parsing the arguments of `holdfast run`, separating them from the script's, and the layout of its help."""
 
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
+from torch.distributed.run import get_args_parser
 
 from holdfast.launcher.agent.forkserver.standby_pool import FLAGS, early_arguments
 from holdfast.launcher.cli import COMMANDS, main
 from holdfast.launcher.cli.arguments import job_options, parse_before_script
 from holdfast.launcher.cli.run import Stopped, build_parser
+from holdfast.launcher.cli.run_help import TORCHRUN_GROUP
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.options import JobOptions
 
@@ -28,22 +31,22 @@ OWN = ["--checkpoint", "model.pt", "--standbys", "0", "-h", "--nproc", "--", "--
     ],
     ids=" ".join,
 )
-def test_nothing_behind_the_scripts_name_is_looked_at(before: list[str]) -> None:
+def test_arguments_after_the_scripts_name_are_not_parsed(before: list[str]) -> None:
     arguments = parse_before_script(build_parser(), [*before, "train.py", *OWN])
     assert (arguments.training_script, arguments.training_script_args) == ("train.py", OWN)
     assert arguments.standbys == 1
-    if "--standal" not in before:  # abbreviations are known only once torch is there
+    if "--standal" not in before:  # abbreviations are resolved only by torch's parser
         assert early_arguments([*before, "train.py", *OWN])[1] == ["train.py"]
 
 
-def test_modules_too() -> None:
+def test_arguments_after_a_modules_name_are_not_parsed() -> None:
     arguments = parse_before_script(build_parser(), ["--standalone", "-m", "pack.train", *OWN])
     assert (arguments.module, arguments.training_script, arguments.training_script_args) == (True, "pack.train", OWN)
     assert early_arguments(["--standalone", "-m", "pack.train", *OWN])[1] == ["-m", "pack.train"]
 
 
 @pytest.mark.parametrize("argv", [[], ["--nproc-per-node"], ["--nproc-per-node", "2"], ["--checkpoint", "x", "a.py"]])
-def test_what_is_wrong_before_the_name_is_still_refused(argv: list[str]) -> None:
+def test_bad_arguments_before_the_scripts_name_are_refused(argv: list[str]) -> None:
     with pytest.raises(Stopped):
         parse_before_script(build_parser(), argv)
 
@@ -53,11 +56,40 @@ def test_options_without_a_value_are_known_before_the_parser_is() -> None:
     assert {name.replace("_", "-") for name in flags} == FLAGS
 
 
-def test_the_coordinator_reads_what_was_asked_for_as_it_was_said() -> None:
+def test_options_survive_encoding_for_the_coordinator() -> None:
     words = ["--redundancy", "rs:2+1", "--lease-min", "4", "--recovery", "stale", "--preload", "a,b", "train.py"]
     options = job_options(parse_before_script(build_parser(), words))
     assert (options.redundancy, options.limits.lease_min_ns, options.preload) == ("rs:2+1", 4_000_000_000, ("a", "b"))
     assert JobOptions.decoded(options.encoded()) == options
+
+
+def test_the_help_leads_with_the_common_options_and_ends_with_torchruns() -> None:
+    parser = build_parser()
+    text = parser.format_help().partition("\nexamples:")[0]
+    head, *sections = re.split(r"^(\S.*):\n(?=  -)", text, flags=re.MULTILINE)
+    groups = {
+        title: re.findall(r"^  (?:-\w(?: \w+)?, )?(--[\w-]+)", body, re.MULTILINE)
+        for title, body in zip(sections[::2], sections[1::2], strict=True)
+    }
+    assert head.startswith("usage: holdfast run [OPTION ...] SCRIPT [ARGUMENT ...]\n\n")
+    assert head.count("\n") <= 10
+    (first, common), *_, (last, rest) = groups.items()
+    assert (first, last) == ("common options", TORCHRUN_GROUP)
+    assert len(common) <= 12
+    assert set(common) >= {"--nproc-per-node", "--nnodes", "--rdzv-endpoint", "--checkpoint-dir", "--resume"}
+    assert set(common) >= {"--redundancy", "--max-restarts"}
+    assert set(rest) <= get_args_parser()._option_string_actions.keys(), "add a new option to run_help.GROUPS"
+    options = {name for name in parser._option_string_actions if name.startswith("--") and "_" not in name}
+    assert sorted(name for names in groups.values() for name in names) == sorted(options), "each is shown once"
+
+
+def test_torchruns_aliases_and_defaults_are_unchanged_after_the_help_is_shown() -> None:
+    parser = build_parser()
+    parser.format_help()
+    actions = {action.dest: action for action in parser._actions}
+    for stock in get_args_parser()._actions:
+        default = None if stock.dest == "max_restarts" else stock.default  # its default depends on the script
+        assert (actions[stock.dest].option_strings, actions[stock.dest].default) == (stock.option_strings, default)
 
 
 def test_the_status_of_a_job_without_a_leader_is_one_line() -> None:
@@ -79,7 +111,7 @@ def test_the_status_of_a_job_without_a_leader_is_one_line() -> None:
 def test_bad_arguments_of_every_verb_are_one_line_and_exit_code_2(
     words: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "environ", dict(os.environ))  # `holdfast run` takes the process for its own
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # `holdfast run` modifies the environment
     monkeypatch.setattr("gc.freeze", lambda: None)
     assert main(words.split()) == 2
     out, err = capsys.readouterr()

@@ -1,4 +1,4 @@
-"""How an agent finds the coordinator in charge: order, patience, promises. Without threads, streams or a real clock."""
+"""How an agent finds the leader: order, timeouts and promises. No threads, streams or real clock are used."""
 
 from __future__ import annotations
 
@@ -41,32 +41,32 @@ def known(*addresses: str, lost: int = -1, term: int = 0) -> ClusterState:
     return ClusterState(1, hosts=tuple(hosts), term=Term(term))
 
 
-# ---- whom to ask ------------------------------------------------------------------------------------------------
+# ---- order of candidates-----------------------------------------------------------------------------------------
 
 
-def test_the_last_leader_is_asked_first_and_then_everybody_in_the_order_of_their_numbers() -> None:
+def test_the_last_leader_is_tried_first_and_then_the_hosts_in_order() -> None:
     assert candidates("b", known("a", "b", "c")) == ["b", "a", "c"]
 
 
-def test_all_agents_that_lost_the_same_leader_ask_in_the_same_order_whatever_order_they_learnt() -> None:
+def test_agents_that_lost_the_same_leader_try_hosts_in_the_same_order() -> None:
     cluster = known("a", "b", "c")
     shuffled = ClusterState(hosts=tuple(reversed(cluster.hosts)))
     assert candidates("a", shuffled) == candidates("a", cluster) == ["a", "b", "c"]
 
 
-def test_hosts_that_were_given_up_and_hosts_without_a_coordinator_are_not_asked() -> None:
+def test_lost_hosts_and_hosts_without_a_coordinator_are_not_tried() -> None:
     assert candidates("a", known("a", "b", "", "d", lost=1)) == ["a", "d"]
 
 
-def test_the_last_leader_is_asked_although_no_cluster_state_was_told() -> None:
+def test_the_last_leader_is_tried_even_without_a_cluster_state() -> None:
     assert candidates("a", ClusterState()) == ["a"]
 
 
-# ---- the way there ------------------------------------------------------------------------------------------------
+# ---- finding the leader ------------------------------------------------------------------------------------------
 
 
 class Agent(AgentProtocol):
-    """Of host 0, led by "a" until now; `there` take connections. `settles`: it stays with the first that answers."""
+    """Host 0, led by "a" so far. `there` accept connections. With `settles` it stays with the first that answers."""
 
     def __init__(self, *there: str, settles: bool = False) -> None:
         super().__init__(Host(0, coordinator="a"), 1, lambda: 0.0 if settles else 1.0)
@@ -80,7 +80,7 @@ class Agent(AgentProtocol):
         return [deed for order in orders for deed in self.on_order(self.now_ns, order)]
 
     def next_call(self) -> str:
-        """The stream has ended; whom it calls next."""
+        """End the stream, and return the coordinator that the agent calls next."""
         step = self.steps.send((self.now_ns, False))
         while not isinstance(step, Dial):
             self.now_ns += RETRY_NS if isinstance(step, Pause) else 0
@@ -89,14 +89,14 @@ class Agent(AgentProtocol):
         return step.address
 
     def patience_ns(self) -> int:
-        """How long it bears a coordinator that says nothing."""
+        """How long the agent stays with a silent coordinator."""
         began_ns = self.now_ns
         while HangUp() not in self.on_beat(self.now_ns):
             self.now_ns += RETRY_NS
         return self.now_ns - began_ns
 
 
-def test_after_a_short_cut_an_agent_goes_back_to_its_leader_without_waiting_for_an_election() -> None:
+def test_after_a_short_partition_an_agent_returns_to_its_leader_without_an_election() -> None:
     agent = Agent("b")
     assert agent.next_call() == "b"
     assert Knock("a") in agent.on_beat(agent.now_ns)
@@ -121,15 +121,15 @@ def test_an_agent_whose_leader_falls_silent_asks_the_next_coordinator_and_is_led
     assert agent.address == "b"
 
 
-def test_a_leader_whose_agent_lives_is_given_the_time_to_be_restarted() -> None:
+def test_a_leader_whose_agent_is_alive_gets_time_to_restart() -> None:
     agent = Agent("a's", "b")
     began_ns = agent.now_ns
     assert agent.next_call() == "b"
     assert LEADER_RETRY_NS < agent.now_ns - began_ns <= LEADER_RETRY_NS + 2 * RETRY_NS
 
 
-def test_an_agent_gives_a_standby_the_time_to_take_over() -> None:
-    """It has not heard a leader for long already: that alone is no reason to leave."""
+def test_an_agent_gives_a_follower_time_to_take_over() -> None:
+    """Not having heard a leader for a long time is no reason by itself to leave."""
     agent = Agent("b")
     agent.patience_ns()
     assert agent.next_call() == "b"
@@ -137,7 +137,7 @@ def test_an_agent_gives_a_standby_the_time_to_take_over() -> None:
 
 
 @pytest.mark.parametrize("settles", [True, False])
-def test_an_agent_that_nobody_takes_does_not_spin(settles: bool) -> None:
+def test_an_agent_that_no_coordinator_accepts_does_not_spin(settles: bool) -> None:
     agent = Agent("b", "c", settles=settles)
     began_ns = agent.now_ns
     calls = [agent.next_call() for _ in range(12)]
@@ -147,10 +147,10 @@ def test_an_agent_that_nobody_takes_does_not_spin(settles: bool) -> None:
 
 def test_a_leader_that_steps_down_ends_the_ranks_of_its_hosts_at_once() -> None:
     fenced = AgentWelcome(-1, fenced=True)
-    assert Agent().hear(fenced) == [fenced], "the others count on it that these ranks have ended"
+    assert Agent().hear(fenced) == [fenced], "the other hosts assume that these ranks have exited"
 
 
-def test_a_coordinator_that_hears_too_few_keeps_its_agents_but_renews_no_lease() -> None:
+def test_a_coordinator_without_a_quorum_keeps_its_agents_but_renews_no_lease() -> None:
     agent = Agent()
     for alone, silence_ns in ((True, S), (False, 0)):
         agent.now_ns += S
@@ -159,17 +159,17 @@ def test_a_coordinator_that_hears_too_few_keeps_its_agents_but_renews_no_lease()
         assert agent.patience_ns() > SILENT_NS
 
 
-# ---- what it promised ---------------------------------------------------------------------------------------------
+# ---- promises ------- ---------------------------------------------------------------------------------------------
 
 
-def test_an_agent_says_what_it_promised_and_what_it_has_learnt() -> None:
+def test_an_agent_acknowledges_promises_and_cluster_states() -> None:
     term = Term(3)
     said = Agent().hear(Promise(term), AgentWelcome(0, term=term), known("a", "b", term=3))
     assert said == [Promised(term), Learnt(term, 1)]
 
 
-def test_an_agent_that_promised_takes_nothing_from_an_older_coordinator() -> None:
-    """It neither follows it nor counts it as a word of one in charge, and says so when it asks again."""
+def test_an_agent_that_promised_a_term_ignores_an_older_coordinator() -> None:
+    """It neither follows that coordinator nor counts it as a leader, and it repeats the promise when it reconnects."""
     agent = Agent("b")
     agent.hear(Promise(Term(3, "x")))
     assert agent.next_call() == "b"
@@ -180,17 +180,17 @@ def test_an_agent_that_promised_takes_nothing_from_an_older_coordinator() -> Non
     assert hello.promised == Term(3, "x")  # type: ignore[union-attr]
 
 
-def test_of_two_cluster_states_the_one_of_the_later_coordinator_is_kept() -> None:
+def test_the_cluster_state_of_the_newer_coordinator_is_kept() -> None:
     agent = Agent()
     told = known("a", "b", term=2), known("a", "c", term=2), known("a", "d", term=1)
     assert agent.hear(*told) == [Learnt(Term(2), 1)] * 2
-    assert agent.cluster is told[1], "and of one coordinator the last"
+    assert agent.cluster is told[1], "from one coordinator, the last state wins"
 
 
-# ---- what it says again -------------------------------------------------------------------------------------------
+# ---- reconnecting ----- -------------------------------------------------------------------------------------------
 
 
-def test_a_new_stream_begins_with_ranks_that_are_not_lost_then_what_was_not_sent_then_who_has_finished() -> None:
+def test_a_new_stream_starts_with_live_ranks_then_unsent_messages_then_finished_ranks() -> None:
     agent = Agent()
     lives, dies, replaced = RankStarted(0, 0, 1), RankExited(1, 0, "SIGKILL"), RankStarted(1, 1, 2)
     finished = RankExited(2, 0, "exit 0", finished=True)

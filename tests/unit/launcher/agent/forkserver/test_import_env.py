@@ -1,4 +1,4 @@
-"""What a script sets before torch is imported, read from its text."""
+"""Finding the variables that a script sets before it imports torch, from its source."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def settings_of(folder: Path, text: str) -> Settings:
         ("os.environ['MKL_NUM_THREADS'] = '1'", ("set", "MKL_NUM_THREADS", "1")),
     ],
 )
-def test_constants_are_given_in_advance(line: str, setting: tuple[str, str, str], tmp_path: Path) -> None:
+def test_constant_values_are_found(line: str, setting: tuple[str, str, str], tmp_path: Path) -> None:
     assert settings_of(tmp_path, f"import os\n{line}\nimport torch\n") == Settings((setting,))
 
 
@@ -46,7 +46,7 @@ def test_constants_are_given_in_advance(line: str, setting: tuple[str, str, str]
         f"try: n = os.environ.setdefault('{OMP}', '2')\nfinally: pass",
     ],
 )
-def test_what_only_the_running_script_knows_is_left_open(line: str, tmp_path: Path) -> None:
+def test_values_known_only_at_run_time_are_left_open(line: str, tmp_path: Path) -> None:
     assert settings_of(tmp_path, f"import os\n{line}\nimport torch\n") == Settings(open=OMP)
 
 
@@ -60,16 +60,16 @@ def test_what_only_the_running_script_knows_is_left_open(line: str, tmp_path: Pa
         "x = (",
     ],
 )
-def test_what_comes_too_late_for_torch_or_does_not_concern_it_is_left_alone(text: str, tmp_path: Path) -> None:
+def test_settings_that_are_too_late_or_irrelevant_for_torch_are_ignored(text: str, tmp_path: Path) -> None:
     assert settings_of(tmp_path, text) == Settings()
 
 
-def test_parts_of_torch_that_are_loaded_late_hear_what_is_set_after_torch(tmp_path: Path) -> None:
+def test_settings_after_the_import_count_for_lazily_loaded_parts_of_torch(tmp_path: Path) -> None:
     text = "import os, torch\nos.environ['TORCH_COMPILE_DISABLE'] = '1'\nos.environ['TORCH_LOGS'] = 'all'"
     assert settings_of(tmp_path, text) == Settings((("set", "TORCH_COMPILE_DISABLE", "1"),))
 
 
-def test_modules_beside_the_script_are_read_in_its_order(tmp_path: Path) -> None:
+def test_modules_beside_the_script_are_read_in_import_order(tmp_path: Path) -> None:
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf" / "__init__.py").write_text("from . import threads\nimport train\n")
     (tmp_path / "conf" / "threads.py").write_text(f"import os\nos.environ['{OMP}'] = '3'\n")

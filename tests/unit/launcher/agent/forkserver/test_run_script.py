@@ -1,4 +1,4 @@
-"""A script in a fork of the zygote does what it does in a fresh process, which is run, too, and compared."""
+"""A script behaves the same in a fork of the fork server as in a fresh process. Each test runs both and compares."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Forks]:
 
 @pytest.fixture
 def given(forks: Forks) -> Iterator[Path]:
-    """What lies in the folder in which the program is started."""
+    """The files in the folder in which the program starts."""
     folder = forks.folder / "given"
     folder.mkdir()
     yield folder
@@ -143,7 +143,7 @@ def test_a_program_begins_as_in_a_fresh_process(argv: list[str], forks: Forks, g
     assert forked == fresh
 
 
-def test_a_script_that_seeds_nothing_draws_by_its_job_and_rank_wherever_it_is_started(
+def test_an_unseeded_script_gets_random_numbers_that_depend_only_on_its_job_and_rank(
     forks: Forks, given: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (given / "draw.py").write_text("import random\nprint(random.random())")

@@ -1,4 +1,4 @@
-"""What of the zygote is decided before torch is there, and what a standby is told."""
+"""The early start of the fork server, the standby pool, and the imports that standbys learn from ranks."""
 
 from __future__ import annotations
 
@@ -32,25 +32,25 @@ from holdfast.launcher.processes import append_logs
         (["--standbys", "2", "--nproc-per-node=2", "train.py", "--nproc-per-node", "1"], "1"),
     ],
 )
-def test_a_zygote_is_begun_with_the_threads_that_torchrun_gives_its_ranks(argv: list[str], threads: str | None) -> None:
+def test_the_early_fork_server_gets_torchruns_thread_count(argv: list[str], threads: str | None) -> None:
     assert early_environment(argv, {"A": "b"}) == {"A": "b"} | ({"OMP_NUM_THREADS": threads} if threads else {})
 
 
-def test_threads_that_the_user_has_set_stay() -> None:
+def test_the_users_thread_count_is_kept() -> None:
     assert early_environment(["--nproc-per-node", "4"], {"OMP_NUM_THREADS": "3"}) == {"OMP_NUM_THREADS": "3"}
 
 
 @pytest.mark.parametrize(
     "argv", [["--help"], ["-h"], ["--standbys", "0", "x.py"], ["--standbys=0"], ["--preload=x"], ["--no-python", "x"]]
 )
-def test_none_is_begun_where_none_is_needed_or_another_would_be(argv: list[str]) -> None:
+def test_no_early_fork_server_is_started_if_it_would_be_unused(argv: list[str]) -> None:
     assert early_environment(argv, {}) is None
 
 
-def test_a_standby_that_closes_its_end_when_it_has_read_all_is_a_rank(
+def test_a_standby_that_closes_its_socket_after_the_assignment_counts_as_started(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """It was once taken for dead, and killed: an empty rest was sent after the message."""
+    """Sending an empty remainder after the message would fail, and the standby would be killed as dead."""
     ours, theirs = socket.socketpair()
     assignment = Assignment({"RANK": "0"}, ["x.py"], False, str(tmp_path))
     send_fds = socket.send_fds
@@ -75,7 +75,7 @@ def test_a_standby_that_closes_its_end_when_it_has_read_all_is_a_rank(
 
 
 class FakeZygote(Zygote):
-    """The other end of the socket is ours; nothing is forked."""
+    """A fake fork server. The test holds the other end of the socket, and nothing is forked."""
 
     def __init__(self) -> None:
         self.environment, self.preload, self.settings = {"A": "b"}, (), ()
@@ -84,7 +84,7 @@ class FakeZygote(Zygote):
         self.asked: list[socket.socket] = []
 
     def fork(self) -> None:
-        """What a real one does on request, up to "ready"."""
+        """Answer a request as a real fork server does, up to "ready"."""
         _, descriptors, _, _ = socket.recv_fds(self.theirs, 64, 1)
         child = socket.socket(fileno=descriptors[0])
         child.sendall(json.dumps({"ready": os.getpid()}).encode())
@@ -122,7 +122,7 @@ def pool(zygote: FakeZygote, monkeypatch: pytest.MonkeyPatch) -> Iterator[Standb
     made.close()
 
 
-def test_a_claim_gets_as_many_standbys_as_it_wants_once_they_are_ready(pool: StandbyPool, zygote: FakeZygote) -> None:
+def test_a_claim_gets_the_requested_standbys_once_they_are_ready(pool: StandbyPool, zygote: FakeZygote) -> None:
     forks = threading.Thread(target=lambda: [zygote.fork() for _ in range(3)])
     forks.start()
     given = pool.claim(3, 10.0)
@@ -133,7 +133,7 @@ def test_a_claim_gets_as_many_standbys_as_it_wants_once_they_are_ready(pool: Sta
         one.socket.close()
 
 
-def test_a_claim_gets_none_when_the_zygote_dies(pool: StandbyPool, zygote: FakeZygote) -> None:
+def test_a_claim_gets_none_when_the_fork_server_dies(pool: StandbyPool, zygote: FakeZygote) -> None:
     def fork_once_and_die() -> None:
         zygote.fork()
         zygote.theirs.close()
@@ -151,7 +151,7 @@ def test_a_claim_that_waits_too_long_gets_none_and_takes_none_later(pool: Standb
     assert len(pool.claim(2, 10.0)) == 2, "they were ready for the next one"
 
 
-def test_a_zygote_of_another_environment_does_not_fit() -> None:
+def test_a_fork_server_with_another_environment_is_not_used() -> None:
     fake = FakeZygote()
     assert fake.fits({"A": "b"}, ())
     assert not fake.fits({"A": "b", "OMP_NUM_THREADS": "1"}, ())
@@ -166,7 +166,7 @@ def test_a_zygote_of_another_environment_does_not_fit() -> None:
         on_change=lambda: None,
         early=fake,
     )
-    assert fake.theirs.recv(1) == b"", "it is ended, and not left to wait for the end of the job"
+    assert fake.theirs.recv(1) == b"", "it is closed now, not at the end of the job"
     fake.theirs.close()
 
 
@@ -197,7 +197,7 @@ print(ended, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
 def test_a_standby_is_ready_only_when_the_agent_can_wait_for_it() -> None:
-    """A rank was taken for lost with exit code 255 if the process between it and the zygote was slow to end."""
+    """Otherwise a rank counts as lost, with exit code 255, if the intermediate process is slow to exit."""
     command = [sys.executable, "-c", SLOW_TO_END]
     run = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert run.stdout == "0 7\n", run.stderr
@@ -213,7 +213,7 @@ print(before == (torch.get_num_threads(), len(os.listdir("/proc/self/task"))))
 
 
 def test_a_warm_standby_has_no_more_threads_than_a_fresh_process() -> None:
-    """Else every process that the script forked hung in its first matmul, where torch has several threads."""
+    """Otherwise, with several torch threads, every process that the script forks hangs in its first matmul."""
     environment = {**os.environ, "OMP_NUM_THREADS": "3"}
     command = [sys.executable, "-c", WARM_UP]
     run = subprocess.run(command, capture_output=True, text=True, timeout=120, env=environment)
@@ -245,7 +245,7 @@ print(getattr(sys.modules.get("calm"), "MODE", None))
 
 
 def learn(folder: Path, *names: str) -> tuple[list[str], list[str], subprocess.CompletedProcess[str]]:
-    """(packages that forks must not share, modules that are there) in a process that has imported these."""
+    """Import these modules in a new process. Returns the packages that forks must not share, and the loaded modules."""
     for name, text in MODULES.items():
         (folder / f"{name}.py").write_text(text)
     environment = {**os.environ, "PYTHONPATH": str(folder)}
@@ -256,7 +256,7 @@ def learn(folder: Path, *names: str) -> tuple[list[str], list[str], subprocess.C
     return wrong, there, run
 
 
-def test_packages_that_start_threads_or_ask_which_rank_they_are_in_are_not_shared(tmp_path: Path) -> None:
+def test_packages_that_start_threads_or_read_per_rank_variables_are_not_shared(tmp_path: Path) -> None:
     wrong, there, run = learn(tmp_path, *MODULES)
     assert wrong == ["asks", "by_way_of", "scratch", "threaded"], "and those that import them; all found at once"
     assert "last" in there
@@ -264,7 +264,7 @@ def test_packages_that_start_threads_or_ask_which_rank_they_are_in_are_not_share
     assert run.stderr == "[holdfast] standbys cannot preload broken: only in a rank\nlast\n"
 
 
-def test_what_ranks_set_alike_is_set_for_standbys_too_and_what_differs_is_each_ranks_own() -> None:
+def test_only_variables_that_all_ranks_set_alike_are_set_for_standbys() -> None:
     began = {"HOME": "/root", "PROXY": "x", "RANK": "0"}
     now = {"HOME": "/root", "HF_HOME": "/data", "RANK": "0"}
     other = {"HOME": "/root", "PROXY": "x", "RANK": "1"}
@@ -280,7 +280,7 @@ zygote.main()
 """
 
 
-def test_a_zygote_begins_again_once_without_what_forks_must_not_share(
+def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_shared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     start = Zygote.start

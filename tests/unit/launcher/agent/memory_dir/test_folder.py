@@ -1,4 +1,4 @@
-"""Checkpoints that a script writes to HOLDFAST_MEMORY itself: which of them a killed writer may have left half."""
+"""Checkpoints that a script writes to HOLDFAST_MEMORY: detecting partial ones, saving them and mirroring them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def names(folder: Path) -> list[str]:
 
 
 def tick(memory: MemoryFolder) -> None:
-    """Wait until what changes now is later than what has changed before, by the clock of the file system."""
+    """Wait until the file system's clock has advanced, so that later changes have a later timestamp."""
     probe = memory.path / "probe"
     probe.touch()
     before = probe.stat().st_mtime_ns
@@ -49,20 +49,20 @@ def tick(memory: MemoryFolder) -> None:
 
 
 def torn(path: Path) -> None:
-    """As a rank leaves it that is killed in torch.save()."""
+    """Write a file as a rank leaves it if it is killed in torch.save()."""
     torch.save({"weight": torch.zeros(10_000)}, path)
     with path.open("r+b") as file:
         file.truncate(30_000)
 
 
-def test_a_file_that_torch_was_writing_goes_and_the_one_before_it_stays(memory: MemoryFolder) -> None:
+def test_a_partial_torch_file_is_removed_and_the_previous_one_stays(memory: MemoryFolder) -> None:
     torch.save({"step": 10}, memory.path / "step-10.pt")
     torn(memory.path / "step-20.pt")
     memory.restart()
     assert names(memory.path) == ["step-10.pt"]
 
 
-def test_a_half_file_is_not_whole_because_a_later_one_was_begun(memory: MemoryFolder) -> None:
+def test_a_partial_file_stays_incomplete_when_a_later_one_is_started(memory: MemoryFolder) -> None:
     torn(memory.path / "step-20.pt")
     torch.save({"step": 30}, memory.path / "step-30.pt")
     memory.restart()
@@ -70,7 +70,7 @@ def test_a_half_file_is_not_whole_because_a_later_one_was_begun(memory: MemoryFo
 
 
 @pytest.mark.parametrize("last", [".metadata", "trainer_state.json"])
-def test_a_folder_is_whole_once_its_framework_has_written_the_last_file(memory: MemoryFolder, last: str) -> None:
+def test_a_folder_is_complete_once_its_framework_has_written_the_last_file(memory: MemoryFolder, last: str) -> None:
     folder = memory.path / "checkpoint-20"
     folder.mkdir()
     (folder / "model.safetensors").write_bytes(b"x")
@@ -83,7 +83,7 @@ def test_a_folder_is_whole_once_its_framework_has_written_the_last_file(memory: 
     assert names(memory.path) == []
 
 
-def test_a_folder_is_not_whole_while_other_ranks_may_still_write_theirs(memory: MemoryFolder) -> None:
+def test_a_folder_is_incomplete_while_other_ranks_may_still_be_writing(memory: MemoryFolder) -> None:
     folder = memory.path / "checkpoint-20"
     folder.mkdir()
     (folder / "trainer_state.json").write_text("{}")
@@ -92,7 +92,7 @@ def test_a_folder_is_not_whole_while_other_ranks_may_still_write_theirs(memory: 
     assert names(memory.path) == []
 
 
-def test_of_an_unknown_format_what_was_renamed_or_followed_by_another_is_whole(memory: MemoryFolder) -> None:
+def test_an_entry_of_unknown_format_is_complete_if_renamed_or_followed_by_another(memory: MemoryFolder) -> None:
     for name in ("10", "20"):
         (memory.path / f"state-{name}").mkdir()
         (memory.path / f"state-{name}" / "rank0").write_text("x")
@@ -108,14 +108,14 @@ def test_of_an_unknown_format_what_was_renamed_or_followed_by_another_is_whole(m
     assert names(memory.path) == ["state-10", "state-20"]
 
 
-def test_what_has_no_number_in_its_name_is_left_alone(memory: MemoryFolder) -> None:
+def test_files_without_a_number_in_their_name_are_left_alone(memory: MemoryFolder) -> None:
     (memory.path / "runs").mkdir()
     torn(memory.path / "last.pt")
     memory.restart()
     assert names(memory.path) == ["last.pt", "runs"]
 
 
-def test_old_ones_go_only_when_they_take_too_much_and_never_the_newest_whole_one(
+def test_old_entries_are_removed_only_above_the_limit_and_never_the_newest_complete_one(
     memory: MemoryFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_folder, "TIDY_S", 0.0)
@@ -130,7 +130,7 @@ def test_old_ones_go_only_when_they_take_too_much_and_never_the_newest_whole_one
     assert names(memory.path) == ["step-30.pt", "step-40.pt"]
 
 
-def test_the_newest_whole_one_comes_to_disk_and_back(memory: MemoryFolder, tmp_path: Path) -> None:
+def test_the_newest_complete_entry_is_saved_to_disk_and_loaded_back(memory: MemoryFolder, tmp_path: Path) -> None:
     (tmp_path / "step-20.pt").write_text("of an earlier run")
     assert memory.copy_to(tmp_path) is None
     torch.save({"step": 20}, memory.path / "step-20.pt")
@@ -143,22 +143,22 @@ def test_the_newest_whole_one_comes_to_disk_and_back(memory: MemoryFolder, tmp_p
     assert torch.load(memory.path / "step-20.pt") == {"step": 20}
 
 
-def test_after_a_good_end_everything_is_whole(memory: MemoryFolder, tmp_path: Path) -> None:
+def test_every_entry_is_complete_after_a_successful_exit(memory: MemoryFolder, tmp_path: Path) -> None:
     (memory.path / "state-20").mkdir()
     (memory.path / "state-20" / "rank0.json").write_text(json.dumps({"step": 20}))
     memory.ended_well = True
     assert memory.copy_to(tmp_path) == tmp_path / "state-20"
 
 
-def test_no_memory_is_one_error_that_says_so(tmp_path: Path) -> None:
-    with pytest.raises(OSError, match="is no file system in memory"):
+def test_missing_shared_memory_raises_a_clear_error(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="is not a mounted in-memory file system"):
         MemoryFolder("test", memory=tmp_path)
 
 
 # ---- several hosts ----------------------------------------------------------------------------------------------
 
 
-def test_hosts_go_on_from_the_newest_entry_that_is_left_of_all_that_write() -> None:
+def test_hosts_resume_from_the_newest_entry_that_survives_for_all_writers() -> None:
     assert choose([{0: []}, {1: []}]) == ("", {})
     assert choose([{0: ["s-9", "s-10"]}, {1: [], 0: ["s-9"]}]) == ("s-10", {0: 0})
     assert choose([{0: ["s-9", "s-10"], 1: ["s-9"]}, {1: []}]) == ("s-9", {0: 0, 1: 0})
@@ -166,7 +166,7 @@ def test_hosts_go_on_from_the_newest_entry_that_is_left_of_all_that_write() -> N
         choose([{0: ["s-10"], 1: ["s-9"]}, {1: []}])
 
 
-def test_each_host_gets_the_parts_of_all_and_its_own_file_of_a_name_that_all_use() -> None:
+def test_each_host_gets_all_parts_and_its_own_version_of_a_shared_file_name() -> None:
     def write(host: int, step: int) -> None:
         folder = folders[host].path / "tmp"
         (folder / "parts").mkdir(parents=True)
@@ -199,12 +199,12 @@ def test_each_host_gets_the_parts_of_all_and_its_own_file_of_a_name_that_all_use
         assert restart() == ["step-1"] * 3
         write(0, 2)
         write(1, 2)
-        assert restart() == ["step-2"] * 3, "a host that writes nothing holds nobody back"
+        assert restart() == ["step-2"] * 3, "a host that writes nothing does not hold the others back"
         with closing(connect(mirrors[0].address, Key("j", "t"), patience_s=60)) as channel, pytest.raises(EOFError):
             channel.ask({"op": "read", "writer": 0, "file": "../../../../etc/passwd", "at": 0})
 
 
-def test_a_save_that_fails_says_so_and_parts_of_more_hosts_are_not_resumed_in_silence(
+def test_a_failed_save_is_reported_and_resuming_on_too_few_hosts_is_refused(
     memory: MemoryFolder, tmp_path: Path
 ) -> None:
     torch.save({}, memory.path / "step-1.pt")
@@ -213,7 +213,7 @@ def test_a_save_that_fails_says_so_and_parts_of_more_hosts_are_not_resumed_in_si
     memory.number, memory.hosts = 2, 3
     assert save_to_disk(memory, Saving(folder=tmp_path), None)
     memory.number, memory.hosts = 0, 2
-    with pytest.raises(ConfigError, match="parts of 3 hosts: resume on as many, not 2"):
+    with pytest.raises(ConfigError, match="parts of 3 hosts: resume on 3 hosts, not 2"):
         load_from_disk(memory, tmp_path)
 
 

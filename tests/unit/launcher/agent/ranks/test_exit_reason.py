@@ -1,4 +1,4 @@
-"""What an operator reads of a rank that died: one traceback with the user's frames; a kill for lack of memory."""
+"""What is logged when a rank dies: one traceback with the user's frames, or an OOM kill."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def places(trace: str) -> list[str]:
     return [line.split('"')[1].rpartition("/")[2] for line in trace.splitlines() if line.startswith("  File")]
 
 
-def test_of_an_error_in_a_layer_the_users_frames_and_the_innermost_are_shown() -> None:
+def test_an_error_in_a_layer_shows_the_users_frames_and_the_innermost_frame() -> None:
     class Layer(torch.nn.Module):
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return torch.nn.functional.layer_norm(x, (3,))
@@ -36,7 +36,7 @@ def test_of_an_error_in_a_layer_the_users_frames_and_the_innermost_are_shown() -
     assert message["where"].startswith("RuntimeError at test_exit_reason.py:")
 
 
-def test_what_led_to_an_error_is_shown_with_it() -> None:
+def test_the_cause_of_an_error_is_shown_with_it() -> None:
     def fails() -> None:
         try:
             torch.zeros(2).view(3)
@@ -47,12 +47,12 @@ def test_what_led_to_an_error_is_shown_with_it() -> None:
     assert trace.index("shape '[3]' is invalid") < trace.index("direct cause") < trace.index("KeyError: 'label'")
 
 
-def test_an_error_of_our_own_is_shown_whole() -> None:
+def test_an_error_in_holdfast_shows_the_full_traceback() -> None:
     message = told(error_of(lambda: TrainerConfig(layers=[], loss=None, optimizer=None, data=None, microbatch_size=0)))
     assert "config.py" in places(message["trace"])
 
 
-def test_an_error_without_a_word_or_a_place_has_a_name() -> None:
+def test_an_error_without_a_message_or_traceback_still_has_a_name() -> None:
     assert told(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
 
 
@@ -62,7 +62,7 @@ def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
     raised = Raised()
     message = {"what": "ValueError: no", "where": "ValueError at a.py:3", "trace": "Traceback of it\n"}
     for rank in (2, 0, 2):
-        raised.heard(rank, message, "")
+        raised.record(rank, message, "")
     assert capsys.readouterr().err.splitlines() == [
         "Traceback of it",
         "[holdfast] rank 2: ValueError: no",
@@ -71,12 +71,12 @@ def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
     assert (raised.take(2), raised.take(2), raised.take(1)) == ("ValueError at a.py:3", "", "")
     log = tmp_path / "stderr.log"
     log.write_text("before\n")
-    raised.heard(1, message, str(log))
+    raised.record(1, message, str(log))
     assert log.read_text() == "before\nTraceback of it\n"
     assert capsys.readouterr().err == "[holdfast] rank 1: ValueError: no\n"
 
 
-def test_an_error_that_comes_again_ends_the_job_unless_a_step_was_committed() -> None:
+def test_a_repeated_error_ends_the_job_unless_a_step_was_committed() -> None:
     def died(step: int, where: str = "ValueError at a.py:3", injected: bool = False) -> Death:
         return Death(step, "exit 1", injected, where)
 
@@ -100,7 +100,7 @@ def test_an_error_that_comes_again_ends_the_job_unless_a_step_was_committed() ->
     ],
     ids=["cgroup v2", "container", "cgroup v1", "machine"],
 )
-def test_the_kernels_count_tells_a_kill_for_memory_from_any_other(
+def test_the_kernels_counter_distinguishes_an_oom_kill_from_other_kills(
     group: str, file: str, before: str, tmp_path: Path
 ) -> None:
     def count(kills: int) -> None:

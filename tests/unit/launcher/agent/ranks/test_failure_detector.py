@@ -1,4 +1,4 @@
-"""judge() and decide_replacement(): every rule of detector.py, with values a reader can check by eye."""
+"""Every rule of judge() and decide_replacement(), with values that a reader can check by eye."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ def sample(**fields: Any) -> Sample:
     return Sample(**{"hello": True, "phase": Phase.FORWARD, **fields})
 
 
-def test_exit_code_0_is_an_end_and_everything_else_a_death() -> None:
+def test_exit_code_0_means_finished_and_any_other_status_means_dead() -> None:
     assert judge(sample(status=0), LIMITS) == Verdict(Health.FINISHED)
     assert judge(sample(status=3 << 8), LIMITS) == Verdict(Health.EXITED, "exit 3")
     assert judge(sample(status=signal.SIGKILL), LIMITS) == Verdict(Health.EXITED, "SIGKILL")
     assert judge(sample(status=signal.SIGSEGV | 0x80), LIMITS) == Verdict(Health.EXITED, "SIGSEGV"), "with core dump"
 
 
-def test_the_kernels_word_comes_before_the_lease() -> None:
+def test_the_exit_status_takes_precedence_over_the_lease() -> None:
     assert judge(sample(status=9, idle_ns=999 * S, stopped_ns=9 * S), LIMITS).health is Health.EXITED
 
 
 @pytest.mark.parametrize("phase", OWN_PHASES)
-def test_slow_is_not_dead_however_long_it_works_up_to_ten_times_what_user_code_may_be_silent(phase: Phase) -> None:
-    """A new shape for torch.compile, an optimizer's eigenvectors, the first kernels of a GPU: all were killed."""
+def test_a_busy_rank_gets_ten_times_the_user_lease(phase: Phase) -> None:
+    """Compiling a new shape, computing an optimizer's eigenvectors or loading a GPU's first kernels is not a hang."""
     assert judge(sample(phase=phase, idle_ns=3000 * S, rest_ns=0), LIMITS) == ALIVE
     verdict = judge(sample(phase=phase, idle_ns=3001 * S, rest_ns=0), LIMITS)
     assert (verdict.health, verdict.reason) == (Health.HUNG, f"hung in {phase.name.lower()} for 3001.0 s")
@@ -54,54 +54,54 @@ def test_slow_is_not_dead_however_long_it_works_up_to_ten_times_what_user_code_m
 
 
 @pytest.mark.parametrize("phase", OWN_PHASES)
-def test_a_process_in_which_nothing_happens_is_given_up_after_the_lease_of_user_code(phase: Phase) -> None:
+def test_an_idle_rank_is_declared_hung_after_the_user_lease(phase: Phase) -> None:
     assert judge(sample(phase=phase, idle_ns=300 * S, rest_ns=300 * S), LIMITS) == ALIVE
     assert judge(sample(phase=phase, idle_ns=301 * S, rest_ns=301 * S), LIMITS).health is Health.HUNG
     assert judge(sample(phase=phase, idle_ns=301 * S, rest_ns=200 * S), LIMITS) == ALIVE, "it did something since"
 
 
 @pytest.mark.parametrize("known", [{"longest_ns": 40 * S}, {"cost_ns": 400 * S}])
-def test_what_was_slow_before_and_what_is_dear_to_replace_is_waited_for_longer(known: dict[str, int]) -> None:
-    """10 x the longest phase so far; the time that a replacement needs up to its first step."""
+def test_the_timeout_grows_with_earlier_phases_and_with_the_cost_of_a_replacement(known: dict[str, int]) -> None:
+    """The timeout is at least 10 x the longest phase so far, and the time a replacement needs for its first step."""
     assert judge(sample(idle_ns=400 * S, rest_ns=400 * S, **known), LIMITS) == ALIVE
     assert judge(sample(idle_ns=401 * S, rest_ns=401 * S, **known), LIMITS).health is Health.HUNG
 
 
 @pytest.mark.parametrize("phase", sorted(set(Phase) - {Phase.DONE}))
-def test_a_loop_without_a_way_out_ends_a_rank_at_once_wherever_it_is(phase: Phase) -> None:
+def test_an_endless_loop_is_a_hang_in_any_phase(phase: Phase) -> None:
     endless = {"phase": phase, "finding": Finding.ENDLESS}
     assert judge(sample(idle_ns=2 * S, **endless), LIMITS) == ALIVE
     verdict = judge(sample(idle_ns=2_100_000_000, **endless), LIMITS)
     assert verdict.reason == f"hung in {phase.name.lower()} for 2.1 s"
-    assert (verdict.proof, verdict.option) == ("it is in a loop that has no way out", "--lease-min")
+    assert (verdict.proof, verdict.option) == ("it is in an endless loop", "--lease-min")
 
 
-def test_a_wait_that_nobody_can_end_is_a_hang_only_where_we_run_layers_and_the_optimizer() -> None:
+def test_a_wait_that_no_thread_can_end_is_a_hang_only_in_compute_phases() -> None:
     for phase in set(Phase) - {Phase.DONE}:
         health = judge(sample(phase=phase, finding=Finding.ABANDONED, idle_ns=3 * S), LIMITS).health
         assert health is (Health.HUNG if phase in COMPUTE_PHASES else Health.ALIVE), phase
 
 
 @pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.WAITING, Phase.USER, Phase.RECOVERING])
-def test_who_waits_for_ever_and_holds_the_gil_is_hung_but_not_who_lets_others_run(phase: Phase) -> None:
+def test_an_endless_wait_is_a_hang_only_if_it_holds_the_gil(phase: Phase) -> None:
     held = {"phase": phase, "halted": True, "idle_ns": 3 * S}
     assert judge(sample(beat_idle_ns=3 * S, **held), LIMITS).health is Health.HUNG
     assert judge(sample(beat_idle_ns=S, **held), LIMITS) == ALIVE
 
 
 @pytest.mark.parametrize("debugger", [{"finding": Finding.DEBUGGED}, {"debugged": True}])
-def test_a_debugger_may_take_all_night(debugger: dict[str, Any]) -> None:
+def test_a_rank_under_a_debugger_is_never_declared_hung(debugger: dict[str, Any]) -> None:
     night = {"idle_ns": 99_999 * S, "rest_ns": 99_999 * S, "beat_idle_ns": 99_999 * S}
     assert judge(sample(**night, **debugger), LIMITS) == ALIVE
 
 
 @pytest.mark.parametrize("phase", [Phase.WAITING, Phase.SCRIPT, Phase.DONE])
-def test_who_waits_for_a_peer_or_is_done_is_never_hung_by_its_progress(phase: Phase) -> None:
+def test_a_waiting_or_finished_rank_is_not_declared_hung_for_lack_of_progress(phase: Phase) -> None:
     assert judge(sample(phase=phase, idle_ns=99_999 * S, rest_ns=99_999 * S), LIMITS) == ALIVE
 
 
-def test_who_waits_for_a_peer_is_given_up_when_its_monitor_thread_is_silent_as_well() -> None:
-    """A thread of the user's may hold the GIL for long, to read a large file, say: that costs only who waits for us."""
+def test_a_waiting_rank_is_declared_hung_when_its_heartbeat_stops_too() -> None:
+    """A user's thread may hold the GIL for long, for example to read a large file. That only delays waiting peers."""
     silent = {"phase": Phase.WAITING, "idle_ns": 999 * S, "beat_idle_ns": 301 * S}
     assert judge(sample(rest_ns=301 * S, **silent), LIMITS).reason == "hung in waiting for 301.0 s"
     assert judge(sample(rest_ns=9 * S, **silent), LIMITS) == ALIVE
@@ -147,7 +147,7 @@ def test_three_deaths_without_a_new_step_are_a_bug_of_the_program() -> None:
     assert "before the first step" in refused.reason
 
 
-def test_deaths_from_outside_are_borne_longer() -> None:
+def test_deaths_by_external_signals_have_a_higher_limit() -> None:
     kills = deaths(7, 7, 7, 7, reason="SIGKILL")
     assert decide_replacement(2, kills, used=4, budget=99) == Replace()
     assert decide_replacement(2, [*kills, *deaths(7, 7)], used=6, budget=99) == Replace()
@@ -169,7 +169,7 @@ def test_injected_deaths_say_nothing_about_the_program() -> None:
     assert isinstance(decide_replacement(2, [*mixed, *deaths(7)], used=4, budget=10), Refuse)
 
 
-def test_statuses_are_told_in_words() -> None:
+def test_wait_statuses_are_described_in_words() -> None:
     assert [describe_status(status) for status in (9, 1 << 8, 11 | 0x80, 64)] == [
         "SIGKILL",
         "exit 1",
@@ -184,7 +184,7 @@ def test_a_command_name_with_parentheses_does_not_confuse_the_parser() -> None:
     assert (stat.state, stat.parent, stat.group, stat.session, stat.exiting, stat.status) == ("T", 1, 20, 30, True, 9)
 
 
-def test_our_own_stat_is_understood() -> None:
+def test_the_stat_file_of_this_process_is_parsed() -> None:
     with open("/proc/self/stat", "rb") as file:
         stat = parse_stat(file.read())
     assert (stat.parent, stat.session, stat.exiting) == (os.getppid(), os.getsid(0), False)

@@ -1,4 +1,4 @@
-"""What an agent does with orders that come early, with ranks that all wait, and with a job that is stopped."""
+"""How the supervisor handles early orders, deadlocked ranks, fencing and a stopped job."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from holdfast.runtime.rank.shutdown import Stopping
 
 
 def starting() -> tuple[Supervisor, list[Any], list[Any]]:
-    """A supervisor before its ranks are there, what it told the coordinator, and what it put off."""
+    """A supervisor without ranks yet, the messages that it sends to the coordinator, and the timers that it sets."""
     told: list[Any] = []
     later: list[Any] = []
     loop: Any = SimpleNamespace(post=lambda act: act(), later=lambda seconds, act: later.append((seconds, act)))
@@ -32,7 +32,7 @@ def starting() -> tuple[Supervisor, list[Any], list[Any]]:
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError)])
-def test_a_stop_counts_although_no_rank_is_there_yet(code: int, kind: type[HoldfastError]) -> None:
+def test_a_stop_takes_effect_before_the_ranks_have_started(code: int, kind: type[HoldfastError]) -> None:
     supervisor, _, _ = starting()
     supervisor.on_order(StopJob(code, "host b: no folder"))
     stop = supervisor.view().stop
@@ -40,7 +40,7 @@ def test_a_stop_counts_although_no_rank_is_there_yet(code: int, kind: type[Holdf
     assert "host b: no folder" in str(stop)
 
 
-def test_other_orders_wait_for_the_ranks_and_come_in_their_order() -> None:
+def test_other_orders_are_deferred_until_the_ranks_start_and_keep_their_order() -> None:
     supervisor, _, _ = starting()
     heard: list[int] = []
     supervisor.on_topology = lambda told: heard.append(told.number)
@@ -54,7 +54,7 @@ def test_other_orders_wait_for_the_ranks_and_come_in_their_order() -> None:
     assert heard == [1, 2]
 
 
-def test_a_host_that_refuses_ends_when_it_is_told_to_with_its_own_reason() -> None:
+def test_a_refusing_host_exits_on_the_stop_order_with_its_own_reason() -> None:
     supervisor, told, later = starting()
     supervisor.refuse("no folder")
     assert told == [("no folder", True)]
@@ -68,13 +68,13 @@ def test_a_host_that_refuses_ends_when_it_is_told_to_with_its_own_reason() -> No
     alone, _, later = starting()
     alone.refuse("no folder")
     later[0][1]()
-    assert type(alone.view().stop) is ConfigError, "nobody in charge was heard in time"
+    assert type(alone.view().stop) is ConfigError, "no leader answered in time"
 
 
 @pytest.mark.parametrize(
     ("waiting_s", "several", "told"), [(91, False, [{"stalled": True}]), (89, False, []), (91, True, [])]
 )
-def test_ranks_that_all_wait_for_each_other_are_told_to_begin_anew(
+def test_ranks_that_all_wait_for_each_other_are_notified_of_the_stall(
     waiting_s: int, several: bool, told: list[dict[str, bool]]
 ) -> None:
     supervisor, _, _ = starting()
@@ -88,7 +88,7 @@ def test_ranks_that_all_wait_for_each_other_are_told_to_begin_anew(
     assert pushed == told
 
 
-def test_a_stopped_script_whose_handler_only_notes_the_signal_comes_to_where_it_ends_itself() -> None:
+def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit() -> None:
     supervisor, _, _ = starting()
     pages = [LeasePage(memoryview(bytearray(PAGE_BYTES))) for _ in range(2)]
     killed: list[int] = []
@@ -117,18 +117,18 @@ def test_a_stopped_script_whose_handler_only_notes_the_signal_comes_to_where_it_
     pages[0].set(Word.HOLD, 0)
 
 
-def test_a_host_without_ranks_gives_up_its_number_too_when_it_is_told_so() -> None:
-    """It would say hello under the old one for ever, be refused each time, and never be given a rank."""
+def test_a_fenced_host_without_ranks_gives_up_its_number_too() -> None:
+    """Otherwise it would keep reconnecting under the old number, be refused each time, and never get a rank."""
     supervisor, _, _ = starting()
     fenced: list[bool] = []
     supervisor._session = SimpleNamespace(fenced=lambda held: fenced.append(True))  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
-    supervisor.fence("this host was given up by the others")
+    supervisor.fence("the other hosts declared this host lost")
     assert fenced
 
 
 def test_a_rank_that_trains_again_after_its_last_step_is_watched_again() -> None:
-    """A script may have several loops: after each it may take as long as it likes, but not within the next."""
+    """A script may have several loops. There is no timeout between them, but there is one inside each."""
     supervisor, _, _ = starting()
     slot: Any = SimpleNamespace(rank=0, done=False)
     supervisor.watcher.slots[0] = slot
@@ -138,7 +138,7 @@ def test_a_rank_that_trains_again_after_its_last_step_is_watched_again() -> None
 
 
 def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
-    """The next cluster state is made of these hellos: with the leader's address in all, nobody could be elected."""
+    """The next cluster state is built from these hellos. If all had the leader's address, no other could be elected."""
     supervisor, _, _ = starting()
     session = CoordinatorSession(me=Host(2, coordinator="own:1"), token="t", world_size=3, hooks=Hooks(on_order=print))
     supervisor._session = session
@@ -147,20 +147,20 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
     assert (hello.host.coordinator, supervisor.starter.coordinator) == ("own:1", "leader:1")
 
 
-def test_a_host_that_is_fenced_right_after_a_replacement_goes_on_as_a_spare() -> None:
+def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() -> None:
     supervisor, _, _ = starting()
     supervisor._session = SimpleNamespace(fenced=lambda held: None)  # type: ignore[assignment]
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
     supervisor._managed = True
     supervisor.starter.refill_after(slot)
-    supervisor.fence("this host was given up by the others")
+    supervisor.fence("the other hosts declared this host lost")
     supervisor._tick()
     assert not supervisor.has_ranks
 
 
 @pytest.mark.parametrize(("budget", "min_ranks", "warnings"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
-def test_a_protected_job_that_cannot_survive_a_rank_says_so_at_its_start(
+def test_a_protected_job_that_cannot_survive_a_lost_rank_warns_at_its_start(
     capsys: pytest.CaptureFixture[str], budget: int, min_ranks: int, warnings: int
 ) -> None:
     idle: Any = SimpleNamespace(every=lambda seconds, act: None, post=lambda act: None)
@@ -170,7 +170,7 @@ def test_a_protected_job_that_cannot_survive_a_rank_says_so_at_its_start(
     assert capsys.readouterr().err.count("--max-restarts 0") == warnings
 
 
-def test_many_ranks_that_come_at_once_wait_for_forks_as_long_as_forks_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
     now, forks, fresh = [0.0], list[object](), SimpleNamespace(proc=SimpleNamespace(pid=1))
     monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(starter_module, "spawn_rank", lambda *_, **__: fresh)

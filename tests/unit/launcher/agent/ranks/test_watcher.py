@@ -1,4 +1,4 @@
-"""What a watcher sees of a rank that writes its lease page at the same time."""
+"""What the watcher observes of a rank, including while the rank is writing its lease page."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from holdfast.runtime.rank.hang_probe import offer_stack
 
 S = 1_000_000_000
 READS = 16
-"""More than a sample makes."""
+"""More reads than one sample makes."""
 
 
 class Stores:
-    """The words of a page, which keeps what was stored, in order."""
+    """The words of a lease page, which records all stores in order."""
 
     def __init__(self) -> None:
         self.words = dict.fromkeys(map(int, Word), 0)
@@ -43,7 +43,7 @@ class Stores:
 
 
 def stores_of(now_ns: int, phase: Phase) -> list[tuple[int, int]]:
-    """What a renewal stores, word by word."""
+    """The stores of one renewal, word by word."""
     page: Any = LeasePage.__new__(LeasePage)
     page._words = Stores()
     page.renew(now_ns, phase)
@@ -52,7 +52,7 @@ def stores_of(now_ns: int, phase: Phase) -> list[tuple[int, int]]:
 
 
 class Between:
-    """A lease page in which a rank stores single words just before the watcher's reads of given numbers."""
+    """A lease page in which the rank stores single words just before given reads of the watcher."""
 
     def __init__(self, page: LeasePage, stores: list[tuple[int, int]], before: tuple[int, ...]) -> None:
         self._page = page
@@ -70,7 +70,7 @@ class Between:
 
 
 def watched(page: Page) -> Slot:
-    """A slot whose process is this one, at 0 s of the watcher's clock."""
+    """A slot for the test's own process, at time 0 on the watcher's clock."""
     process: Any = SimpleNamespace(pid=os.getpid(), returncode=None, poll=lambda: None)
     slot = Slot(0, 0, page, process, 0)
     slot.open(0)
@@ -79,7 +79,7 @@ def watched(page: Page) -> Slot:
     return slot
 
 
-def test_a_rank_that_goes_on_after_a_long_wait_is_never_taken_for_hung_whenever_it_is_looked_at() -> None:
+def test_a_rank_that_continues_after_a_long_wait_is_not_declared_hung_in_any_interleaving() -> None:
     stores = stores_of(9 * S, Phase.EXCHANGE)
     assert len(stores) >= 2
     for before in itertools.combinations_with_replacement(range(READS), len(stores)):
@@ -96,7 +96,7 @@ def test_a_rank_that_goes_on_after_a_long_wait_is_never_taken_for_hung_whenever_
         assert verdict.health is Health.ALIVE, (before, verdict)
 
 
-def test_a_rank_that_hangs_is_found_and_one_that_only_takes_its_time_is_not() -> None:
+def test_a_hung_rank_is_detected_and_a_slow_one_is_not() -> None:
     page = Page.create(0, 0)
     page.lease.renew(5 * S, Phase.EXCHANGE)
     slot = watched(page)
@@ -116,10 +116,10 @@ def test_each_stop_of_a_rank_is_counted_from_its_own_beginning(monkeypatch: pyte
     page.close()
 
 
-def test_the_stack_of_a_rank_is_read_as_far_as_it_is_the_users() -> None:
+def test_the_stack_of_a_rank_is_cut_where_holdfast_called_the_users_code() -> None:
     page = Page.create(0, 0)
     slot = watched(page)
-    assert slot.stack() == "", "it never said how to ask"
+    assert slot.stack() == "", "the rank has not registered a signal for it"
     page.lease.set(Word.STACK_SIGNAL, offer_stack(page.fd))
     first, *_ = slot.stack().splitlines()
     assert first.endswith((" in stack", " in written"))
@@ -130,12 +130,12 @@ def test_the_stack_of_a_rank_is_read_as_far_as_it_is_the_users() -> None:
     assert [line.split('"')[1] for line in users_part(stack).splitlines()] == frames[:3]
 
 
-# ---- what the kernel tells of a silent process
+# ---- the kernel's view of a silent process ----
 
 
 @pytest.fixture
 def started() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """Starts processes that read from a pipe of ours, and ends them with what they started."""
+    """Starts processes that read from a pipe, and kills them with their descendants afterwards."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(*command: str) -> subprocess.Popen[bytes]:
@@ -151,7 +151,7 @@ def started() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
 
 
 def looked_at(pid: int, *, gil_is_held: bool = False) -> Signs:
-    """Signs of a process once it is where it stays, after one more look a second."""
+    """The signs of life of a process that has reached its steady state, after one more check a second later."""
     limit = time.monotonic() + 20
     while not system_call(pid, pid) or system_call(pid, pid) != (time.sleep(0.05), system_call(pid, pid))[1]:
         assert time.monotonic() < limit
@@ -161,19 +161,21 @@ def looked_at(pid: int, *, gil_is_held: bool = False) -> Signs:
     return signs
 
 
-def test_who_waits_for_what_may_never_come_is_at_rest(started: Callable[..., subprocess.Popen[bytes]]) -> None:
+def test_a_process_in_an_untimed_wait_is_idle(started: Callable[..., subprocess.Popen[bytes]]) -> None:
     signs = looked_at(started("cat").pid)
     assert (signs.rest_ns, signs.halted, signs.debugged) == (2 * S, False, False)
 
 
-def test_who_sleeps_for_a_while_or_has_a_child_that_works_is_not(
+def test_a_process_that_sleeps_or_has_a_busy_child_is_not_idle(
     started: Callable[..., subprocess.Popen[bytes]],
 ) -> None:
     assert looked_at(started("sleep", "1000").pid).rest_ns == 0
     assert looked_at(started("sh", "-c", "while :; do :; done & wait").pid).rest_ns == 0, "a compiler, say"
 
 
-def test_who_waits_for_a_signal_is_halted_if_it_keeps_the_gil(started: Callable[..., subprocess.Popen[bytes]]) -> None:
+def test_a_process_that_waits_for_a_signal_is_halted_if_it_holds_the_gil(
+    started: Callable[..., subprocess.Popen[bytes]],
+) -> None:
     pid = started(sys.executable, "-S", "-c", "import signal; signal.pause()").pid
     assert looked_at(pid, gil_is_held=True).halted
     assert not looked_at(pid).halted
@@ -186,7 +188,7 @@ def test_a_debugger_is_seen(started: Callable[..., subprocess.Popen[bytes]]) -> 
     assert looked_at(pid).debugged
 
 
-def test_the_operator_hears_once_of_a_long_silence_and_what_happens_in_it() -> None:
+def test_a_long_silence_is_logged_once_with_the_ranks_activity() -> None:
     page = Page.create(0, 0)
     page.lease.renew(5 * S, Phase.OPTIMIZER)
     watcher = Watcher(Limits())
@@ -197,6 +199,6 @@ def test_the_operator_hears_once_of_a_long_silence_and_what_happens_in_it() -> N
         slot.sample(watcher.clock_ns)
         heard += watcher.slow()
     assert heard == [
-        f"rank 0 (pid {os.getpid()}) is in optimizer since 61 s and works; no phase before took more than 0.0 s"
+        f"rank 0 (pid {os.getpid()}) has been in optimizer for 61 s and is busy; no earlier phase took more than 0.0 s"
     ]
     watcher.close()

@@ -1,4 +1,4 @@
-"""From a rank's lease page to the run's folder, with a disk that is full or does not answer."""
+"""Recording from a rank's lease page into the run's folder, also with a disk that is full or hangs."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_the_monitor_thread_answers_with_the_stack_of_the_training_thread() -> N
     assert "test_the_monitor_thread_answers" in lease.page.stack
 
 
-def test_steps_of_processes_that_died_at_once_are_recorded_after_a_torn_one(recorder: Recorder, tmp_path: Path) -> None:
+def test_steps_of_short_lived_processes_are_recorded_after_a_partial_record(recorder: Recorder, tmp_path: Path) -> None:
     (tmp_path / "events.d/steps-00000000.bin").write_bytes(b"torn")
     live_and_die(recorder, 0, range(1, 4))
     live_and_die(recorder, 1, range(3, 6))
@@ -69,7 +69,9 @@ def test_steps_of_processes_that_died_at_once_are_recorded_after_a_torn_one(reco
     assert ">failed<" in (tmp_path / "report.html").read_text()
 
 
-def test_a_full_disk_costs_two_lines(recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_full_disk_only_logs_two_lines(
+    recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "events.d/steps-00000001.bin").symlink_to("/dev/full")
     (tmp_path / "report.html").mkdir()
     live_and_die(recorder, 0, range(1, 4))
@@ -80,7 +82,7 @@ def test_a_full_disk_costs_two_lines(recorder: Recorder, tmp_path: Path, capsys:
     assert "no report: IsADirectoryError" in report
 
 
-def test_a_disk_that_hangs_holds_up_neither_steps_nor_a_stop(
+def test_a_hanging_disk_delays_neither_steps_nor_a_stop(
     recorder: Recorder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     os.mkfifo(stuck := tmp_path / "events.d/steps-00000000.bin")
