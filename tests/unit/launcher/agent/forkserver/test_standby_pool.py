@@ -244,11 +244,17 @@ print(getattr(sys.modules.get("calm"), "MODE", None))
 """
 
 
+def importing_from(folder: Path) -> dict[str, str]:
+    """This process's environment, with `folder` added in front of PYTHONPATH."""
+    paths = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
 def learn(folder: Path, *names: str) -> tuple[list[str], list[str], subprocess.CompletedProcess[str]]:
     """Import these modules in a new process. Returns the packages that forks must not share, and the loaded modules."""
     for name, text in MODULES.items():
         (folder / f"{name}.py").write_text(text)
-    environment = {**os.environ, "PYTHONPATH": str(folder)}
+    environment = importing_from(folder)
     command = [sys.executable, "-c", LEARN, ",".join(names)]
     run = subprocess.run(command, capture_output=True, text=True, timeout=120, env=environment)
     assert run.returncode == 0, run.stderr
@@ -292,7 +298,7 @@ def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_share
     for name, text in MODULES.items():
         (tmp_path / f"{name}.py").write_text(text)
     learnt = Imported(tuple(MODULES), {}, ("SCRATCH",))
-    zygote = Zygote({**os.environ, "PYTHONPATH": str(tmp_path), "SCRATCH": "x"}, learnt=learnt)
+    zygote = Zygote({**importing_from(tmp_path), "SCRATCH": "x"}, learnt=learnt)
     ours, theirs = socket.socketpair()
     try:
         with theirs:

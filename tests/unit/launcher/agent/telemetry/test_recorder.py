@@ -78,7 +78,7 @@ def test_a_full_disk_only_logs_two_lines(
     live_and_die(recorder, 1, range(4, 6))
     recorder.close("finished", leads=True, deadline=None)
     steps, report = capsys.readouterr().err.splitlines()
-    assert "No space left on device; training goes on" in steps
+    assert "No space left on device; training continues" in steps
     assert "no report: IsADirectoryError" in report
 
 
