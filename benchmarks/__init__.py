@@ -1,1 +1,1 @@
-"""Benchmarks. Each runs Holdfast and its baseline in turns, and reports ratios."""
+"""Benchmarks. `holdfast bench --help` lists them, and benchmarks/README.md describes the method."""

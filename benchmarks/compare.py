@@ -1,12 +1,12 @@
-"""Holdfast beside torchrun with DCP, torchft, lm-resiliency, torch.distributed.pipelining and DeepSpeed's converters.
+"""Compare Holdfast with torchrun + DCP, torchft, lm-resiliency, torch.distributed.pipelining and DeepSpeed.
 
-    holdfast bench compare --prepare      only install the peers, and have DeepSpeed write its checkpoints
-    holdfast bench compare --short        one round; table and plot go to holdfast-runs/
-    holdfast bench compare                three rounds; they go to benchmarks/results/, and the table to README.md
+    holdfast bench compare --prepare      only install the baselines and create DeepSpeed's checkpoints
+    holdfast bench compare --short        one round; results and plot go to holdfast-runs/
+    holdfast bench compare                three rounds; in a checkout, updates the results and docs/performance.md
 
-The measuring is that of recovery.py, protect.py, engine.py and checkpoints.py. Within a contest the sides take turns in
-every round. The contests of real_size.py follow, with a table and a file of their own; --short leaves them out unless
---only names them. A side that cannot be installed, or fails, has the reason in its row, and the exit code is 1.
+The measurements come from the benchmarks recovery, protect, engine and checkpoints. The systems take turns in every
+round. The contests of real_size follow, with their own result file; --short skips them unless --only names them. If a
+system fails or cannot be installed, its row gives the reason and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from typing import Any
 from holdfast.benchmarks.checkpoint import __main__ as checkpoints
 from holdfast.benchmarks.checkpoint import fixtures
 from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
-from holdfast.benchmarks.harness.report import Report, between_markers, machine, markdown, reason, seconds, spread
+from holdfast.benchmarks.harness.launch import await_line, script_path
+from holdfast.benchmarks.harness.publish import destination, reason, seconds, update_page
 from holdfast.benchmarks.recovery import protect
 from holdfast.benchmarks.recovery import rank_failure as recovery
 from holdfast.benchmarks.throughput import real_size
+from holdfast.runtime.testing.report import BenchmarkReport, machine, markdown, spread
 
-HERE = Path(__file__).resolve().parent
-
-
-MARKER = "bench compare"
+TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
+"""The contests of each table in docs/performance.md. A table's marker is "bench compare NAME"."""
 OURS = "Holdfast"
-COLUMNS = ["", "peer", "peer's seconds", "Holdfast's seconds", "peer / Holdfast"]
+COLUMNS = ["", "baseline", "baseline, s", "Holdfast, s", "baseline / Holdfast"]
 FAILURES = (RuntimeError, SystemExit, subprocess.SubprocessError, checkpoints.NotInstalled)
 Sides = dict[str, Any]
-"""Contestant -> the spread of its seconds, or why there is none."""
+"""System -> the spread of its times in seconds, or the reason why it has none."""
 
 
 def in_turns(sides: dict[str, Callable[..., dict[str, float]]], preset: str, rounds: int) -> Sides:
-    """One job and one kill for each side in each round."""
+    """Run one job with one kill for each system in each round."""
     times: dict[str, list[float]] = {name: [] for name in sides}
     failed: dict[str, str] = {}
     for number in range(rounds):
@@ -61,9 +61,9 @@ def in_turns(sides: dict[str, Callable[..., dict[str, float]]], preset: str, rou
 def pipeline(rounds: int) -> Sides:
     """Pipeline of 4 ranks: SIGKILL to the next committed step
 
-    Decoder of 0.1 M parameters. Holdfast has one warm standby and a snapshot of every step, its defaults. torchrun gets
-    TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, without which its restarts fail with gloo, and saves every 5 steps; the steps
-    that it loses are not counted against it.
+    The model is a decoder with 0.1 M parameters. Holdfast uses its defaults: one standby and a snapshot of every step.
+    torchrun saves every 5 steps, and the steps that it loses are not counted against it. It runs with
+    TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, without which its restarts fail with gloo.
     """
     return in_turns({OURS: recovery.holdfast, "torchrun + DCP": recovery.torchrun}, "tiny", rounds)
 
@@ -71,12 +71,13 @@ def pipeline(rounds: int) -> Sides:
 def ddp(rounds: int) -> Sides:
     """DDP loop on 2 ranks: SIGKILL to the next new step
 
-    Decoder of 1.7 M parameters. Holdfast uses protect(). DCP saves every 5 steps; lm-resiliency copies every 10, its
-    default, without its detection, which needs NCCL. These three go on with both ranks, and redo the steps that they
-    lost. torchft goes on with the survivor alone, at half the batch: bringing the replica back is not counted against
-    it. Tuned means a heartbeat timeout of 0.5 s (default 5), a quorum tick of 20 ms (100), timeouts of 10 s (60). All
-    run on gloo, while torchft and lm-resiliency are made for NCCL. torchft's gradients go through Manager.allreduce:
-    its DDP wrapper fails an assertion on gloo when a peer dies.
+    The model is a decoder with 1.7 M parameters. Holdfast uses protect(). DCP saves every 5 steps. lm-resiliency copies
+    every 10 steps, its default, and runs without its fault detection, which needs NCCL. These three resume with both
+    ranks and redo the lost steps. torchft continues with the surviving replica at half the batch size; restoring the
+    other replica is not counted against it. Tuned means a heartbeat timeout of 0.5 s (default 5), a quorum tick of 20
+    ms (100) and timeouts of 10 s (60). All run on gloo, although torchft and lm-resiliency are designed for NCCL.
+    torchft's gradients go through Manager.allreduce, because its DDP wrapper fails an assertion on gloo when a peer
+    dies.
     """
     sides = {
         OURS: partial(restarted, "holdfast"),
@@ -89,17 +90,18 @@ def ddp(rounds: int) -> Sides:
 
 
 def restarted(name: str, folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """A contestant of protect.py."""
+    """Measure one of the systems of the protect benchmark."""
     _, launcher, more = protect.CONTESTANTS.get(name) or protect.lm_resiliency(packages_of(environment(name)))
     return protect.kill_one(folder, protect.job(folder, launcher, preset, *more), chance)
 
 
 def torchft(options: list[str], folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """Seconds from SIGKILL of the replica without the lighthouse until the other has committed a step alone."""
-    command = [environment("torchft"), HERE / "torchft_loop.py", "--dir", folder, "--preset", preset, *options]
+    """Kill the replica that does not host the lighthouse, and time until the other one commits a step alone."""
+    script = script_path("benchmarks.baselines.torchft_loop")
+    command = [environment("torchft"), script, "--dir", folder, "--preset", preset, *options]
     with (folder / "log").open("wb") as log:
         replicas = [subprocess.Popen([*command, "--replica", one], stdout=log, stderr=log) for one in "01"]
-    survivor = partial(recovery.await_line, folder / "steps-0.jsonl", process=replicas[0])
+    survivor = partial(await_line, folder / "steps-0.jsonl", process=replicas[0])
     try:
         warm = survivor(lambda line: line["replicas"] == 2)["step"] + protect.KILL_AFTER
         survivor(lambda line: line["replicas"] == 2 and line["step"] >= warm)
@@ -117,12 +119,13 @@ def torchft(options: list[str], folder: Path, preset: str, chance: random.Random
 
 
 def engine(rounds: int) -> Sides:
-    """A healthy 1F1B step, 4 stages
+    """1F1B step without failures, 4 stages
 
-    Decoder of 1.7 M parameters, 8 microbatches, in the same processes, in shuffled turns. Holdfast sums gradients by
-    its exact tree, torch plainly.
+    The model is a decoder with 1.7 M parameters, trained with 8 microbatches. Both systems run in the same processes,
+    in shuffled turns. Holdfast sums gradients in its fixed tree order, and torch accumulates them in place.
     """
-    command = [sys.executable, HERE / "engine.py", "--preset", "demo", "--steps", str(6 * rounds)]
+    command = [sys.executable, "-m", "holdfast.benchmarks.throughput.engine", "--preset", "demo"]
+    command += ["--steps", str(6 * rounds)]
     lines = map(json.loads, subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines())
     line = next(line for line in lines if (line["ours"], line["peer"]) == ("engine", "torch"))
     return {OURS: line["ours_s"], "torch.distributed.pipelining": line["peer_s"]}
@@ -131,8 +134,8 @@ def engine(rounds: int) -> Sides:
 def convert(rounds: int) -> Sides:
     """ZeRO-2 checkpoint of 1.2 GB to universal
 
-    Whole commands with their defaults, sources in the page cache, outputs compared bit for bit. Holdfast also writes
-    digests and waits for fsync; DeepSpeed's tool does neither.
+    Both commands run with their defaults and are timed from start to exit. The sources are in the page cache, and the
+    outputs are compared bit for bit. Holdfast also writes checksums and waits for fsync; DeepSpeed's tool does neither.
     """
     line = next(checkpoints.convert(setting(rounds)))
     return {OURS: line["ours"]["wall"], "DeepSpeed ds_to_universal": line["peer"]["wall"]}
@@ -141,7 +144,7 @@ def convert(rounds: int) -> Sides:
 def export(rounds: int) -> Sides:
     """ZeRO-3 checkpoint to Hugging Face weights
 
-    As the conversion. Both write the fp32 master weights of 84 M parameters as safetensors.
+    The method is the same as for the conversion. Both write the fp32 master weights of 84 M parameters as safetensors.
     """
     line = next(checkpoints.export(setting(rounds)))
     return {OURS: line["ours"]["wall"], "DeepSpeed zero_to_fp32": line["peer"]["wall"]}
@@ -152,13 +155,13 @@ CONTESTS = {contest.__name__: contest for contest in (pipeline, ddp, engine, con
 
 
 def setting(rounds: int) -> checkpoints.Setting:
-    """DeepSpeed's environment, and the folder in which its checkpoints are kept."""
+    """Return the checkpoint benchmark's settings, with DeepSpeed's environment and the cached checkpoints."""
     (CACHE / "checkpoints").mkdir(parents=True, exist_ok=True)
     return checkpoints.Setting(CACHE / "checkpoints", rounds, 1, environment("deepspeed"))
 
 
 def prepare() -> None:
-    """What a first run would otherwise make as it goes."""
+    """Install the baselines and create the checkpoints, which the first run would otherwise do."""
     for name in INSTALLS:
         environment(name)
     where = setting(1)
@@ -167,7 +170,7 @@ def prepare() -> None:
 
 
 def rows(found: dict[str, Sides]) -> list[list[str]]:
-    """One for each peer."""
+    """Return one table row for each baseline."""
 
     def cell(one: Any) -> str:
         return one if isinstance(one, str) else seconds(one)
@@ -181,32 +184,34 @@ def rows(found: dict[str, Sides]) -> list[list[str]]:
     return table
 
 
-def publish(report: Report, path: Path, found: dict[str, Sides], notes: list[str]) -> None:
-    """The file of results, and its plot."""
+def plot(found: dict[str, Sides], path: Path) -> None:
+    """Draw the systems that have figures. A failure to draw is reported and does not fail the benchmark."""
     measured = {title: {n: s for n, s in sides.items() if not isinstance(s, str)} for title, sides in found.items()}
-    path.parent.mkdir(exist_ok=True)
     try:
-        draw("compare", {title: sides for title, sides in measured.items() if sides}, path.with_suffix(".png"))
-        picture = f"![The table as bars]({path.stem}.png)"
+        draw("compare", {title: sides for title, sides in measured.items() if sides}, path)
     except RuntimeError as error:
-        picture = f"Plot {reason(error)}"
-    report.table(COLUMNS, rows(found), "\n\n".join([picture, *notes]))
-    path.unlink(missing_ok=True)
-    report.close()
-    print(f"\n{markdown(COLUMNS, rows(found))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
+        print(f"no plot: {error}", file=sys.stderr)
 
 
-def run(names: list[str], rounds: int, *, whole: bool) -> int:
-    """Measure these contests; `whole` also rewrites README.md. Returns the exit code."""
-    today = time.strftime("%Y-%m-%d")
-    path = (HERE / "results" if whole else Path("holdfast-runs")) / f"compare_{os.cpu_count()}vcpu_{today}.md"
-    report, found = Report(path, "Holdfast beside its peers"), dict[str, Sides]()
-    pinned = ", ".join(steps[-1][-1] for steps in INSTALLS.values() if "==" in steps[-1][-1])
-    notes = [f"Median (least-most); rounds: {rounds}. One thread a process, the same torch for all; {pinned}."]
+def title_of(contest: str) -> str:
+    return CONTESTS[contest].__doc__.partition("\n\n")[0]
+
+
+def update_tables(checkout: Path, found: dict[str, Sides], rounds: int) -> None:
+    """Rewrite this benchmark's tables on the performance page. `found` must include every contest."""
+    where = f"Median (minimum-maximum) of {rounds} rounds; {machine()}; {time.strftime('%Y-%m-%d')}."
+    for table, contests in TABLES.items():
+        body = rows({title: found[title] for title in map(title_of, contests)})
+        update_page(checkout, f"bench compare {table}", f"{markdown(COLUMNS, body)}\n\n{where}")
+
+
+def run(names: list[str], rounds: int, *, publish: bool) -> int:
+    """Measure these contests, and return the exit code."""
+    path, checkout = destination("compare", publish=publish)
+    report, found = BenchmarkReport("Holdfast against other systems", results=path), dict[str, Sides]()
     for number, name in enumerate(names, 1):
-        title, _, settings = CONTESTS[name].__doc__.partition("\n\n")
-        notes.append(f"**{title}.** {' '.join(settings.split())}")
-        print(f"\n[{number} of {len(names)}] {title}\n{settings.rstrip()}", file=sys.stderr)
+        title = title_of(name)
+        print(f"\n[{number} of {len(names)}] {CONTESTS[name].__doc__.rstrip()}", file=sys.stderr)
         began = time.monotonic()
         try:
             found[title] = CONTESTS[name](rounds)
@@ -215,27 +220,25 @@ def run(names: list[str], rounds: int, *, whole: bool) -> int:
         report.line(
             {"benchmark": "compare", "contest": name, "took_s": round(time.monotonic() - began), **found[title]}
         )
-    publish(report, path, found, notes)
-    if whole:
-        readme, link = HERE.parent / "README.md", f"[Settings and plot](benchmarks/results/{path.name})"
-        where = f"Median (least-most) of {rounds} rounds; {machine()}; {today}.\n{link}."
-        readme.write_text(
-            between_markers(readme.read_text(), MARKER, f"\n{markdown(COLUMNS, rows(found))}\n\n{where}\n")
-        )
+    report.close()
+    plot(found, checkout / "docs" / "images" / "compare.png" if checkout else path.with_suffix(".png"))
+    if checkout:
+        update_tables(checkout, found, rounds)
+    print(f"\n{markdown(COLUMNS, rows(found))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
     return int(any(isinstance(one, str) for sides in found.values() for one in sides.values()))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--short", action="store_true", help="one round, and README.md stays as it is")
+    parser.add_argument("--short", action="store_true", help="run one round, and do not update the documentation")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=3, metavar="N", help="default 3")
     parser.add_argument(
         "--only",
         nargs="+",
         choices=[*CONTESTS, *real_size.CONTESTS],
-        help="these contests, and README.md stays as it is",
+        help="run only these contests, and do not update the documentation",
     )
-    parser.add_argument("--prepare", action="store_true", help=f"measure nothing; all is kept in {CACHE}")
+    parser.add_argument("--prepare", action="store_true", help=f"only install the baselines, in {CACHE}")
     arguments = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     if arguments.prepare:
@@ -244,11 +247,11 @@ def main() -> int:
         except FAILURES as error:
             parser.exit(1, f"holdfast: error: {error}\n")
         return 0
-    whole, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
-    names = arguments.only or [*CONTESTS, *(real_size.CONTESTS if whole else ())]
+    complete, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
+    names = arguments.only or [*CONTESTS, *(real_size.CONTESTS if complete else ())]
     small, large = ([name for name in names if name in known] for known in (CONTESTS, real_size.CONTESTS))
-    failed = run(small, rounds, whole=whole) if small else 0
-    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=whole) if large else 0)
+    failed = run(small, rounds, publish=complete) if small else 0
+    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=complete) if large else 0)
 
 
 if __name__ == "__main__":

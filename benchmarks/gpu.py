@@ -1,28 +1,28 @@
-"""All that needs a GPU, in under ten minutes: `make gpu`. Without one it says so, and that is no failure.
+"""Run the tests that need a GPU, and measure GPU-to-host copy rates. This takes under ten minutes.
 
-    python benchmarks/gpu.py
-
-One GPU is enough, as ranks share it: the jobs of unit/test_device.py with their ranks in threads, then whole jobs whose
-processes are killed; and how fast a state is copied into an arena, page-locked and not. Writes tests, seconds and rates
-to results/gpu_NAME_DATE.json. Exit code 1 if a test fails, or if time is up.
+Run it in a checkout. One GPU is enough, because the ranks share it. The tests run jobs with ranks as threads, then jobs
+whose processes are killed. The copies go into pageable and into page-locked memory. The results are written to
+benchmarks/results/gpu.jsonl. The exit code is 1 if a test fails or times out, and 0 on a machine without a GPU.
 """
 
 from __future__ import annotations
 
-import json
+import argparse
 import mmap
 import os
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
 import torch
 
-ROOT = Path(__file__).resolve().parents[1]
+from holdfast.runtime.testing.report import BenchmarkReport, find_checkout
+
 FEATURES = "tests/multiprocess/test_features.py"
 TESTS = (
     "tests/unit/runtime/device/test_backend.py",
@@ -33,14 +33,14 @@ TESTS_S = 540.0
 ARENA_BYTES, COPIES = 1 << 30, 5
 
 
-def tested() -> dict[str, Any]:
-    """Each test's outcome and seconds."""
+def run_tests(checkout: Path) -> dict[str, Any]:
+    """Return each test's outcome and duration."""
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder) / "report.xml"
         command = [sys.executable, "-m", "pytest", "-q", f"--junitxml={report}", *TESTS]
-        # cuBLAS gives the same bits again only with a workspace of its own for each stream.
+        # cuBLAS is deterministic only if each stream has its own workspace.
         env = {**os.environ, "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
-        subprocess.run(command, cwd=ROOT, env=env, timeout=TESTS_S, check=False)
+        subprocess.run(command, cwd=checkout, env=env, timeout=TESTS_S, check=False)
         cases = ElementTree.parse(report).iter("testcase")
         return {
             case.attrib["name"]: {
@@ -51,8 +51,8 @@ def tested() -> dict[str, Any]:
         }
 
 
-def copied() -> dict[str, float]:
-    """GB/s from the GPU into an arena."""
+def copy_rates() -> dict[str, float]:
+    """Measure copies from the GPU into shared memory, in GB/s."""
     from holdfast.runtime.device.backend import CudaDevice
 
     device, memory = CudaDevice(0), memoryview(mmap.mmap(-1, ARENA_BYTES))
@@ -73,21 +73,24 @@ def copied() -> dict[str, float]:
     return rates
 
 
-def main() -> int:
-    """Run everything; the exit code."""
+def main(argv: Sequence[str] = ()) -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.parse_args(argv)
     if not torch.cuda.is_available():
         print("no GPU here that torch can use: nothing was run")
         return 0
-    name = torch.cuda.get_device_name(0)
-    tests = tested()
-    results = {"gpu": name, "gpus": torch.cuda.device_count(), "torch": torch.__version__}
-    results |= {"tests": tests, "copy into an arena, GB/s": copied()}
-    path = ROOT / "benchmarks" / "results" / f"gpu_{'-'.join(name.lower().split())}_{time.strftime('%Y-%m-%d')}.json"
-    path.write_text(json.dumps(results, indent=1) + "\n")
+    checkout = find_checkout(Path.cwd())
+    if checkout is None:
+        parser.error("the GPU tests are not installed; run this in a Holdfast checkout")
+    path = checkout / "benchmarks" / "results" / "gpu.jsonl"
+    report, tests = BenchmarkReport("GPU", results=path), run_tests(checkout)
+    device = {"gpu": torch.cuda.get_device_name(0), "gpus": torch.cuda.device_count(), "torch": torch.__version__}
+    report.line({**device, "tests": tests, "copy into an arena, GB/s": copy_rates()})
+    report.close()
     failed = [test for test, found in tests.items() if found["outcome"] != "passed"]
-    print(f"{len(tests) - len(failed)} of {len(tests)} tests passed; {path.relative_to(ROOT)}")
+    print(f"{len(tests) - len(failed)} of {len(tests)} tests passed; {path.relative_to(checkout)}")
     return 1 if failed or not tests else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -1,7 +1,7 @@
-"""The script of protect.py: one DDP loop, kept by protect(), by checkpoints of torch's own, or by lm-resiliency.
+"""A DDP loop that is protected by protect(), by DCP checkpoints or by lm-resiliency.
 
-Each step that is done is one line in DIR/steps-RANK.jsonl (monotonic clock): what a user would call progress.
-`start_s` is what this process took for the script's own start: groups, model, data.
+Each completed step appends a line with its monotonic time to DIR/steps-RANK.jsonl. `start_s` is the script's own setup
+time in this process: process group, model and data.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import random
 import sys
 import time
 from collections.abc import Iterator
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any
 
@@ -29,13 +31,13 @@ from holdfast.examples.text import TextDataset, load_tokens
 
 
 def kept_before(steps: int) -> list[bool]:
-    """For each step of --pairs whether a snapshot is taken before it: one of each two, by seeded chance."""
+    """For --pairs: return whether a snapshot precedes each step. One step of each pair is chosen at random."""
     chance = random.Random(0)
     return [each for _ in range(steps // 2 + 1) for each in chance.sample((True, False), 2)]
 
 
 def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
-    """The steps that are left, with snapshots of all; or in pairs with and without, to compare them."""
+    """Yield the remaining steps with a snapshot after each, or with --pairs after one step of each pair."""
     import holdfast
 
     run = holdfast.protect(model, optimizer)
@@ -47,12 +49,15 @@ def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader:
 
 
 def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
-    """lm-resiliency as its guide has it: copies in the memory of two ranks, which write them to disk as they end."""
-    sys.path.append(arguments.packages)
+    """Use lm-resiliency as its guide does. Two ranks hold copies in memory and write them to disk on exit."""
+    # Loaded from its own folder: installed beside torch, it would be imported in the other systems' jobs too.
+    spec = PathFinder.find_spec("lm_resiliency", [arguments.packages])
+    sys.modules[spec.name] = module_from_spec(spec)
+    spec.loader.exec_module(sys.modules[spec.name])
     from lm_resiliency import InMemoryCkptConfig, enable_resiliency
 
     where = InMemoryCkptConfig(disk_folder=str(arguments.dir / "copies"), pin_memory=False)
-    # Its other half, which looks for faulty devices, needs NCCL; so do the groups that it would make itself.
+    # Its fault detection needs NCCL, and so do the process groups that it would create itself.
     keep = {"interval": arguments.every, "checkpoint": where, "enable_detection": False, "group": dist.new_group()}
     handle = enable_resiliency(model, optimizer, **keep)
     yield from from_step(handle.step_count, arguments, loader)
@@ -60,7 +65,7 @@ def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader
 
 
 def from_step(first: int, arguments: argparse.Namespace, loader: Any) -> Iterator[tuple[int, Any]]:
-    """The steps that are left, after the batches that were used."""
+    """Skip the batches that were consumed, and yield the remaining steps."""
     batches = iter(loader)
     for _ in range(first):
         next(batches)
@@ -69,7 +74,7 @@ def from_step(first: int, arguments: argparse.Namespace, loader: Any) -> Iterato
 
 
 def checkpointed(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
-    """What a careful user of torchrun writes: a checkpoint every so many steps, and the newest at the start."""
+    """Load the newest DCP checkpoint at startup, and save one every --every steps."""
     latest, first = arguments.dir / "latest", 0
     if latest.exists():
         first = int(latest.read_text())
@@ -92,7 +97,7 @@ KEEPERS = {"protect": protected, "dcp": checkpointed, "lm_resiliency": replicate
 
 
 def build(name: str, rank: int, ranks: int) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader[Any]]:
-    """Model, optimizer and this rank's data: the same for every contestant."""
+    """Build the model, the optimizer and this rank's data, which are the same for every system."""
     preset = PRESETS[name]
     torch.manual_seed(0)
     model = nn.Sequential(*(make() for make in build_layers(preset)))
@@ -107,8 +112,8 @@ def main() -> None:
     parser.add_argument("--preset", default="small")
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--keeper", choices=KEEPERS, default="protect")
-    parser.add_argument("--every", type=int, default=5, help="steps between checkpoints of the others (5)")
-    parser.add_argument("--packages", help="folder with lm-resiliency")
+    parser.add_argument("--every", type=int, default=5, help="steps between DCP or lm-resiliency saves (5)")
+    parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
     parser.add_argument("--pairs", action="store_true")
     arguments = parser.parse_args()
     began = time.monotonic()

@@ -1,7 +1,7 @@
-"""The loop of ddp_loop.py under torchft: one process is one replica group, and replica 0 has the lighthouse.
+"""The loop of ddp_loop.py under torchft. Each process is a replica group, and replica 0 hosts the lighthouse.
 
-Runs in torchft's environment (compare.py). Each committed step is one line in DIR/steps-REPLICA.jsonl, with the number
-of replicas that took part in it. It trains until it is killed.
+The script runs in torchft's environment and trains until it is killed. Each committed step appends a line with the
+number of participating replicas to DIR/steps-REPLICA.jsonl.
 """
 
 from __future__ import annotations

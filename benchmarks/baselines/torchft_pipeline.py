@@ -1,7 +1,8 @@
-"""The emulated layers under torchft: a replica group is a pipeline under torch's 1F1B, and one process is one stage.
+"""The emulated layers under torchft. Each replica group is a 1F1B pipeline, and each process is one stage.
 
-Runs in torchft's environment (shrink.py), tuned as in torchft_loop.py. Rank 0 has the lighthouse, and writes a line to
-steps.jsonl for each committed step, with the number of replicas that took part in it. It trains until it is killed.
+The script runs in torchft's environment with the tuned settings of torchft_loop.py, and trains until it is killed. Rank
+0 hosts the lighthouse. For each committed step it appends a line with the number of participating replicas to
+steps.jsonl.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ HOST, TIMEOUT = "127.0.0.1", timedelta(seconds=10)
 def manage(
     module: torch.nn.Module, optimizer: torch.optim.Optimizer, replica: int, meeting: dist.Store
 ) -> torchft.Manager:
-    """The manager of this stage. It averages with the same stage of the other replicas."""
+    """Create this stage's manager, which averages gradients with the same stage of the other replicas."""
 
     def load(state: dict[str, Any]) -> None:
         module.load_state_dict(state["model"])
@@ -44,7 +45,7 @@ def manage(
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name in ("rank", "stages", "replicas", "layers", "microbatches"):  # the last two: of each rank
+    for name in ("rank", "stages", "replicas", "layers", "microbatches"):  # the last two are per rank
         parser.add_argument(f"--{name}", type=int, required=True)
     for name in ("layer-ms", "layer-mb"):
         parser.add_argument(f"--{name}", type=float, required=True)

@@ -1,10 +1,8 @@
-"""The peer of recovery.py: the same model and batch under plain torchrun, checkpointed with DCP, hand-written 1F1B.
+"""The baseline of the recovery benchmarks: a plain 1F1B pipeline under torchrun, with DCP checkpoints.
 
-    torchrun --standalone --nproc-per-node 4 --max-restarts 3 benchmarks/baselines/torchrun_dcp.py --dir D --every 5 ...
-
-What a careful torchrun user writes: every rank saves its stage through torch.distributed.checkpoint every so many
-steps and, after torchrun restarted everything, loads the newest complete checkpoint and goes on. Each
-committed step is one line in D/steps-RANK.jsonl (monotonic clock).
+Every rank saves its stage with torch.distributed.checkpoint every --every steps. After torchrun restarts the job, the
+ranks resume from the newest complete checkpoint. Each completed step appends a line with its monotonic time to
+DIR/steps-RANK.jsonl.
 """
 
 from __future__ import annotations
@@ -69,7 +67,7 @@ def main() -> None:
 
 
 def state(rank: int, stage: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, object]:
-    """This stage's state, under keys of its own."""
+    """Return this stage's state, with keys that are unique across ranks."""
     weights = {f"{rank}.w.{name}": value for name, value in stage.state_dict().items()}
     moments = {
         f"{rank}.o.{index}.{key}": value
@@ -80,7 +78,7 @@ def state(rank: int, stage: torch.nn.Module, optimizer: torch.optim.Optimizer) -
 
 
 def save(folder: Path, rank: int, step: int, stage: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """One DCP checkpoint; the marker is written when all ranks are done."""
+    """Save a DCP checkpoint. The `latest` marker is written after all ranks have finished."""
     dcp.save(state(rank, stage, optimizer), checkpoint_id=str(folder / f"step-{step}"))
     if rank == 0:
         (folder / "latest.tmp").write_text(str(step))
@@ -88,7 +86,7 @@ def save(folder: Path, rank: int, step: int, stage: torch.nn.Module, optimizer: 
 
 
 def restore(folder: Path, rank: int, stage: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Load the newest complete checkpoint in place; its step, 0 without one."""
+    """Load the newest complete checkpoint in place. Returns its step, or 0 if there is none."""
     if not (folder / "latest").exists():
         return 0
     step = int((folder / "latest").read_text())

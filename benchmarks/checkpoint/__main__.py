@@ -1,17 +1,15 @@
-"""(f) Conversion, adoption, export, resharded loads, saves, loads and verification of checkpoints, against the peers.
+"""Compare checkpoint conversion, adoption, export, resharding, saving, loading and verification with other tools.
 
-    python benchmarks/checkpoint/__main__.py [--only convert export ...] [--rounds 5] [--scale 4] [--work FOLDER]
-    [--out FILE]
+The state is that of an 84 M parameter GPT trained with AdamW in bf16, as two DeepSpeed ranks save it: 1.01 GB of master
+weights and optimizer state, and 0.17 GB of weights. Commands are timed from fork to exit, including imports, and take
+turns in each round. CPU time is user plus system time, including children. Memory is the sampled sum of RSS (and of
+PSS) over the process tree. Sources are in the page cache, and no dirty pages remain when a command starts. Outputs are
+compared bit for bit.
 
-The state is that of a GPT of 84 M parameters with AdamW in bf16: 1.01 GB of master copies and moments, 0.17 GB of
-weights, as two ranks of DeepSpeed save it. Commands are measured as whole processes, from fork to exit, interpreter
-and imports included; both sides take turns in each round. CPU is user + system of a process and its children, memory
-the sum of resident sets (and of proportional ones) over the process tree, sampled. Sources are in the page cache, and
-nothing is left to be written back when a command starts. We write digests and fsync everything; DeepSpeed's tools
-fsync nothing. `ratio` compares with them as they are, `ratio_durable` adds the time that fsync of their files takes;
-`unsynced` is our --no-sync: neither side waits for the disk.
-Outputs are compared to the bit. One JSON line a claim, then a table; a claim whose peer is not installed is skipped,
-and says so.
+Holdfast writes checksums and calls fsync; DeepSpeed's tools do not call fsync. `ratio` compares the defaults,
+`ratio_durable` adds the time to fsync DeepSpeed's output, and `unsynced` uses Holdfast's --no-sync.
+
+Prints one JSON line per comparison, then a table. A comparison whose baseline is not installed is reported and skipped.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -28,23 +27,25 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.checkpoint import fixtures
-from holdfast.benchmarks.checkpoint.measure import Spent, durable, of, run, settle, spread, warm
+from holdfast.benchmarks.checkpoint.measure import Spent, durable, of, run, settle, warm
+from holdfast.benchmarks.harness.launch import HOLDFAST, script_path
 from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.universal.read import Reader
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, find_checkout, spread
 
 COMMAND = Path(sys.executable).with_name("holdfast")
-OURS = (*([str(COMMAND)] if COMMAND.exists() else [sys.executable, "-m", "holdfast.launcher.cli"]), "ckpt")
+OURS = (*([str(COMMAND)] if COMMAND.exists() else HOLDFAST), "ckpt")
 FIGURES = ("wall", "cpu", "rss", "sum_rss", "sum_pss")
 Line = dict[str, Any]
 
 
 class NotInstalled(Exception):
-    """A peer that a claim needs."""
+    """A comparison needs a package that is not installed."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """Where, how often, and with whose interpreter."""
+    """The working folder, the number of rounds, the model scale, and the interpreter that has DeepSpeed."""
 
     work: Path
     rounds: int
@@ -52,41 +53,41 @@ class Setting:
     deepspeed: Path | None
 
     def peer(self, *beside: str) -> Path:
-        """DeepSpeed's interpreter. NotInstalled: there is none, or it has not what must be beside it."""
+        """Return DeepSpeed's interpreter. Raises NotInstalled if there is none, or if it lacks a module of `beside`."""
         if self.deepspeed is None:
-            raise NotInstalled("DeepSpeed is not installed: make bench-checkpoints, or --deepspeed-python")
+            raise NotInstalled("DeepSpeed is not installed; run `make bench-checkpoints` or pass --deepspeed-python")
         for module in beside:
             if not has(self.deepspeed, module):
                 raise NotInstalled(f"{module} is not installed beside DeepSpeed, whose tool needs it")
         return self.deepspeed
 
     def command(self, *words: str | Path) -> Spent:
-        """One of our verbs."""
+        """Measure a `holdfast ckpt` command."""
         environment = fixtures.environment(Path(sys.executable))
         return run([*OURS, *map(str, words)], log=self.work / "ours.log", env=environment, cwd=self.work)
 
     def tool(self, *words: str | Path) -> Spent:
-        """One of DeepSpeed's."""
+        """Measure one of DeepSpeed's tools."""
         python = self.peer()
         environment = fixtures.environment(python)
         return run([str(python), *map(str, words)], log=self.work / "peer.log", env=environment, cwd=self.work)
 
 
 def goal(value: float, limit: float, *, at_least: bool) -> Line:
-    """A figure and what it had to be."""
+    """Return a figure together with its goal and whether the goal is met."""
     met = value >= limit if at_least else value <= limit
     return {"value": round(value, 4), "goal": f"{'>=' if at_least else '<='} {limit:g}", "met": met}
 
 
 def over(one: list[float], other: list[float]) -> dict[str, float]:
-    """How many times `other` takes as long as `one`: of the medians, and the spread over rounds."""
-    rounds = spread(b / a for a, b in zip(one, other, strict=True))
-    medians = spread(other)["median"] / spread(one)["median"]
+    """Return the time of `other` over that of `one`: the ratio of the medians, and the range over rounds."""
+    rounds = spread((b / a for a, b in zip(one, other, strict=True)), 4)
+    medians = statistics.median(other) / statistics.median(one)
     return {"ratio": round(medians, 3), "min": rounds["min"], "max": rounds["max"]}
 
 
 def compare(ours: list[Spent], theirs: list[Spent], synced: list[float]) -> Line:
-    """All figures of two commands that ran in turn."""
+    """Summarize two commands that ran in turns."""
     line: Line = {
         "ours": {what: of(ours, what) for what in FIGURES},
         "peer": {what: of(theirs, what) for what in FIGURES},
@@ -106,13 +107,13 @@ def compare(ours: list[Spent], theirs: list[Spent], synced: list[float]) -> Line
 
 
 def to_universal(setting: Setting, source: Path, target: Path) -> Spent:
-    """ds_to_universal with its own defaults: 4 workers extract, 2 merge."""
+    """Run ds_to_universal with its defaults: 4 workers extract and 2 merge."""
     words = ["--inject_missing_state", "--input_folder", source / "step", "--output_folder", target]
     return setting.tool("-m", "deepspeed.checkpoint.ds_to_universal", *words)
 
 
 def same(one: Path, other: Path, names: Mapping[str, str]) -> None:
-    """Every state in `names` has the same bits in both, whatever formats they are of."""
+    """Exit unless every state in `names` is bit-identical in both checkpoints, which may have different formats."""
     with Reader(open_any(one)) as a, Reader(open_any(other)) as b:
         pairs = [key for key in a.checkpoint.states if key[1] in names]
         assert pairs, "nothing to compare"
@@ -162,7 +163,7 @@ def convert(setting: Setting) -> Iterator[Line]:
 
 
 def flat(setting: Setting) -> Iterator[Line]:
-    """Ours alone: files that our own writer of DeepSpeed's format emits, at scale 1 and 4."""
+    """Measure how conversion memory grows from scale 1 to 4, on DeepSpeed-format files written by Holdfast."""
     sources = {scale: fixtures.emitted(setting.work, scale) for scale in (1, 4)}
     spent: dict[int, list[Spent]] = {scale: [] for scale in sources}
     target = setting.work / "converted"
@@ -178,7 +179,7 @@ def flat(setting: Setting) -> Iterator[Line]:
     yield {
         "claim": "memory of ZeRO-2 to universal when the model grows 4x",
         "sizes": sizes,
-        # Names, places and digests are held, and nothing else: a few bytes for each thousand of the model.
+        # Only names, offsets and checksums stay in memory: a few bytes per kilobyte of the model.
         "goals": {"memory per byte added": goal(grown / added, 0.005, at_least=False)},
     }
 
@@ -194,7 +195,7 @@ def export(setting: Setting) -> Iterator[Line]:
     for turn in range(setting.rounds):
         warm(source)
         settle(ours)
-        # zero_to_fp32 writes the master copies, so we do: the same bytes.
+        # zero_to_fp32 writes the master weights, so export the same bytes.
         mine.append(setting.command("export", source, ours, "--masters"))
         warm(source)
         settle(theirs)
@@ -225,12 +226,12 @@ def reshard(setting: Setting) -> Iterator[Line]:
         for side in ("dcp", "same_files", "ours"):
             mine = [row for row in rows if (row["dim"], row["side"]) == (dim, side)]
             walls[side] = [row["wall"] for row in mine]
-            line[side] = {what: spread(row[what] for row in mine) for what in ("wall", "cpu", "amplification")}
-        # Along dim 0 both read the very files that DCP wrote; along dim 1 we have tiles, and verify them.
+            line[side] = {what: spread([row[what] for row in mine], 4) for what in ("wall", "cpu", "amplification")}
+        # Along dim 0 both read the files that DCP wrote. Along dim 1 Holdfast reads and verifies its own tiled files.
         mine_is = "same_files" if dim == 0 else "ours"
         line["ratio"] = over(walls[mine_is], walls["dcp"])
         line["ratio_verified"] = over(walls["ours"], walls["dcp"])
-        share = spread(walls[mine_is])["median"] / spread(walls["dcp"])["median"]
+        share = statistics.median(walls[mine_is]) / statistics.median(walls["dcp"])
         amplification = line[mine_is]["amplification"]["median"]
         line["goals"] = {
             "wall": goal(share, 0.5, at_least=False),
@@ -240,19 +241,19 @@ def reshard(setting: Setting) -> Iterator[Line]:
 
 
 def alone(setting: Setting, do: str) -> dict[str, list[float]]:
-    """Seconds of each side, all in one process of its own."""
+    """Run single_process.py, and return the seconds of each system."""
     report = setting.work / "report.json"
     options = {"do": do, "work": str(setting.work), "rounds": setting.rounds, "report": str(report)}
-    script = Path(__file__).resolve().parent / "checkpoint_peers" / "alone.py"
+    script = script_path("benchmarks.checkpoint.single_process")
     environment = fixtures.environment(Path(sys.executable))
-    run([sys.executable, str(script), json.dumps(options)], log=setting.work / "alone.log", env=environment)
+    run([sys.executable, script, json.dumps(options)], log=setting.work / "alone.log", env=environment)
     found: dict[str, list[float]] = json.loads(report.read_text())
     return found
 
 
 def save(setting: Setting) -> Iterator[Line]:
     spent = alone(setting, "save")
-    line: Line = {side: spread(seconds) for side, seconds in spent.items()}
+    line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
     ratios = {f"over_{peer}": over(spent["ours"], spent[peer]) for peer in ("safetensors", "torch", "dcp", "bare")}
     goals = {
         "safetensors": goal(ratios["over_safetensors"]["ratio"], 1.0, at_least=True),
@@ -263,7 +264,7 @@ def save(setting: Setting) -> Iterator[Line]:
 
 def load(setting: Setting) -> Iterator[Line]:
     spent = alone(setting, "load")
-    line: Line = {side: spread(seconds) for side, seconds in spent.items()}
+    line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
     ratios = {f"over_{peer}": over(spent["ours"], spent[peer]) for peer in ("torch", "safetensors", "dcp", "bare")}
     ratios["two_jobs_over_torch"] = over(spent["ours_2_jobs"], spent["torch"])
     ratios["in_place_over_torch"] = over(spent["ours_in_place"], spent["torch_in_place"])
@@ -276,11 +277,11 @@ def load(setting: Setting) -> Iterator[Line]:
 
 def verify(setting: Setting) -> Iterator[Line]:
     spent = alone(setting, "verify")
-    line: Line = {side: spread(seconds) for side, seconds in spent.items()}
+    line: Line = {side: spread(seconds, 4) for side, seconds in spent.items()}
     goals = {}
     for jobs in (1, 2):
         raw = [side for side in spent if side.startswith(f"bare_{jobs}_")]
-        best = min(raw, key=lambda side: spread(spent[side])["median"])
+        best = min(raw, key=lambda side: statistics.median(spent[side]))
         speed = over(spent[f"ours_{jobs}"], spent[best])
         line[f"share_of_bare_{jobs}"] = {"of": best, **speed}
         goals[f"{jobs} thread{'s' * (jobs > 1)}"] = goal(speed["ratio"], 0.8, at_least=True)
@@ -302,7 +303,7 @@ CLAIMS: dict[str, Callable[[Setting], Iterator[Line]]] = {
 
 
 def has(python: str | Path, module: str) -> bool:
-    """Whether an interpreter is there, and finds the module."""
+    """Return whether the interpreter exists and can find the module."""
     probe = f"import importlib.util, sys; sys.exit(importlib.util.find_spec({module!r}) is None)"
     with contextlib.suppress(OSError):
         return subprocess.run([python, "-c", probe], check=False, capture_output=True).returncode == 0
@@ -310,15 +311,14 @@ def has(python: str | Path, module: str) -> bool:
 
 
 def python_with_deepspeed(given: str) -> Path | None:
-    """The interpreter that has DeepSpeed: the given one, this one, or that of `make test-interop`."""
-    places = (
-        [given] if given else [sys.executable, str(Path(__file__).resolve().parents[1] / ".venv/interop/bin/python")]
-    )
+    """Find DeepSpeed in the given interpreter, or else in this one or in that of `make interop`."""
+    checkout = find_checkout(Path.cwd()) or Path.cwd()
+    places = [given] if given else [sys.executable, str(checkout / ".venv/interop/bin/python")]
     return next((Path(place) for place in places if has(place, "deepspeed")), None)
 
 
 def rows(line: Line) -> Iterator[str]:
-    """The claim's goals as rows of a table."""
+    """Format the goals of a result line as table rows."""
     if "skipped" in line:
         yield f"| {line['claim']} | | | | skipped: {line['skipped']} |"
     for what, found in line.get("goals", {}).items():
@@ -330,11 +330,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=sorted(CLAIMS), default=list(CLAIMS), metavar="CLAIM")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--scale", type=int, choices=(1, 4), default=1, help="of convert and export: 84 or 336 M")
-    parser.add_argument("--work", type=Path, help="keep fixtures here; without, they are made and removed")
+    parser.add_argument(
+        "--scale",
+        type=int,
+        choices=(1, 4),
+        default=1,
+        help="model size for convert and export: 84 M or 336 M parameters",
+    )
+    parser.add_argument("--work", type=Path, help="keep the fixtures in this folder instead of a temporary one")
     parser.add_argument("--deepspeed-python", default="", metavar="PYTHON", help="an interpreter that has DeepSpeed")
-    parser.add_argument("--out", type=Path, help="write the JSON lines there, too")
+    parser.add_argument("--out", type=Path, help="also write the JSON lines to this file")
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "Checkpoints")
     lines: list[Line] = []
     with contextlib.ExitStack() as stack:
         work = arguments.work or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-checkpoints-")))
@@ -345,10 +353,11 @@ def main() -> int:
             try:
                 for line in CLAIMS[name](setting):
                     lines.append({"benchmark": "checkpoints", "rounds": setting.rounds, "scale": setting.scale, **line})
-                    print(json.dumps(lines[-1]), flush=True)
+                    report.line(lines[-1])
             except NotInstalled as reason:
                 lines.append({"benchmark": "checkpoints", "claim": name, "skipped": str(reason)})
-                print(json.dumps(lines[-1]), flush=True)
+                report.line(lines[-1])
+    report.close()
     print("\n| claim | figure | value | goal | |\n|---|---|---|---|---|")
     print("\n".join(row for line in lines for row in rows(line)))
     if arguments.out:

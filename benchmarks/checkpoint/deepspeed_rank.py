@@ -1,22 +1,25 @@
-"""One rank of a DeepSpeed job that takes two steps and saves: the checkpoint that the peers and we convert.
+"""One rank of a DeepSpeed job that takes two steps and saves the checkpoint to be converted.
 
     RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 python deepspeed_rank.py '{"stage": 2, "scale": 1, "save": FOLDER, ...}'
 
-Runs in an environment that has DeepSpeed, and need not have Holdfast. One short sequence a step: what counts is that
-DeepSpeed wrote the files, not what the model learned.
+Each step trains on one short sequence, because only the files matter.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import runpy
 import sys
+from pathlib import Path
 
 import deepspeed
 import torch
 from torch import nn
 
-from holdfast.benchmarks.checkpoint.state import BLOCKS, VOCABULARY, WIDTH, shapes
+# DeepSpeed's environment may not have Holdfast installed, so state.py is loaded by its path.
+STATE = runpy.run_path(str(Path(__file__).with_name("state.py")))
+BLOCKS, VOCABULARY, WIDTH, shapes = (STATE[name] for name in ("BLOCKS", "VOCABULARY", "WIDTH", "shapes"))
 
 
 class Block(nn.Module):
@@ -52,7 +55,7 @@ class Model(nn.Module):
 def main() -> None:
     options = json.loads(sys.argv[1])
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # gloo alone, rather than minutes of compiling
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # use gloo; compiling this op takes minutes
     deepspeed.init_distributed(
         dist_backend="gloo",
         auto_mpi_discovery=False,

@@ -1,10 +1,10 @@
-"""The checkpoints that claims start from, made once in a folder and kept there: by DeepSpeed itself, by DCP, or by us.
+"""The source checkpoints of the benchmark, each created once and cached in a folder.
 
-    deepspeed(stage)   two ranks of DeepSpeed write them; needs its environment        minutes
-    emitted(scale)     our own writer of DeepSpeed's files: where no peer is measured  seconds
-    dcp()              two ranks save with torch.distributed.checkpoint; beside it the same state in our format, tiled
+    deepspeed()   written by two DeepSpeed ranks; needs DeepSpeed's environment and takes minutes
+    emitted()     DeepSpeed's format written by Holdfast, for measurements without a baseline; takes seconds
+    dcp()         saved by two ranks with torch.distributed.checkpoint, plus a tiled copy in Holdfast's format
 
-A fixture is there when its folder has the name that says it is whole; a killed run leaves another name.
+A fixture's folder gets its final name only when it is complete.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ RANKS_S = 900
 
 
 def environment(python: Path) -> dict[str, str]:
-    """One thread a process; tools that are installed beside the interpreter (ninja) are found."""
+    """Return an environment with one thread per process, and the interpreter's tools (ninja) on the PATH."""
     path = os.pathsep.join([str(python.parent), os.environ.get("PATH", "")])
     more = {"PATH": path, "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "PYTHONSAFEPATH": "1"}
-    # An installed package has its bytecode; so must a checkout, or it is the compiler that is measured.
+    # An installed package has cached bytecode. A checkout needs it too, or compile time would be measured.
     return {**{name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}, **more}
 
 
 def run_ranks(python: Path, script: str, world: int, options: Mapping[str, Any], work: Path) -> None:
-    """One process for each rank; SystemExit with the end of rank 0's output if one fails."""
+    """Run one process per rank. Exits with the end of rank 0's output if a rank fails."""
     rendezvous = work / "rendezvous"
     rendezvous.unlink(missing_ok=True)
     text = json.dumps({**options, "rendezvous": str(rendezvous)})
@@ -64,7 +64,7 @@ def run_ranks(python: Path, script: str, world: int, options: Mapping[str, Any],
 
 
 def once(folder: Path, make: Callable[[Path], None]) -> Path:
-    """The folder, made at the first call."""
+    """Return the folder, creating it with `make` if it does not exist."""
     if not folder.is_dir():
         unfinished = folder.with_name(f"{folder.name}.unfinished")
         subprocess.run(["rm", "-rf", str(unfinished)], check=True)
@@ -74,7 +74,7 @@ def once(folder: Path, make: Callable[[Path], None]) -> Path:
 
 
 def deepspeed(work: Path, python: Path, stage: int, scale: int) -> Path:
-    """What two ranks of DeepSpeed wrote."""
+    """Return a checkpoint written by two DeepSpeed ranks."""
 
     def make(at: Path) -> None:
         run_ranks(python, "deepspeed_rank.py", 2, {"stage": stage, "scale": scale, "save": str(at)}, work)
@@ -83,7 +83,7 @@ def deepspeed(work: Path, python: Path, stage: int, scale: int) -> Path:
 
 
 def values(scale: int, states: tuple[str, ...] = STATES) -> list[Part]:
-    """The whole state, with its bytes made when they are asked for: masters and moments, and weights in bf16."""
+    """Describe master weights, optimizer state and bf16 weights, whose bytes are generated on demand."""
 
     def numbers(index: int, shape: tuple[int, ...]) -> Callable[[], memoryview]:
         return lambda: np.random.default_rng(index).standard_normal(shape, np.float32).data.cast("B")
@@ -102,7 +102,7 @@ def values(scale: int, states: tuple[str, ...] = STATES) -> list[Part]:
 
 
 def details(scale: int) -> Details:
-    """One group, all parameters at step 2."""
+    """Describe one parameter group with all parameters at step 2."""
     names = tuple(shapes(scale))
     hyper = {"lr": 1e-3, "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.01}
     trainer = {"global_steps": 2, "global_samples": 4, "skipped_steps": 0}
@@ -110,7 +110,7 @@ def details(scale: int) -> Details:
 
 
 def emitted(work: Path, scale: int) -> Path:
-    """DeepSpeed's ZeRO-2 files for two ranks, as our writer emits them."""
+    """Return a two-rank ZeRO-2 checkpoint written by Holdfast."""
 
     def make(at: Path) -> None:
         ours = once(work / f"ours-scale{scale}", lambda home: save_parts(home, scale))
@@ -126,7 +126,7 @@ def save_parts(home: Path, scale: int) -> None:
 
 
 def dcp(work: Path) -> tuple[Path, Path]:
-    """The parameters in float32, saved by two ranks along dim 0; and the same in our format, in tiles."""
+    """Return the float32 parameters as saved by two DCP ranks along dim 0, and a tiled copy in Holdfast's format."""
 
     def make(at: Path) -> None:
         run_ranks(Path(sys.executable), "rank.py", 2, {"do": "save", "folder": str(at)}, work)
@@ -136,7 +136,7 @@ def dcp(work: Path) -> tuple[Path, Path]:
     def ours(at: Path) -> None:
         with Reader(open_any(saved)) as reader, Writer(at, WriteOptions(tile=True)) as writer:
             tensors = list(reader.checkpoint.states.values())
-            # Tiles are for the optimizer's files, whose names nobody else's loader knows: so it goes in as masters.
+            # Only optimizer files, which other loaders do not read, are tiled. So store the tensors as master weights.
             writer.begin([TensorState(t.name, "fp32", t.dtype, t.shape) for t in tensors])
             for tensor in tensors:
                 writer.put(tensor.name, "fp32", reader.read(*tensor.key))

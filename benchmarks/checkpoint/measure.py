@@ -1,10 +1,7 @@
-"""A whole process, measured from outside: wall time, CPU of it and its children, memory of all of them together.
+"""Measure a command from outside: wall time, CPU time and memory.
 
-    run([...]) ──▶ wall    from fork to exit                    cpu   user + system, of all that it waited for
-                   rss     most resident memory of any one      sum_rss, sum_pss   of the process tree (all are sampled)
-
-The page cache is part of what is measured and so is brought into one state: `warm` reads the source, `settle` writes
-back what earlier runs left dirty. Sampling runs in the benchmark's process, so its cost is in nobody's CPU time.
+The page cache affects the results, so `warm` reads the source into it and `settle` flushes dirty pages of earlier runs.
+Memory is sampled by the benchmark's process, so sampling does not count as the command's CPU time.
 """
 
 from __future__ import annotations
@@ -12,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import statistics
 import subprocess
 import threading
 import time
@@ -21,15 +17,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from holdfast.runtime.testing.report import spread
+
 SAMPLE_S = 0.05
 PSS_EVERY = 4
-"""Proportional sizes cost the kernel a walk over all pages, so they are asked for in each fourth sample."""
+"""Reading PSS makes the kernel walk all pages, so only every fourth sample includes it."""
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 @dataclass(frozen=True)
 class Spent:
-    """What one run took."""
+    """The cost of one run.
+
+    `wall` is the time from fork to exit. `cpu` is user plus system time, including children that were waited for. `rss`
+    is the peak of the largest process. `sum_rss` and `sum_pss` are the peaks of the process tree.
+    """
 
     wall: float
     cpu: float
@@ -39,7 +41,7 @@ class Spent:
 
 
 def run(command: Sequence[str], *, log: Path, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> Spent:
-    """Run it to its end; SystemExit with the end of its output if that is a failure."""
+    """Run a command to completion. Exits with the end of its output if it fails."""
     with open(log, "wb") as output:
         started = time.perf_counter()
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, cwd=cwd)
@@ -52,7 +54,7 @@ def run(command: Sequence[str], *, log: Path, env: Mapping[str, str] | None = No
     if child.returncode:
         tail = "\n".join(log.read_text(errors="replace").splitlines()[-25:])
         raise SystemExit(f"{' '.join(command)} ended with {child.returncode}\n{tail}")
-    # Not ru_maxrss: a child begins with its parent's.
+    # ru_maxrss is unsuitable, because a child inherits its parent's value.
     return Spent(wall, used.ru_utime + used.ru_stime, sampler.peak, max(sampler.rss, sampler.peak), sampler.pss)
 
 
@@ -93,7 +95,7 @@ def _rss(pid: int) -> int:
 
 
 def _status(path: str, key: str) -> int:
-    """Bytes of an entry in one of the kernel's tables; 0 if the process has gone."""
+    """Return an entry of a /proc file in bytes, or 0 if the process has exited."""
     with contextlib.suppress(OSError):
         for line in Path(path).read_text().splitlines():
             if line.startswith(key):
@@ -102,7 +104,7 @@ def _status(path: str, key: str) -> int:
 
 
 def warm(path: Path) -> int:
-    """Read all files below into the page cache; their bytes."""
+    """Read all files under `path` into the page cache, and return their total size."""
     total = 0
     buffer = memoryview(bytearray(4 << 20))
     for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
@@ -114,14 +116,14 @@ def warm(path: Path) -> int:
 
 
 def settle(*gone: Path) -> None:
-    """Remove earlier outputs, and wait until nothing is left to be written back."""
+    """Remove earlier outputs, and flush all dirty pages."""
     for path in gone:
         shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
     os.sync()
 
 
 def durable(path: Path) -> float:
-    """Seconds to make what a peer wrote without fsync as durable as what we wrote with it."""
+    """Measure the seconds needed to fsync a baseline's output, which makes it as durable as Holdfast's."""
     started = time.perf_counter()
     for file in [path, *path.rglob("*")]:
         fd = os.open(file, os.O_RDONLY)
@@ -130,17 +132,7 @@ def durable(path: Path) -> float:
     return time.perf_counter() - started
 
 
-def spread(pairs: Iterable[float]) -> dict[str, float]:
-    """Median, lowest and highest of the rounds."""
-    values = sorted(pairs)
-    return {
-        "median": round(statistics.median(values), 4),
-        "min": round(values[0], 4),
-        "max": round(values[-1], 4),
-    }
-
-
 def of(rounds: Sequence[Spent], what: str) -> dict[str, Any]:
-    """One figure over all rounds, in seconds or in MB."""
+    """Return the spread of one figure over all rounds, in seconds or MB."""
     scale = 1.0 if what in ("wall", "cpu") else 1e6
-    return spread(getattr(one, what) / scale for one in rounds)
+    return spread((getattr(one, what) / scale for one in rounds), 4)

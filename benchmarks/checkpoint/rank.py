@@ -1,10 +1,10 @@
-"""One rank of a job that saves with DCP, or loads what two ranks saved on more ranks: with DCP, and with our load().
+"""One rank of a job that saves with DCP, or loads a two-rank checkpoint on more ranks with DCP and with Holdfast.
 
     RANK=0 WORLD_SIZE=4 python rank.py '{"do": "load", "folder": .., "ours": .., "rounds": 5, "report": ..}'
 
-All sides take turns in the same processes, each between two barriers: a round's figure is the slowest rank's. Opening
-the checkpoint is in it. Bytes read are /proc/self/io's rchar, which counts what was asked of the kernel, cached or not.
-The first round compares what both sides loaded, to the bit.
+The loaders take turns in the same processes, separated by barriers. A round's figure is that of the slowest rank, and
+includes opening the checkpoint. Bytes read come from rchar in /proc/self/io, which includes cached reads. The first
+round compares the loaded tensors bit for bit.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Tensors = dict[str, torch.Tensor]
 
 
 def share(shape: tuple[int, ...], dim: int, rank: int, world: int) -> tuple[tuple[int, int], ...]:
-    """The box of a parameter that a rank has, cut along `dim`, or along the only dim that there is."""
+    """Return a rank's box of a parameter that is sharded along `dim`, or along dim 0 if it has only one."""
     dim = min(dim, len(shape) - 1)
     assert shape[dim] % world == 0
     size = shape[dim] // world
@@ -92,7 +92,7 @@ def load(options: dict[str, Any], rank: int, world: int) -> None:
                 asked = bytes_asked() - asked
                 figures = torch.tensor([spent, used, asked / wanted], dtype=torch.float64)
                 dist.all_reduce(figures, dist.ReduceOp.MAX)
-                if turn < 0:  # warms everything that is imported or built at first use
+                if turn < 0:  # warm-up for lazy imports and initialization
                     expected = expected or found
                     assert all(torch.equal(expected[name], found[name]) for name in expected), (side, dim)
                 else:

@@ -1,13 +1,13 @@
-"""Saves and loads of a whole state in one process, all sides in turn: 84 M parameters in float32 and in bf16, 0.5 GB.
+"""Save, load and verify 0.5 GB in one process: 84 M parameters in both float32 and bf16.
 
-    save     our writer: digests, fsync    safetensors + fsync    torch.save + fsync    DCP (fsyncs)    bare pwrite
-    load     our Reader, verifying         torch.load             safetensors           DCP             bare preadv
-             into new memory; and into tensors that are there, which torch.load needs a copy for
-    verify   every chunk against its digest                       the same files, bare preadv, as many threads
+    save     Holdfast with checksums, safetensors, torch.save, DCP and plain writes, all with fsync
+    load     Holdfast with verification, torch.load, safetensors, DCP and plain reads, into new memory;
+             Holdfast and torch.load also into existing tensors, for which torch.load needs a copy
+    verify   Holdfast's check of every chunk, and plain reads of the same files with as many threads
 
-Every save is to a new name on a disk that has nothing left to write; every load is of warm files into new memory, and
-each in a process of its own, forked when all is imported.
-Prints {"side": [seconds, ...]} as JSON. Loaded values are compared to the bit once.
+Every save creates a new file on a disk without dirty pages, and every load reads from the page cache. Each measurement
+runs in a forked process. Loaded values are compared bit for bit once. The report file receives {"system": [seconds,
+...]}.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def raw(value: torch.Tensor) -> memoryview:
 
 
 def apart(act: Callable[[], float]) -> float:
-    """What it returns, in a forked process: everything is imported, and no side finds memory that another has freed."""
+    """Call `act` in a forked process, so that imports are done and no system reuses memory freed by another."""
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
@@ -65,7 +65,7 @@ def apart(act: Callable[[], float]) -> float:
         text = pipe.read()
     _, status = os.waitpid(child, 0)
     if status:
-        raise SystemExit("a side failed; see above")
+        raise SystemExit("a measurement failed; see the traceback above")
     return float(text)
 
 
@@ -140,7 +140,7 @@ def saves(work: Path) -> Sides:
 
 
 def into_ours(path: Path, live: dict[str, torch.Tensor]) -> None:
-    """Into a model that is there, as a job that resumes does it."""
+    """Load into an existing model, as a resuming job does."""
     load(path, into=live)
 
 
@@ -150,7 +150,7 @@ def into_torch(path: Path, live: dict[str, torch.Tensor]) -> None:
 
 
 def load_safetensors(path: Path) -> dict[str, torch.Tensor]:
-    """With its bytes: load_file() maps the file, and nothing is read before it is touched."""
+    """Load and copy the tensors. load_file() only maps the file, and reads nothing until a tensor is accessed."""
     return {name: tensor.clone() for name, tensor in safetensors.torch.load_file(path).items()}
 
 
@@ -223,7 +223,7 @@ def loads(work: Path) -> Sides:
 
 
 def read_bare(path: Path, jobs: int, block: int) -> None:
-    """All payload files, each thread every jobs-th block."""
+    """Read all payload files, with the blocks dealt round-robin to `jobs` threads."""
 
     def work(index: int) -> None:
         buffer = memoryview(bytearray(block))

@@ -1,9 +1,9 @@
-"""The model whose state is converted, saved and loaded: a GPT of 84 M parameters at scale 1. No torch.
+"""Shapes of the benchmark's model, a GPT with 84 M parameters at scale 1. This module has no dependencies.
 
-    scale 1   10 blocks, vocabulary 17,000    1.01 GB master copies and moments, 0.17 GB weights in bf16
-    scale 4   40 blocks, vocabulary 68,000    four times the bytes, and four times the tensors
+    scale 1   10 blocks, vocabulary 17,000    1.01 GB of master weights and optimizer state, 0.17 GB of bf16 weights
+    scale 4   40 blocks, vocabulary 68,000    four times the bytes and four times the tensors
 
-Growing by depth makes everything grow that could cost memory: bytes, and entries in tables.
+Scaling the depth increases both things that could cost memory: the bytes and the number of table entries.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ WIDTH, BLOCKS, VOCABULARY = 768, 10, 17_000
 
 
 def shapes(scale: int) -> dict[str, tuple[int, ...]]:
-    """Names of all parameters, in the model's order, and their shapes."""
+    """Return the shape of each parameter by name, in the model's order."""
     found: dict[str, tuple[int, ...]] = {"embed.weight": (VOCABULARY * scale, WIDTH)}
     for block in range(BLOCKS * scale):
         at = f"blocks.{block}."

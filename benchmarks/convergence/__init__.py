@@ -1,8 +1,8 @@
-"""Convergence under failures: traces, methods, a simulator made of the runtime's own parts, measures, plots.
+"""Convergence under failures, measured with a single-process simulator built from the runtime's own engine.
 
-trace.py (who fails when) ─┐
-methods.py (what is done) ─┼─▶ simulator.py (one process) ──▶ campaign.py: results, one JSON line a run
-settings.py (what learns) ─┤            ║ must be equal, loss by loss
-                           └─▶ real.py + job.py (6 ranks, SIGKILL)
-results ──▶ measure.py, timing.py (pure) ──▶ report.py (tables), plots.py (PNG)
+trace, methods, settings    which stage fails when, how it is recovered, and what is trained
+simulator, campaign         the simulated runs, stored as one JSON line each
+real, job                   six real ranks with SIGKILLs, whose losses must equal the simulator's
+results, measure, timing    figures derived from the stored runs
+report, plots               Markdown tables and PNG plots
 """

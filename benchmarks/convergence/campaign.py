@@ -1,11 +1,9 @@
-"""The campaign: which runs there are, in order of worth; each is appended to a JSON-lines file when it is done.
+"""The list of simulated runs, and their execution. Each finished run is appended to a JSON-lines file.
 
-    jobs() ─▶ those not in the file yet ─▶ Run ─▶ {"kind": "run", suite, rate, method, seed, losses, validation, ...}
-                                         └▶ impulses ─▶ {"kind": "impulse", method, seed, stage, right after, ...}
-
-One process, one core. Runs of one seed and order of stages are the same up to the first failure: the unbroken run's
-states (every 50 steps) are kept beside the file, and a run begins at the newest one before its first failure, which is
-exact. A run whose line is in the file is not run again; lines of other sizes or another text are left alone.
+Runs with the same seed and stage order are identical until their first failure. The uninterrupted run's state is
+therefore saved every 50 steps, and other runs start from the newest state before their first failure, which does not
+change their results. Runs that are already in the file are skipped. Lines from other settings or another corpus are
+ignored.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ EXECUTED: Final = ("rollback-100", "rollback-50", "rollback-10")
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run, or the impulses of a seed (suite "impulse")."""
+    """One run, or with the suite "impulse" all impulse responses of a seed."""
 
     suite: str
     label: str
@@ -46,7 +44,7 @@ class Job:
 
 
 def jobs(seeds: Sequence[int]) -> list[Job]:
-    """All of it, what matters most first."""
+    """Return all jobs, the most important first."""
     each: list[Job] = []
     for seed in seeds:
         each += [Job("all", "0", "none", seed)]
@@ -66,7 +64,7 @@ def jobs(seeds: Sequence[int]) -> list[Job]:
 
 
 def trace_of(job: Job, settings: Settings) -> Trace:
-    """The failures that a job meets."""
+    """Return the failures of a job."""
     if job.label not in RATES:
         return ()
     return draw(job.seed, RATES[job.label], STAGES, settings.iterations, interior=job.suite == "interior")
@@ -74,14 +72,14 @@ def trace_of(job: Job, settings: Settings) -> Trace:
 
 @cache
 def fingerprint(settings: Settings) -> str:
-    """Of sizes and text: lines of another one are of another campaign."""
+    """Hash the settings and the corpus, to identify the lines that belong to one campaign."""
     sizes = {name: value for name, value in asdict(settings).items() if name != "final_windows"}
     text = json.dumps([sizes, corpus_digest()], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 def read(path: Path, settings: Settings | None = None) -> list[dict[str, Any]]:
-    """Whole lines of the file, of these settings (None: of any)."""
+    """Read the file's complete lines. With `settings`, return only the lines produced with them."""
     if not path.exists():
         return []
     found = [json.loads(line) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
@@ -89,7 +87,7 @@ def read(path: Path, settings: Settings | None = None) -> list[dict[str, Any]]:
 
 
 class Campaign:
-    """Runs what is missing."""
+    """Executes the jobs that a result file does not contain yet."""
 
     def __init__(self, path: Path, settings: Settings) -> None:
         self.path, self.settings = path, settings
@@ -108,11 +106,11 @@ class Campaign:
             with self.path.open("a") as file:
                 for line in lines:
                     file.write(json.dumps({"fingerprint": fingerprint(self.settings), **asdict(job), **line}) + "\n")
-            told = f"final {lines[0]['final']:.4f}, {lines[0]['cpu_s']:.0f} CPU-s" if "final" in lines[0] else ""
-            print(f"{number + 1}/{len(wanted)} {job.suite} {job.label} {job.method} {job.seed} {told}", flush=True)
+            summary = f"final {lines[0]['final']:.4f}, {lines[0]['cpu_s']:.0f} CPU-s" if "final" in lines[0] else ""
+            print(f"{number + 1}/{len(wanted)} {job.suite} {job.label} {job.method} {job.seed} {summary}", flush=True)
 
     def single(self, job: Job) -> dict[str, Any]:
-        """One run, as a line."""
+        """Execute one run, and return its result line."""
         method, trace = METHODS[job.method], trace_of(job, self.settings)
         if method.kind == "none":
             curve, trace = self.unbroken(job.seed, method)[0], ()
@@ -122,7 +120,9 @@ class Campaign:
         return {"kind": "run", **asdict(curve), "failures": [[f.iteration, f.stage] for f in trace]}
 
     def unbroken(self, seed: int, method: Method) -> tuple[Curve, dict[int, Checkpoint]]:
-        """The run without failures in this order of stages, and its states; made once, then from memory or disk."""
+        """Return the uninterrupted run for this stage order, and its saved states. Both are cached in memory and on
+        disk.
+        """
         key = (seed, method.swapped)
         if key not in self._unbroken:
             plain, aside = METHODS["swap-only" if method.swapped else "none"], self._aside(seed, method)
@@ -144,7 +144,7 @@ class Campaign:
         return self.path.with_name(f"states-{fingerprint(self.settings)}-{name}-{seed}.pt")
 
     def _start(self, seed: int, method: Method, trace: Trace) -> tuple[Checkpoint | None, Curve | None]:
-        """Where a run may begin: late enough that what it keeps of the past is there too."""
+        """Choose the newest saved state from which a run still has the replica or checkpoint for its first failure."""
         if (seed, method.swapped) not in self._unbroken and not self._aside(seed, method).exists():
             return None, None
         curve, states = self.unbroken(seed, method)
@@ -153,13 +153,13 @@ class Campaign:
         return states.get(step), curve if step else None
 
     def impulses(self, job: Job) -> Iterator[dict[str, Any]]:
-        """One loss at a fixed step, for each stage and method: how far the loss jumps, and how fast it is back."""
+        """Lose each stage once at a fixed step under each method, and record how the loss jumps and recovers."""
         for name in IMPULSE_METHODS:
             method = METHODS[name]
             _, states = self.unbroken(job.seed, method)
             begin = states[IMPULSE_AT]
             for stage in (-1, *range(STAGES)):
-                # -1: the same without a loss, on the same windows.
+                # Stage -1 is the baseline: no failure, evaluated on the same windows.
                 trace = (Failure(IMPULSE_AT + 1, stage),) if stage >= 0 else ()
                 if stage < 0 and name not in ("checkfree", "checkfree+"):
                     continue
@@ -183,6 +183,6 @@ class Campaign:
 
 
 def main(path: Path, settings: Settings, seeds: Sequence[int]) -> None:
-    """Run the whole campaign, or what is left of it."""
-    print(f"text {corpus_digest()}, sizes and text {fingerprint(settings)}", file=sys.stderr, flush=True)
+    """Run the remaining jobs of the campaign."""
+    print(f"corpus {corpus_digest()}, campaign fingerprint {fingerprint(settings)}", file=sys.stderr, flush=True)
     Campaign(path, settings).run(jobs(seeds))

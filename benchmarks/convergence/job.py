@@ -1,8 +1,8 @@
-"""The real job's script: what the simulator simulates, on six ranks under `holdfast run`.
+"""The training script of the real six-rank job that the simulator is compared with.
 
     holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE
 
-Rank 0 appends one JSON line a step; a step that was redone appears again, and the last line counts.
+Rank 0 appends one JSON line per step. A redone step appears again, and its last line is the valid one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from holdfast.runtime import Trainer
 
 def main() -> None:
     """Train to the last iteration."""
-    parser = argparse.ArgumentParser(description="Six stages that learn the standard library.")
+    parser = argparse.ArgumentParser(description="Train six stages on the source of Python's standard library.")
     parser.add_argument("--settings", type=json.loads, default={})
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--losses", type=Path, required=True)

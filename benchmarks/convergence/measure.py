@@ -1,7 +1,4 @@
-"""From the lines of a campaign to numbers. Pure.
-
-validation curve ─▶ first iteration at or below a target          lines of all seeds ─▶ table cells
-"""
+"""Figures and table cells computed from a campaign's result lines. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from typing import Any, Final
 
 TARGETS: Final = (2.0, 1.9, 1.8)
 TAIL: Final = 5
-"""Points at the end of a curve whose mean is steadier than the last one."""
+"""Number of final curve points to average. Their mean is less noisy than the last point."""
 Line = Mapping[str, Any]
 
 
@@ -26,12 +23,12 @@ def tail(curve: Sequence[Sequence[float]]) -> float:
 
 
 def failures_until(failures: Sequence[Sequence[int]], iteration: int) -> int:
-    """How many stages were lost up to and with an iteration."""
+    """Count the stages lost up to and including an iteration."""
     return sum(at <= iteration for at, _ in failures)
 
 
 def rolled_back(failures: Iterable[int], every: int, iterations: int) -> list[int]:
-    """The step that each wall iteration computes under rollback to multiples of `every`, with failures at these."""
+    """Return the step that each wall iteration computes, if each failure rolls back to a multiple of `every`."""
     failing, steps, step = set(failures), [], 0
     for iteration in range(1, iterations + 1):
         if iteration in failing:
@@ -42,7 +39,7 @@ def rolled_back(failures: Iterable[int], every: int, iterations: int) -> list[in
 
 
 def at_step(curve: Sequence[Sequence[float]], step: int) -> float:
-    """Validation loss at a step, linear between the points of a curve; the ends continue."""
+    """Interpolate the validation loss at a step linearly. Outside the curve, return the nearest point's loss."""
     before = max((point for point in curve if point[0] <= step), key=lambda point: point[0], default=curve[0])
     after = min((point for point in curve if point[0] >= step), key=lambda point: point[0], default=curve[-1])
     if before[0] == after[0]:
@@ -52,10 +49,10 @@ def at_step(curve: Sequence[Sequence[float]], step: int) -> float:
 
 
 def replayed(unbroken: Line, failures: Sequence[Sequence[int]], every: int, iterations: int) -> dict[str, Any]:
-    """What rollback gives, read off the run without failures: it computes the same steps again, to the same bits.
+    """Derive a rollback run from the uninterrupted run, whose steps it repeats bit for bit.
 
-    Losses of steps are exact; validation between the curve's points is interpolated, and the final one is the unbroken
-    run's moved by what the curve (which sees less of the text) says the missing steps are worth.
+    Training losses are exact. Validation losses are interpolated between the curve's points. The final loss is that of
+    the uninterrupted run, corrected for the missing steps using the curve, which is evaluated on less text.
     """
     steps = rolled_back((at for at, _ in failures), every, iterations)
     curve, points = unbroken["validation"], [iteration for iteration, _ in unbroken["validation"]]
@@ -75,11 +72,11 @@ def smoothed(losses: Sequence[float], width: int) -> list[float]:
 
 
 def cell(values: Sequence[float | int | None], digits: int = 3) -> str:
-    """All seeds' values for a table, in the order of the seeds; "-" for what was not reached."""
+    """Format the values of all seeds as one table cell, with "-" for a missing value."""
     return " / ".join("-" if value is None else f"{value:.{digits}f}" for value in values)
 
 
 def mean(values: Sequence[float | None]) -> float | None:
-    """Of all seeds; None if one has none."""
+    """Return the mean over seeds, or None if any value is missing."""
     known = [value for value in values if value is not None]
     return statistics.fmean(known) if known and len(known) == len(values) else None

@@ -1,15 +1,15 @@
-"""The methods that are compared: what happens to a lost stage, and in which order the stages are trained. Pure.
+"""The recovery methods that are compared. No I/O.
 
-    kind       what a lost stage gets                                                           the others
-    none       it is never lost                                                                 -
-    average    the neighbours' weights, averaged; fresh moments; learning rate x lr_factor      go on
-    copy       one neighbour's weights; fresh moments; learning rate x lr_factor                go on
-    random     initial weights of another seed; fresh moments; learning rate x lr_factor        go on
-    stale      its own weights and moments, up to `every` iterations old                        go on
-    rollback   its own weights and moments of the last multiple of `every` steps                go back too
+    kind       the lost stage receives                                                      the other stages
+    none       (no stage is lost)
+    average    the neighbours' averaged weights; new optimizer state; lr x lr_factor        continue
+    copy       one neighbour's weights; new optimizer state; lr x lr_factor                 continue
+    random     initial weights from another seed; new optimizer state; lr x lr_factor       continue
+    stale      its own weights and optimizer state, up to `every` iterations old            continue
+    rollback   its own weights and optimizer state at the last multiple of `every` steps    roll back too
 
-The embedding and the head survive in average, copy and random (the paper keeps them in a stage that never fails, or
-replicates them); in stale and rollback they are part of their rank's state and come back as old as the rest.
+With average, copy and random, the embedding and the head survive: the paper replicates them or puts them in a stage
+that never fails. With stale and rollback they are restored with the rest of their rank's state.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Kind = Literal["none", "average", "copy", "random", "stale", "rollback"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
-    """One line of the tables."""
+    """A recovery method, which is one row of the tables."""
 
     name: str
     title: str
@@ -31,15 +31,15 @@ class Method:
     swapped: bool = False
     """Half of the microbatches run with the first two and the last two stages in swapped order (CheckFree+)."""
     exponent: float = 1.0
-    """Of the gradient norms that weigh the average; 0: uniform."""
+    """Exponent of the gradient norms that weight the average. 0 gives a uniform average."""
     lr_factor: float = 1.1
     every: int = 0
     partners: Literal["copy", "average"] = "copy"
     """CheckFree+: S2 and S(s-1) are copies of the stages that they swap with, or averages."""
     keep_moments: bool = False
-    """Average the neighbours' moments as well, instead of starting with none."""
+    """Also average the neighbours' optimizer state, instead of resetting it."""
     catch_up: float = 0.0
-    """stale: the learning rate is raised by this part after a loss, and comes back linearly within `every`."""
+    """For stale: raise the learning rate by this fraction after a failure, decaying linearly over `every` steps."""
 
 
 def _reinit(name: str, title: str, kind: Kind, **more: object) -> Method:

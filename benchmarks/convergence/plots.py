@@ -1,7 +1,7 @@
-"""Plots of a campaign as PNG: curves with failures marked, the same over time, final losses, impulse responses.
+"""PNG plots of a campaign: loss over iterations and over time, final losses, and impulse responses.
 
-matplotlib is wanted here and nowhere else; without it the tables are written and the plots are not. Colours are Okabe
-and Ito's, which the colour-blind can tell apart, and no line is told by its colour alone: each has a dash pattern too.
+The plots are skipped if matplotlib is missing. They use Okabe and Ito's colour-blind-safe palette, and dash patterns so
+that colour is never the only distinction.
 """
 
 from __future__ import annotations
@@ -9,16 +9,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from holdfast.benchmarks.convergence import measure, timing
 from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT
 from holdfast.benchmarks.convergence.methods import MAIN, METHODS
+from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import STAGES
 from holdfast.benchmarks.convergence.trace import RATES
-
-if TYPE_CHECKING:
-    from holdfast.benchmarks.convergence.report import Results
 
 STYLE: Final[Mapping[str, tuple[str, Any, float]]] = {
     "none": ("#000000", "-", 1.8),
@@ -39,7 +37,7 @@ MARKERS: Final = ("o", "s", "D", "^", "v")
 
 
 def draw(results: Results, folder: Path) -> list[str]:
-    """All plots that there are results for; their file names. None without matplotlib, which is said."""
+    """Draw every plot that has data, and return the file names. Without matplotlib, print a warning instead."""
     try:
         import matplotlib
     except ImportError:
@@ -72,7 +70,7 @@ def draw(results: Results, folder: Path) -> list[str]:
 
 
 def curves(pyplot: Any, results: Results) -> Any:
-    """Validation loss over iterations, a panel a seed; below each, who was lost when."""
+    """Plot validation loss over iterations, with one panel per seed and the failures below it."""
     if not results.seeds:
         return None
     figure, axes = pyplot.subplots(
@@ -98,7 +96,7 @@ def curves(pyplot: Any, results: Results) -> Any:
 
 
 def over_time(pyplot: Any, results: Results) -> Any:
-    """One seed's curves over modelled hours, and the multi-process jobs' losses over seconds that were measured."""
+    """Plot one seed's curves over modelled hours, and the real jobs' losses over measured seconds."""
     if not results.seeds:
         return None
     seed = max(results.seeds, key=lambda one: len(results.failures(one)))
@@ -143,7 +141,7 @@ def _strike(axis: Any, name: str, line: Mapping[str, Any], share: float) -> None
 
 
 def _measured(axis: Any, results: Results) -> None:
-    """Training loss (mean of ten steps) of real jobs of six processes; a mark where processes were killed."""
+    """Plot the real jobs' training loss, averaged over ten steps, with a mark at each kill."""
     names = {
         "no failure": "none",
         "exact": "rollback-10",
@@ -165,7 +163,7 @@ def _measured(axis: Any, results: Results) -> None:
 
 
 def finals(pyplot: Any, results: Results) -> Any:
-    """Final validation loss above no failure, every seed a mark."""
+    """Plot the final validation loss above that of the uninterrupted run, with one mark per seed."""
     names = [name for name in MAIN[1:] if any(results.lines("all", HIGHEST, METHODS[name]))]
     if not names:
         return None
@@ -193,7 +191,7 @@ def finals(pyplot: Any, results: Results) -> Any:
 
 
 def impulses(pyplot: Any, results: Results) -> Any:
-    """How far the loss jumps when each stage is lost, and what is left of it after 10 and 40 iterations."""
+    """Plot the jump in loss after each stage fails, and what remains of it after 10 and 40 iterations."""
     if not results.impulses:
         return None
     names = list(dict.fromkeys(line["of"] for line in results.impulses))
@@ -208,11 +206,11 @@ def impulses(pyplot: Any, results: Results) -> Any:
         axis.set_title("right after" if not after else f"{after} iterations later", loc="left")
         axis.set_yscale("log")
         axis.set_xticks(range(1, STAGES + 1), [f"S{stage}" for stage in range(1, STAGES + 1)])
-    axes[0].set_ylabel("validation loss above no loss (nats)\nbelow 0.001 drawn there")
+    axes[0].set_ylabel("validation loss above no failure (nats)\nclipped at 0.001")
     for number, name in enumerate(names):
         axes[-1].plot([], [], color=STYLE[name][0], label=METHODS[name].title, **_hollow(number))
     axes[-1].legend(fontsize=8)
-    figure.suptitle(f"One stage lost after step {IMPULSE_AT}, every seed a mark", fontsize=10)
+    figure.suptitle(f"One stage lost after step {IMPULSE_AT}, one mark per seed", fontsize=10)
     return figure
 
 
@@ -221,7 +219,7 @@ def _hollow(number: int) -> dict[str, Any]:
 
 
 def _jump(results: Results, line: Mapping[str, Any], panel: int) -> float | None:
-    """Above the same model without the loss: the swapped one for CheckFree+, the plain one for all others."""
+    """Return the loss above the run without a failure that has the same stage order."""
     plain = "checkfree+" if METHODS[line["of"]].swapped else "checkfree"
     for other in results.impulses:
         if (other["of"], other["stage"], other["seed"]) == (plain, -1, line["seed"]):
@@ -247,7 +245,7 @@ def _mark(axis: Any, below: Any, failures: Sequence[Sequence[int]]) -> None:
 
 
 def _scale(axis: Any, results: Results) -> None:
-    """From just below the best curve to where learning has begun: the first iterations are not the point."""
+    """Limit the y axis to the later part of training, where the methods differ."""
     unbroken = [loss for seed in results.seeds for _, loss in results.unbroken(seed)["validation"]]
     axis.set_ylim(min(unbroken) - 0.05, min(max(unbroken), min(unbroken) + 1.1))
 

@@ -1,10 +1,7 @@
-"""The same trace twice: six ranks whose processes get SIGKILL, and the simulator. Every step's loss must agree.
+"""Run a failure trace both on six real ranks with SIGKILLs and in the simulator. Every step's loss must agree.
 
-    trace ─▶ --faults rank=S,step=W,at=user,kind=kill ─▶ holdfast run --recovery ... job.py ─▶ losses, times ─┐
-          └▶ Run(settings, seed, method, trace) ─────────────────────────────────────────────▶ losses ───────┴▶ equal?
-
-Measured besides: the median step, the time of each recovery, and the job's wall time. Six ranks share the cores of
-one machine, and all bytes go over loopback: times are of this machine, and a step's are not those of a cluster.
+The median step time, each recovery time and the job's wall time are also recorded. The six ranks share one machine and
+communicate over loopback, so these times do not represent a cluster.
 """
 
 from __future__ import annotations
@@ -12,7 +9,6 @@ from __future__ import annotations
 import json
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -24,21 +20,21 @@ from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.settings import STAGES, Settings
 from holdfast.benchmarks.convergence.simulator import Run
 from holdfast.benchmarks.convergence.trace import Trace, draw, scripted_faults
+from holdfast.benchmarks.harness.launch import job_command
 
-JOB: Final = Path(__file__).resolve().parent / "job.py"
 ITERATIONS: Final = 120
 CLEAN: Final = 20
 RATE: Final = 0.015
-"""Far above the paper's: many failures in a short run."""
+"""Far above the paper's rates, to get many failures in a short run."""
 DEADLINE_S: Final = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A method as `holdfast run` knows it, and as the simulator does.
+    """A method as options of `holdfast run` and as a method of the simulator.
 
-    k = 11, because the trace has no failure right after such a step: whether a copy that has just begun is whole by
-    then is a race, and if so the real job returns to the present step, exactly. The simulator never counts on it.
+    The stale case uses k = 11 because the trace has no failure right after a multiple of 11. Otherwise the result would
+    depend on whether a copy that has just started completes in time, which the simulator assumes it never does.
     """
 
     name: str
@@ -58,21 +54,19 @@ CASES: Final = (
 
 
 def trace_of(case: Case, seed: int) -> Trace:
-    """Who is killed when."""
+    """Return the failures of a case."""
     if not case.failing:
         return ()
     return draw(seed, RATE, STAGES, ITERATIONS, interior=case.interior, clean=CLEAN)
 
 
 def run_job(case: Case, settings: Settings, seed: int, trace: Trace, folder: Path) -> dict[str, Any]:
-    """`holdfast run` with six ranks. Raises RuntimeError if it does not end well."""
+    """Run the six-rank job. Raises RuntimeError if it fails."""
     sizes = {name: value for name, value in asdict(settings).items() if value != getattr(Settings(), name)}
     faults = scripted_faults(trace, settings.iterations)
-    command = [
-        sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(STAGES), "--standbys", "2",
-        "--events", str(folder / "events.jsonl"), *(["--faults", faults] if faults else []), *case.options,
-        str(JOB), "--settings", json.dumps(sizes), "--seed", str(seed), "--losses", str(folder / "steps.jsonl"),
-    ]  # fmt: skip
+    options = ["--standbys", 2, "--events", folder / "events.jsonl", *(["--faults", faults] if faults else [])]
+    script = ["--settings", json.dumps(sizes), "--seed", seed, "--losses", folder / "steps.jsonl"]
+    command = job_command("benchmarks.convergence.job", *script, ranks=STAGES, options=[*options, *case.options])
     started = time.monotonic()
     ended = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S)
     seconds = time.monotonic() - started
@@ -84,7 +78,7 @@ def run_job(case: Case, settings: Settings, seed: int, trace: Trace, folder: Pat
 
 
 def compare(case: Case, settings: Settings, seed: int) -> dict[str, Any]:
-    """One case: both sides, and what they differ in."""
+    """Run one case as a real job and in the simulator, and compare the losses."""
     trace = trace_of(case, seed)
     with tempfile.TemporaryDirectory(prefix="holdfast-convergence-") as name:
         job = run_job(case, settings, seed, trace, Path(name))
@@ -111,7 +105,7 @@ def compare(case: Case, settings: Settings, seed: int) -> dict[str, Any]:
 
 
 def main(path: Path, seed: int, names: Sequence[str]) -> int:
-    """All cases, or those of these names; 1 if any step's loss differs."""
+    """Run the named cases, or all of them. Returns 1 if any step's loss differs."""
     settings = replace(Settings(), iterations=ITERATIONS)
     bad = 0
     for case in CASES:
@@ -121,6 +115,6 @@ def main(path: Path, seed: int, names: Sequence[str]) -> int:
         bad += line["steps_equal"] < settings.iterations
         with path.open("a") as file:
             file.write(json.dumps(line) + "\n")
-        told = {key: value for key, value in line.items() if key not in ("losses", "at_s")}
-        print(json.dumps(told), flush=True)
+        summary = {key: value for key, value in line.items() if key not in ("losses", "at_s")}
+        print(json.dumps(summary), flush=True)
     return 1 if bad else 0

@@ -1,86 +1,33 @@
-"""Tables in Markdown, from the lines of a campaign and of the multi-process part; plots.py draws. Decides nothing.
-
-runs.jsonl, real.jsonl ─▶ Results ─▶ report.md, *.png          what is not there yet has no row
-"""
+"""Markdown tables of a campaign's results. Runs that have not been executed yet have no row."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
 from holdfast.benchmarks.convergence import measure, plots, timing
-from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT, jobs, read, trace_of
-from holdfast.benchmarks.convergence.campaign import Job as Key
+from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT, Job, jobs, trace_of
 from holdfast.benchmarks.convergence.methods import ABLATIONS, MAIN, METHODS, Method
+from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
 from holdfast.benchmarks.convergence.trace import RATES
 
 TIME_TARGET: Final = measure.TARGETS[1]
 CASE_OF: Final = {"none": "no failure", "stale": "stale k=11", "average": "CheckFree", "rollback": "exact"}
-"""Which measured case stands for a kind of method in the measured column."""
-
-
-@dataclass(frozen=True, slots=True)
-class Results:
-    """Lines by what they are of."""
-
-    settings: Settings
-    runs: Mapping[Key, Mapping[str, Any]]
-    impulses: Sequence[Mapping[str, Any]]
-    real: Sequence[Mapping[str, Any]]
-
-    @staticmethod
-    def of(folder: Path, settings: Settings) -> Results:
-        """Everything in the folder of these settings."""
-        lines = read(folder / "runs.jsonl", settings)
-        runs = {
-            Key(line["suite"], line["label"], line["method"], line["seed"]): line
-            for line in lines
-            if line["kind"] == "run"
-        }
-        impulses = [line for line in lines if line["kind"] == "impulse"]
-        real = {line["case"]: line for line in read(folder / "real.jsonl")}
-        return Results(settings, runs, impulses, list(real.values()))
-
-    @property
-    def seeds(self) -> list[int]:
-        """Seeds whose run without failures is there: all is measured against it."""
-        return sorted(key.seed for key in self.runs if key.method == "none")
-
-    def unbroken(self, seed: int) -> Mapping[str, Any]:
-        """The run without failures."""
-        return self.runs[Key("all", "0", "none", seed)]
-
-    def line(self, suite: str, label: str, method: Method, seed: int) -> Mapping[str, Any] | None:
-        """One run; of a rollback that was not executed, what the run without failures says it gives."""
-        key = Key(suite, "0" if method.kind == "none" else label, method.name, seed)
-        found = self.runs.get(key)
-        if found is None and method.kind == "rollback":
-            failures = [[f.iteration, f.stage] for f in trace_of(key, self.settings)]
-            return measure.replayed(self.unbroken(seed), failures, method.every, self.settings.iterations)
-        return found
-
-    def failures(self, seed: int) -> list[list[int]]:
-        """Of the highest rate, all stages."""
-        trace = trace_of(Key("all", HIGHEST, "checkfree", seed), self.settings)
-        return [[failure.iteration, failure.stage] for failure in trace]
-
-    def lines(self, suite: str, label: str, method: Method) -> list[Mapping[str, Any] | None]:
-        """Of all seeds."""
-        return [self.line(suite, label, method, seed) for seed in self.seeds]
+"""The real case whose timings are used for each kind of method."""
 
 
 def write(folder: Path, settings: Settings) -> dict[str, Any]:
-    """report.md and the plots; what was written."""
+    """Write report.md and the plots, and return a summary of what was written."""
     results = Results.of(folder, settings)
     (folder / "report.md").write_text("\n".join(report(results)) + "\n")
     return {"report": str(folder / "report.md"), "runs": len(results.runs), "plots": plots.draw(results, folder)}
 
 
 def report(results: Results) -> Iterator[str]:
-    """The whole file."""
+    """Yield the lines of report.md."""
     yield from _what(results)
     if not results.seeds:
         return
@@ -100,7 +47,7 @@ def report(results: Results) -> Iterator[str]:
 
 
 def _missing(results: Results) -> Iterator[str]:
-    """What the campaign would still run."""
+    """List the jobs that have not been run yet."""
     left: dict[str, list[int]] = {}
     impulses = {line["seed"] for line in results.impulses}
     for job in jobs(results.seeds):
@@ -119,7 +66,7 @@ def _what(results: Results) -> Iterator[str]:
     for label in RATES:
         counts = []
         for seed in results.seeds:
-            failures = trace_of(Key("all", label, "checkfree", seed), results.settings)
+            failures = trace_of(Job("all", label, "checkfree", seed), results.settings)
             ends = sum(failure.stage in (0, STAGES - 1) for failure in failures)
             counts.append(f"seed {seed}: {len(failures)} ({ends} at an end)")
         yield f"Failures at {label}: {'; '.join(counts)}."
@@ -137,7 +84,7 @@ def _losses(results: Results, suite: str, label: str, names: Sequence[str], titl
         above = [f - baseline[s] if f is not None else None for f, s in zip(finals, results.seeds, strict=True)]
         tails = [measure.tail(line["validation"]) - measure.tail(results.unbroken(seed)["validation"]) if line else None
                  for line, seed in zip(lines, results.seeds, strict=True)]  # fmt: skip
-        note = " (some read off)" if any(line and line.get("replayed") for line in lines) else ""
+        note = " (partly derived)" if any(line and line.get("replayed") for line in lines) else ""
         rows.append(
             f"| {method.title}{note} | {measure.cell(finals)} | {_signed(above)} | {_signed([measure.mean(above)])} "
             f"| {_signed(tails)} | {_signed([measure.mean(tails)])} |"
@@ -172,7 +119,7 @@ def _reached(lines: Sequence[Mapping[str, Any] | None], target: float) -> list[i
 
 
 def _times(results: Results) -> Iterator[str]:
-    """Three columns: iterations, the formula with the paper's constants, and with what was measured here."""
+    """Tabulate the iterations to the target loss, and the time with the paper's constants and with measured ones."""
     real = {line["case"]: line for line in results.real}
     yield f"\n### Time to a validation loss of {TIME_TARGET}, {HIGHEST}, mean over seeds\n"
     yield "| method | iterations | failures | modelled h (paper's constants) | measured s (this machine) |"
@@ -220,16 +167,16 @@ def _impulses(results: Results) -> Iterator[str]:
     if not results.impulses:
         return
     after = ", ".join(f"+{count}" for count in IMPULSE_AFTER)
-    yield f"\n### Impulse response: one loss after step {IMPULSE_AT}, validation loss at {after}, mean over seeds\n"
+    yield f"\n### Impulse response: one failure after step {IMPULSE_AT}, validation loss at {after}, mean over seeds\n"
     stages = sorted({line["stage"] for line in results.impulses})
-    yield "| method | " + " | ".join("no loss" if stage < 0 else f"S{stage + 1}" for stage in stages) + " |"
+    yield "| method | " + " | ".join("no failure" if stage < 0 else f"S{stage + 1}" for stage in stages) + " |"
     yield "|---" * (1 + len(stages)) + "|"
     for name in dict.fromkeys(line["of"] for line in results.impulses):
         cells = []
         for stage in stages:
             values = [line["values"] for line in results.impulses if (line["of"], line["stage"]) == (name, stage)]
             means = [sum(column) / len(column) for column in zip(*values, strict=True)]
-            cells.append(" / ".join(f"{value:.3f}" for value in means) or "as without")
+            cells.append(" / ".join(f"{value:.3f}" for value in means) or "same as CheckFree")
         yield f"| {METHODS[name].title} | " + " | ".join(cells) + " |"
     yield f"\nSeeds: {sorted({line['seed'] for line in results.impulses})}."
 

@@ -1,11 +1,11 @@
-"""What is trained: text, model, optimizer; the same arguments for the simulator and for the real job.
+"""The corpus, model and optimizer, shared by the simulator and the real job.
 
-    top-level *.py of the standard library ─▶ bytes, clamped to 0..127 ─▶ [ training ............ | last 200 kB ]
-    rank     0        1      2      3      4      5
-    units  [E, B1]  [B2]   [B3]   [B4]   [B5]  [B6, H]
+    rank      0        1      2      3      4      5
+    layers  [E, B1]  [B2]   [B3]   [B4]   [B5]  [B6, H]
 
-A stage is a rank; its *block* is what the recipes of CheckFree apply to, embedding and head are extra. The text
-depends on the Python version: its SHA-256 goes with every result.
+Each stage is one rank. CheckFree rebuilds a stage's *block*, but not the embedding or the head. The code calls a layer
+a `unit`. The corpus is the top-level *.py files of the standard library, clamped to bytes 0..127, with the last 200 kB
+held out. It depends on the Python version, so its SHA-256 is recorded with every result.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VALIDATION_BYTES: Final = 200_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Sizes of the campaign (the defaults) or of something quicker."""
+    """Model and training sizes. The defaults are those of the campaign."""
 
     dim: int = 48
     heads: int = 4
@@ -42,11 +42,11 @@ class Settings:
     clip_norm: float = 1.0
     iterations: int = 700
     final_windows: int | None = 2048
-    """Of the validation text, for the final loss; None: all. No part of what is learnt."""
+    """Validation windows for the final loss, or None for all. This does not affect training."""
 
     @property
     def model(self) -> DecoderConfig:
-        """The decoder: one block a stage."""
+        """The decoder, with one block per stage."""
         return DecoderConfig(
             dim=self.dim,
             layers=STAGES,
@@ -62,7 +62,7 @@ TINY: Final = Settings(dim=8, heads=2, context=8, ffn_mult=2.0, microbatch_size=
 
 
 class Windows:
-    """Pieces of `context` bytes and their successors, side by side; item i is a pair of int64 [context]."""
+    """Non-overlapping windows of text. An item is a pair of int64 tensors: `context` bytes and their successors."""
 
     def __init__(self, tokens: torch.Tensor, context: int) -> None:
         self.tokens, self.context = tokens, context
@@ -84,7 +84,7 @@ class Windows:
 
 @lru_cache(maxsize=1)
 def corpus() -> torch.Tensor:
-    """The whole text as uint8 below 128."""
+    """Return the corpus as uint8 values below 128."""
     return load_tokens(str(Path(sysconfig.get_paths()["stdlib"]) / "*.py")).clamp(max=127)
 
 
@@ -104,7 +104,7 @@ def validation_windows(context: int) -> Windows:
 
 
 def trainer_arguments(settings: Settings, seed: int) -> dict[str, Any]:
-    """Arguments of Trainer for both sides, without its grid."""
+    """Return the Trainer arguments, except for the layout."""
     return {
         "layers": build_layers(settings.model),
         "loss": loss,

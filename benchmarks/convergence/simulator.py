@@ -1,13 +1,11 @@
-"""The simulator: what six ranks would compute, in one process, by the runtime's own Engine.
+"""Simulates a six-rank job in one process, using the runtime's own engine.
 
-    Engine (runtime/trainer/engine.py) ── plan of six ranks, collapsed onto one: same units in the same order for every
-      │                           microbatch, so the same bits (sums, clipping, optimizer are the engine's own)
-      ├── neighbours' weights and learning rates: the planner of rebuilds and the boosts of runtime/recovery
-      └── between two steps: lose(stages) does what the method says
+The six-rank plan is collapsed onto one rank. Every microbatch visits the same layers in the same order, so the results
+are bit-identical. Lost stages are rebuilt between steps by the runtime's own planner. Time and messages are not
+simulated.
 
-It simulates no time and no messages. Not here: who fails when (trace.py), what a method is (methods.py).
-Invariants: without failures it is a one-process Trainer, bit for bit (benchmarks/tests/test_convergence.py); with the
-recipes of `holdfast run --recovery` and its trace it is the six-rank job, loss by loss (real.py compares).
+Without failures the simulator must equal a single-process Trainer bit for bit (benchmarks/tests/test_convergence.py).
+With failures, its losses must equal those of the six-rank job under `holdfast run --recovery` (real.py).
 """
 
 from __future__ import annotations
@@ -43,33 +41,33 @@ from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.recovery.restore import combine
 
 QUICK_WINDOWS = 128
-"""Windows of validation text for the curve; always the same ones, so methods compare better than the noise."""
+"""Validation windows for the curve. All methods use the same ones, which removes sampling noise from comparisons."""
 STEADY_WINDOWS = 384
-"""For the impulse responses."""
+"""Validation windows for the impulse responses."""
 LANDING = 1
-"""A replica of the state after step s is whole on its host once step s + LANDING is committed."""
+"""A replica of the state after step s is complete on its host once step s + LANDING is committed."""
 
 
 def units_of(stage: int) -> range:
-    """Units of a stage's rank."""
+    """Return the layers of a stage."""
     begin = sum(SPLIT[:stage])
     return range(begin, begin + SPLIT[stage])
 
 
 def block_of(stage: int) -> int:
-    """The unit that recipes rebuild."""
+    """Return the layer of a stage that is rebuilt from its neighbours."""
     return stage + 1
 
 
 LAYOUT = UnitLayout(
     ("embedding", *["block"] * STAGES, "head"), tuple((stage,) for stage in (0, *range(STAGES), STAGES - 1))
 )
-"""For the planner of rebuilds: which ranks hold which units. Embedding and head are never asked for (methods.py)."""
+"""Which ranks hold which layers, for the rebuild planner. The embedding and head are never rebuilt (see methods.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The whole state after a step."""
+    """The complete state after a step."""
 
     step: int
     tensors: dict[tuple[str, str], torch.Tensor]
@@ -79,7 +77,7 @@ class Checkpoint:
 
 @dataclass(slots=True)
 class Curve:
-    """What a run gave. `losses[w-1]` is the training loss of wall iteration w, at step `steps[w-1]`."""
+    """A run's results. `losses[w-1]` is the training loss of wall iteration w, which computed step `steps[w-1]`."""
 
     losses: list[float] = field(default_factory=list)
     steps: list[int] = field(default_factory=list)
@@ -89,7 +87,7 @@ class Curve:
 
 
 class Simulator(Engine):
-    """An engine over all units, whose stages can be lost."""
+    """An engine that holds all layers and can simulate the loss of stages."""
 
     def __init__(
         self, settings: Settings, seed: int, *, swapped: bool = False, options: NeighbourOptions | None = None
@@ -97,7 +95,8 @@ class Simulator(Engine):
         self.settings, self.seed = settings, seed
         arguments = trainer_arguments(settings, seed)
         session = Session.from_environment()
-        # On one rank the runtime collapses the swapped plan of six; the other one is a chain on any number of ranks.
+        # On one rank the runtime collapses the swapped six-stage plan. The plain plan has the same order on any number
+        # of ranks.
         grid = {"swap": True, "stages": STAGES, "split": SPLIT} if swapped else {}
         config = TrainerConfig(**arguments, **grid, neighbours=options or NeighbourOptions())
         super().__init__(config, session.identity, session.lease, session.injector)
@@ -112,19 +111,21 @@ class Simulator(Engine):
     # ---- state --------------------------------------------------------------------------------------
 
     def capture(self) -> Checkpoint:
-        """Everything that a rollback takes back; the data's position is the step."""
+        """Copy everything that a rollback restores. The step determines the position in the data."""
         tensors = {(entry.name, entry.state): entry.tensor.clone() for entry in self.state.entries()}
         return Checkpoint(self.step, tensors, self.metadata(), dict(self.lossy.norms))
 
     def become(self, checkpoint: Checkpoint) -> None:
-        """Be in that state."""
+        """Restore a captured state."""
         self.load(checkpoint.step, checkpoint.tensors, checkpoint.metadata)
         self.lossy.norms = dict(checkpoint.norms)
 
     # ---- a lost stage -------------------------------------------------------------------------------
 
     def lose(self, stages: Iterable[int], method: Method, iteration: int) -> None:
-        """Rebuild stages' blocks from their neighbours, or at random. Moments start anew, at another rate."""
+        """Rebuild the stages' blocks from their neighbours or at random, reset their optimizer state and boost their
+        rate.
+        """
         lost = tuple(stages)
         live = frozenset(range(STAGES)).difference(lost)
         assert self.state.optimizer is not None
@@ -145,7 +146,7 @@ class Simulator(Engine):
             self.lossy.boosts.since[block] = self.step
 
     def _recipe(self, stage: int, live: frozenset[int], method: Method) -> Recipe | None:
-        """What the runtime's planner says, or the variant of the method; None: at random."""
+        """Return the method's recipe for a lost block, or None for random initialization."""
         if method.kind == "random":
             return None
         block = block_of(stage)
@@ -156,7 +157,7 @@ class Simulator(Engine):
         return next(made for made in rebuild.recipes if made.unit == block)
 
     def _average_moments(self, block: int, sources: list[int]) -> None:
-        """The plain mean of the sources' moments; the step count of the first."""
+        """Set a block's optimizer state to the unweighted mean of that of the source blocks."""
         assert self.state.optimizer is not None
         for name in (key[1] for key in self._units[block]):
             states = [self.state.optimizer.state[self.state.parameters[(unit, name)]] for unit in sources]
@@ -165,7 +166,7 @@ class Simulator(Engine):
             }
 
     def return_to(self, stage: int, replica: Checkpoint) -> None:
-        """The stale stage: this rank's state alone goes back, moments too."""
+        """Restore only this stage's weights and optimizer state from a stale replica."""
         assert self.state.optimizer is not None
         with torch.no_grad():
             for key in itertools.chain(*(self._units[unit] for unit in units_of(stage))):
@@ -183,7 +184,9 @@ class Simulator(Engine):
     # ---- measuring ----------------------------------------------------------------------------------
 
     def validate(self, windows: int | None = None) -> float:
-        """Mean loss over the first `windows` validation windows (all: None), stages in standard order."""
+        """Return the mean loss over the first `windows` validation windows (None: all), with the stages in normal
+        order.
+        """
         data = validation_windows(self.settings.context)
         count = len(data) if windows is None else min(windows, len(data))
         total = 0.0
@@ -212,7 +215,7 @@ def options_of(method: Method) -> NeighbourOptions:
 
 
 class Run:
-    """One method on one trace. `prefix`: the unbroken run up to `start`, if it is the same up to there."""
+    """One method on one trace. With `start`, the run resumes from that state and copies its history from `prefix`."""
 
     def __init__(
         self,
@@ -239,7 +242,7 @@ class Run:
         self._keep()
 
     def all(self, observe: Callable[[Simulator, int], None] | None = None) -> Curve:
-        """Run to the last iteration. `observe(simulator, iteration)` after each."""
+        """Run to the last iteration, calling `observe(simulator, iteration)` after each."""
         simulator, curve = self.simulator, self.curve
         started = time.process_time()
         for iteration in range(self._begin, simulator.settings.iterations + 1):
@@ -258,7 +261,7 @@ class Run:
         return curve
 
     def fail(self, iteration: int) -> None:
-        """What the method does about the stages that are lost now."""
+        """Apply the method to the stages that fail at this iteration."""
         lost = self.failing.get(iteration, ())
         if not lost:
             return
@@ -274,11 +277,11 @@ class Run:
                 self.simulator.lose(lost, self.method, iteration)
 
     def newest(self, step: int) -> Checkpoint:
-        """The newest kept state that is not newer than `step`; at the least the first one."""
+        """Return the newest retained state at or before `step`, or the oldest one if there is none."""
         return self.kept[max(min(self.kept), max((at for at in self.kept if at <= step), default=0))]
 
     def _keep(self) -> None:
-        """Keep the last two states of multiples of `every`: the newest may not have landed yet."""
+        """Retain the last two states at multiples of `every`, because the newest may not be complete yet."""
         every = self.method.every
         if every and self.simulator.step % every == 0 and self.simulator.step not in self.kept:
             self.kept[self.simulator.step] = self.simulator.capture()

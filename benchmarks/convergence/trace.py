@@ -1,11 +1,11 @@
-"""Failure traces: which stage fails at the start of which iteration. Pure.
+"""Failure traces: which stage fails at the start of which iteration. No I/O.
 
-    seed ──▶ one number in [0, 1) per (iteration, stage) ──▶ below the rate: that stage fails there
+The seed determines one number in [0, 1) per iteration and stage, and the stage fails if that number is below the rate.
+All methods therefore see the same failures, and a lower rate gives a subset of the failures of a higher one, apart from
+the adjacency rule. That rule drops the second of two adjacent failures in one iteration, because no method here
+survives both. The first iterations have no failures.
 
-The numbers depend on the seed alone, so a trace at a lower rate holds (but for the last rule) a part of the
-failures of a higher one, and all methods meet the same failures. Rules: the first iterations are clean; of
-adjacent stages in one iteration only the first fails, since no method here survives the loss of both.
-Iterations are wall iterations, 1-based: a rollback does not meet the failures of its past again.
+Iterations are 1-based wall iterations, so a rollback does not encounter earlier failures again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Trace = tuple[Failure, ...]
 
 
 def draw(seed: int, rate: float, stages: int, iterations: int, *, interior: bool = False, clean: int = CLEAN) -> Trace:
-    """The trace of a seed. `interior`: the same numbers, but the first and the last stage never fail."""
+    """Draw the trace of a seed. With `interior`, the first and last stages never fail."""
     chance = random.Random(f"holdfast convergence trace {seed}")
     failures: list[Failure] = []
     for iteration in range(1, iterations + 1):
@@ -56,7 +56,7 @@ def by_iteration(trace: Trace) -> dict[int, tuple[int, ...]]:
 
 
 def scripted_faults(trace: Trace, until: int) -> str:
-    """The same failures as SIGKILLs of `holdfast run --faults`, rank = stage, up to iteration `until`."""
+    """Format the failures up to iteration `until` for `holdfast run --faults`, with one rank per stage."""
     return ";".join(
         f"rank={failure.stage},step={failure.iteration},at=user,kind=kill"
         for failure in trace

@@ -1,11 +1,10 @@
-"""A model for emulated devices: layers that compute next to nothing, and wait for what they cost.
+"""A model for emulated devices: its layers compute very little and sleep for the time that a device would take.
 
-    sample ─▶ [ mark | 7 numbers ] ─▶ Layer ─▶ ... ─▶ loss         a layer changes the numbers and passes on the mark
-
-Holdfast and torchft both train it (shrink.py), so it imports neither. A layer's *ballast* is a trained parameter of any
-size. Only marked samples give it a gradient: a device computes one for every microbatch within the layer's time, while
-here each would take the shared processor. Read in order, every MARK_EVERY samples have one mark. The sum over replicas
-and the optimizer's step are real.
+Both Holdfast and torchft train it, so it depends on neither. A layer's *ballast* is a trained parameter of any size.
+The first element of a sample is a mark that layers pass on unchanged, and one in every MARK_EVERY consecutive samples
+is marked. Only marked samples produce a gradient for the ballast: a real device would compute one for every microbatch
+within the layer's time, but here that work would compete for the shared CPU. The sum over replicas and the optimizer
+step are real.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ loss = nn.functional.mse_loss
 
 @dataclass
 class Device:
-    """What a layer's forward takes on this rank. Its backward takes twice as long."""
+    """The duration of a layer's forward pass on this rank. The backward pass takes twice as long."""
 
     forward_s: float
 
 
 class Busy(torch.autograd.Function):
-    """The same tensor, later. A ballast gets a gradient without being read."""
+    """An identity function that sleeps, and produces a gradient for the ballast without reading it."""
 
     @staticmethod
     def forward(ctx: Any, tensor: torch.Tensor, ballast: torch.Tensor | None, device: Device) -> torch.Tensor:
@@ -45,7 +44,7 @@ class Busy(torch.autograd.Function):
 
 
 class Layer(nn.Module):
-    """With `ballast_mb` of weights; the optimizer's moments are twice as much again."""
+    """A layer with `ballast_mb` MB of weights. Its optimizer state is twice that size."""
 
     def __init__(self, device: Device, ballast_mb: float) -> None:
         super().__init__()
@@ -58,7 +57,7 @@ class Layer(nn.Module):
 
 
 class Pairs:
-    """Inputs and targets."""
+    """A dataset of inputs and targets."""
 
     def __len__(self) -> int:
         return SAMPLES
@@ -68,5 +67,5 @@ class Pairs:
 
 
 def adamw(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    """Fused: one pass over the ballast."""
+    """Create a fused AdamW, which makes a single pass over the ballast."""
     return torch.optim.AdamW(parameters, fused=True)

@@ -26,7 +26,7 @@ from typing import Any
 import psutil
 
 SOCKET = "turns.sock"
-"""In the job's working directory."""
+"""The socket's name in the job's working directory."""
 DEADLINE_S = 300.0
 SAMPLE_S = 0.05
 IDLE_S = 0.15
@@ -99,7 +99,7 @@ class Job:
         return self._end_s(self.step) - killed_s
 
     def losses(self) -> list[float]:
-        """Each step's loss, averaged over the ranks that know one."""
+        """Return each step's loss, averaged over the ranks that reported one."""
         steps = [self._reports[step].values() for step in range(1, self.step + 1)]
         return [statistics.fmean(one["loss"] for one in reports if one["loss"] is not None) for reports in steps]
 

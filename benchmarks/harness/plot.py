@@ -1,4 +1,4 @@
-"""Draws the plots of compare.py and goodput.py, in an environment that has matplotlib.
+"""Plots for the compare and goodput benchmarks. This script runs in an environment that has matplotlib.
 
 python plot.py compare|curves FILE < JSON
 """
@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 
 
 def compare(contests: dict[str, dict[str, dict[str, float]]]) -> Figure:
-    """A panel a contest, a bar a contestant; Holdfast is the first."""
+    """Draw one panel per contest and one bar per system, starting with Holdfast."""
     heights = [len(sides) for sides in contests.values()]
     figure = Figure(figsize=(9, 0.3 * sum(heights) + 0.75 * len(heights) + 0.3), layout="constrained")
     panels = figure.subplots(len(heights), squeeze=False, height_ratios=heights)[:, 0]
@@ -27,12 +27,12 @@ def compare(contests: dict[str, dict[str, dict[str, float]]]) -> Figure:
         axes.invert_yaxis()
         axes.margins(x=0.12)
         axes.spines[["top", "right"]].set_visible(False)
-    panels[-1].set_xlabel("seconds: median, least to most; shorter is better")
+    panels[-1].set_xlabel("seconds: median, minimum to maximum; shorter is better")
     return figure
 
 
 def curves(found: dict[str, list[dict[str, Any]]]) -> Figure:
-    """Goodput and survival over the number of ranks, a line a redundancy."""
+    """Draw goodput and survival against the number of ranks, with one line per redundancy."""
     figure = Figure(figsize=(10, 3.8), layout="constrained")
     titles = {"goodput": "goodput, %", "survival": "30 days without a return to disk, %"}
     for axes, (key, title) in zip(figure.subplots(1, 2), titles.items(), strict=True):

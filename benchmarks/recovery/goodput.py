@@ -1,12 +1,13 @@
-"""The goodput that `holdfast advise` predicts, against that of a job under `holdfast chaos`. Goal: within 5 %.
+"""Compare the goodput that `holdfast advise` predicts with that of a job under `holdfast chaos`.
 
-    python benchmarks/recovery/goodput.py [--failures 40] [--speedup 10] [--hosts 1] [--markdown FILE]
-    python benchmarks/recovery/goodput.py --curves docs/images/goodput.png          the computed curves of
-    docs/guides/capacity-planning.md
+    holdfast bench goodput [--failures 40] [--speedup 10] [--hosts 1]
+    holdfast bench goodput --curves docs/images/goodput.png       only draw the computed curves
 
-A short run with other faults gives advise its costs. Then a trace of an hour's failures, at seeded uniform times, is
-replayed `--speedup` times as fast: at their real distance nearly any model would be within 5 %. advise is told the
-trace's rate, and nothing that this second run measures. With `--hosts 4` (root) the failures are of whole hosts.
+A short calibration run provides the recovery costs. Then an hour's failures, at seeded uniform times, are replayed
+`--speedup` times faster, because at their real spacing almost any model would be accurate. The prediction uses the
+failure rate and no measurement from this second run. With `--hosts 4`, which needs root, entire hosts fail.
+
+Goal: the prediction is within 5 %. The exit code is 1 otherwise.
 """
 
 from __future__ import annotations
@@ -23,30 +24,36 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw
-from holdfast.benchmarks.harness.report import Report, add_markdown, markdown
+from holdfast.benchmarks.harness.launch import HOLDFAST, job_command
 from holdfast.launcher import goodput_model as goodput
-
-from long.soak import HOLDFAST, chaos
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, markdown
 
 HOUR_S, STEP_S, RANKS, GOAL = 3600.0, 1.0, 4, 0.05
 HEALTHY_S, CALIBRATION_FAULTS = 30.0, 6
 
 
 def replay(folder: Path, times: list[float], arguments: argparse.Namespace) -> dict[str, Any]:
-    """The report of a run with failures at these times."""
+    """Run the job with failures at these times, and return the report of `holdfast chaos`."""
     trace, kind = folder.with_suffix(".csv"), "kill" if arguments.hosts == 1 else "host-kill"
     trace.write_text("".join(f"{at},{kind},{number % RANKS},0\n" for number, at in enumerate(times)))
-    script = ["--steps", str(int(times[-1] / STEP_S) + 30), "--step-seconds", str(STEP_S)]
-    script += ["--snapshot-every", str(arguments.snapshot_every), "--times", str(folder / "times")]
-    run = ["--nproc-per-node", str(RANKS // arguments.hosts), "--lost-host", "wait"]
-    found = chaos(folder, ["--hosts", str(arguments.hosts), "--trace", str(trace)], run, script)
-    if not found["passed"]:
-        raise SystemExit("the chaos run failed")
-    return found
+    script = ["--steps", int(times[-1] / STEP_S) + 30, "--step-seconds", STEP_S]
+    script += ["--snapshot-every", arguments.snapshot_every]
+    options = ["--events", "events.jsonl", "--lost-host", "wait"]
+    job = job_command("benchmarks.recovery.goodput_job", *script, ranks=RANKS // arguments.hosts, options=options)
+    chaos = [*HOLDFAST, "chaos", "--json", "chaos.json", "--hosts", str(arguments.hosts), "--trace", str(trace)]
+    folder.mkdir()
+    with subprocess.Popen([*chaos, "--", *job], cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as run:
+        for line in run.stderr:
+            sys.stderr.write(line.decode(errors="replace"))
+            if b"[chaos] no more faults" in line:
+                (folder / "hurry").touch()
+    if run.returncode:
+        raise SystemExit("the chaos run failed; see its output above")
+    return json.loads((folder / "chaos.json").read_text())
 
 
 def check(work: Path, arguments: argparse.Namespace) -> dict[str, Any]:
-    """Calibrate, predict, and only then measure."""
+    """Calibrate and predict first, then measure."""
     replay(work / "costs", [HEALTHY_S + 4.3 * n for n in range(CALIBRATION_FAULTS)], arguments)
     ends = [float(line) for line in (work / "costs" / "times").read_text().split()][3 : int(HEALTHY_S / STEP_S / 1.5)]
     step_s = (ends[-1] - ends[0]) / (len(ends) - 1)
@@ -69,12 +76,16 @@ def check(work: Path, arguments: argparse.Namespace) -> dict[str, Any]:
     measured = window["steps"] * step_s / window["seconds"]
     figures = {"step_s": step_s, "predicted": predicted, "measured": measured, "ratio": predicted / measured}
     ends = [float(line) for line in (work / "hour" / "times").read_text().split()][: window["steps"] // 2]
-    figures["step_then_s"] = statistics.median(b - a for a, b in pairwise(ends))  # tells whether the load has changed
+    # shows whether the machine's load changed
+    figures["step_then_s"] = statistics.median(b - a for a, b in pairwise(ends))
     return {"faults": len(found["faults"]), **window, **{name: round(value, 3) for name, value in figures.items()}}
 
 
 def curves(path: Path) -> None:
-    """8 ranks and 16 GiB of state a host, steps of 10 s; a host is lost once a year, and loses a rank twice a year."""
+    """Draw and print the computed goodput and survival for growing clusters.
+
+    Each host has 8 ranks and 16 GiB of state, fails once a year, and loses a rank twice a year. A step takes 10 s.
+    """
     found: dict[str, list[dict[str, float]]] = {}
     sizes = (16, 128, 512, 2048, 6250, 12500)
     for hosts in sizes:
@@ -91,18 +102,18 @@ def curves(path: Path) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--failures", type=int, default=40, help="in the hour")
+    parser.add_argument("--failures", type=int, default=40, help="number of failures in the hour")
     parser.add_argument("--speedup", type=float, default=10.0)
     parser.add_argument("--hosts", type=int, choices=(1, 4), default=1)
     parser.add_argument("--snapshot-every", type=int, default=2)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--curves", type=Path, metavar="FILE", help="draw the computed curves there, and run nothing")
-    add_markdown(parser)
+    parser.add_argument("--curves", type=Path, metavar="FILE", help="only draw the computed curves, into FILE")
+    add_output_options(parser)
     arguments = parser.parse_args()
     if arguments.curves:
         curves(arguments.curves)
         return 0
-    report = Report(arguments.markdown, "Predicted goodput against a chaos run")
+    report = BenchmarkReport.from_options(arguments, "Predicted goodput against a chaos run")
     with tempfile.TemporaryDirectory(prefix="holdfast-goodput-") as work:
         line = check(Path(work), arguments)
     met = abs(line["ratio"] - 1) <= GOAL

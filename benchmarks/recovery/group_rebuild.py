@@ -1,13 +1,12 @@
-"""(d) Rebuilding all groups: from the order to leave a generation to the first collective of the next one.
+"""Measure the time from the order to leave a generation to the first collective of the next one.
 
-    python benchmarks/recovery/group_rebuild.py [--ranks 8 16 32 64] [--rounds 60] [--markdown FILE]
+All ranks are blocked in a receive when the order arrives, as survivors of a failure are. Each aborts, builds a new
+group through a store, and does one all-gather and one exchange with its neighbours. In each round one rank has a new
+address and no connections, as a replacement does. A round's time is that of the slowest rank. The baseline, in the same
+processes, is torch's destroy_process_group and init_process_group.
 
-All ranks are alive and blocked in a receive when the order comes (as survivors are); each aborts, drops the
-old group, builds the new one over a store, and does one all-gather and one neighbour exchange. In each round one rank
-has a new address and no connections, as a replacement has. The figure of a round is the slowest rank's. Beside it, in
-turn in the same processes: torch's own destroy_process_group + init_process_group over a fresh prefix. Prints one JSON
-line per world size; `connects`: connections made in a round, by all ranks. Goals: median <= 15 ms at 4 ranks, <= 40 ms
-at 8.
+Prints one JSON line per world size. `connects` counts the connections that all ranks opened in one round. Goals: a
+median of at most 15 ms at 4 ranks and 40 ms at 8.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import Report, add_markdown
 from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 
 def rank_main(rank: Rank, rounds: int) -> Any:
@@ -36,7 +35,7 @@ def rank_main(rank: Rank, rounds: int) -> Any:
     connects: list[int] = []
     group = rank.group(1)
 
-    def everybody(key: str) -> None:
+    def barrier(key: str) -> None:
         rank.store.add(key, 1)
         while rank.store.add(key, 0) < size:
             time.sleep(0.0005)
@@ -60,7 +59,7 @@ def rank_main(rank: Rank, rounds: int) -> Any:
             started: list[float] = started,
         ) -> None:
             blocked.wait()
-            everybody(f"ours-{generation}")
+            barrier(f"ours-{generation}")
             started.append(time.perf_counter())
             current.abort(Fenced(generation, "benchmark"))
 
@@ -70,7 +69,7 @@ def rank_main(rank: Rank, rounds: int) -> Any:
             pending = group.irecv(torch.empty(1 << 16), (me + 1) % size, 9)
             blocked.set()
             group.wait(pending)
-        except (Fenced, PeerLost):  # the order, or the end of a peer that got it a moment earlier
+        except (Fenced, PeerLost):  # the order arrived here, or at a peer slightly earlier
             ordering.join()
             group.close()
         current = group = rank.group(generation, new=number % size)
@@ -86,7 +85,7 @@ def rank_main(rank: Rank, rounds: int) -> Any:
         ours.append(time.perf_counter() - started[0])
         connects.append(rank.endpoint.connects - before)
 
-        everybody(f"theirs-{generation}")
+        barrier(f"theirs-{generation}")
         begin = time.perf_counter()
         if dist.is_initialized():
             dist.destroy_process_group()
@@ -107,9 +106,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", type=int, nargs="+", default=[8, 16, 32, 64])
     parser.add_argument("--rounds", type=int, default=60)
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
-    report, rows = Report(arguments.markdown, "Groups are rebuilt after one rank was replaced"), []
+    report, rows = BenchmarkReport.from_options(arguments, "Group rebuild after one rank is replaced"), []
     for size in arguments.ranks:
         results = run_ranks(f"{Path(__file__).resolve()}:rank_main", size, {"rounds": arguments.rounds})
         slowest = {
@@ -129,7 +128,7 @@ def main() -> None:
         line["connects"] = sum(result["connects"][-1] for result in results)
         report.line(line)
         rows.append([size, line["ours_ms"]["median"], line["theirs_ms"]["median"], line["ratio"], line["connects"]])
-    report.table(["ranks", "ours, ms", "torch's, ms", "ratio", "connections made"], rows)
+    report.table(["ranks", "Holdfast, ms", "torch, ms", "ratio", "connections made"], rows)
     report.close()
 
 

@@ -1,82 +1,71 @@
-"""From the death of a whole host to the next committed step: Holdfast against torchrun with DCP checkpoints.
+"""Measure the time from the loss of a host to the next committed step, against torchrun with DCP checkpoints.
 
-    python benchmarks/recovery/host_failure.py [--rounds 3] [--hosts 3] [--preset demo] [--markdown FILE]
+Hosts are network namespaces on this machine, which need root, with one rank each. The two systems take turns. In each
+round all processes of the last host are killed at once. Holdfast restarts the lost rank on another host and decodes its
+state from parity in memory. For torchrun, whose number of nodes is fixed, the host is restarted immediately and all
+ranks load the newest checkpoint from a shared disk.
 
-Hosts are network namespaces on this machine, one rank each. The two take turns; in each round all processes of the
-last host are killed at the same moment. Holdfast: its rank goes on on another host, its state decoded from parity in
-memory. torchrun: the host is started again at once (its agents wait for it: the number of nodes is fixed) and all ranks
-load the newest checkpoint, on a disk that all hosts share. Time until some step is committed; torchrun's steps since
-the checkpoint are lost and listed, and cost it nothing here; the step that Holdfast does again is in its time. Hosts'
-leases are long, which a busy machine needs and a killed host does not wait for: its kernel closes its connections.
-A ratio is of one round. Prints one JSON line. Goal: ratio <= 1/20.
+The steps that torchrun loses are listed but not counted against it. The step that Holdfast redoes is included in its
+time. Long leases do not delay detection, because the killed host's kernel closes its connections. Ratios are computed
+per round. Goal: at most 1/20 of torchrun's time.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
-from holdfast.benchmarks.recovery.rank_failure import lines
+from holdfast.benchmarks.harness.hosts import host_folder, rendezvous, start_job, start_on
+from holdfast.benchmarks.harness.launch import TORCHRUN, TORCHRUN_ENVIRONMENT, await_line, job_command
+from holdfast.launcher.chaos.namespaces import EmulatedHosts
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
-from long.host_losses import is_protected
-from support.hosts import Hosts, start_job, wait_for
-
-HERE = Path(__file__).resolve().parent
-
-
-EXAMPLE = HERE.parent / "examples" / "pretrain.py"
-STEPS, WARM, DEADLINE_S = 60, 12, 240.0
+STEPS, WARM = 60, 12
 GOAL = 0.05
 
 
 def holdfast(size: int, preset: str) -> dict[str, float]:
-    """One job, one lost host."""
-    with Hosts(size) as hosts:
-        steps = hosts.folder / "steps.jsonl"
-        arguments = ["--preset", preset, "--steps", str(STEPS), "--step-log", str(steps)]
-        options = ["--redundancy", "xor", "--lease-min", "10", "--host-lease", "20"]
-        job = start_job(hosts, EXAMPLE, arguments, options=options, out=False)
-        wait_for(lambda: is_protected(job) and any(line["step"] >= WARM for line in lines(steps)), DEADLINE_S, "steps")
+    """Run one Holdfast job, and kill its last host."""
+    with tempfile.TemporaryDirectory() as name, EmulatedHosts(size) as hosts:
+        folder = Path(name)
+        steps, events = folder / "steps.jsonl", host_folder(folder, 0) / "events.jsonl"
+        arguments = ["--preset", preset, "--steps", STEPS, "--step-log", steps]
+        agent = start_job(hosts, folder, "examples.pretrain", *arguments, options=["--redundancy", "xor"])[0]
+        await_line(events, lambda line: line["event"] == "protected", agent)
+        await_line(steps, lambda line: line["step"] >= WARM, agent)
         before, killed_ns = lines(steps)[-1]["step"], time.monotonic_ns()
         hosts[size - 1].kill()
-        wait_for(lambda: [e for e in job.events() if e["event"] == "recovery"], DEADLINE_S, "recovery")
-        event = next(e for e in job.events() if e["event"] == "recovery")
+        event = await_line(events, lambda line: line["event"] == "recovery", agent)
         committed_ns = event["causes"][0]["detected_ns"] + event["total_ms"] * 1e6
         seconds = [line["seconds"] for line in lines(steps) if 3 < line["step"] <= before]
-        job.kill()
     spans = {name: event[f"{name}_ms"] for name in ("reform", "restore", "resume")}
     return {"recovery_s": (committed_ns - killed_ns) / 1e9, "step_s": statistics.median(seconds), **spans}
 
 
 def torchrun(size: int, preset: str) -> dict[str, float]:
-    """The same under torchrun, the host started again at once."""
-    with Hosts(size) as hosts, tempfile.TemporaryDirectory() as shared:
-        endpoint = f"{hosts[0].address}:{hosts[0].free_port()}"
-        command = [
-            sys.executable, "-m", "torch.distributed.run", "--nnodes", str(size), "--nproc-per-node", "1",
-            "--max-restarts", "5", "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-id", "bench",
-        ]  # fmt: skip
-        script = [str(HERE / "torchrun_dcp.py"), "--dir", shared, "--preset", preset, "--steps", str(STEPS)]
-        # The hosts' names resolve nowhere: torchrun is told addresses.
-        commands = [[*command, "--local-addr", host.address, *script, "--every", "5"] for host in hosts]
-        environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        for host, command in zip(hosts, commands, strict=True):
-            host.popen(command, env=environment)
-        log = Path(shared, "steps-0.jsonl")
-        wait_for(lambda: any(line["step"] >= WARM for line in lines(log)), DEADLINE_S, "steps")
+    """Run the same job under torchrun, and restart the killed host immediately."""
+    with tempfile.TemporaryDirectory() as name, EmulatedHosts(size) as hosts:
+        folder = Path(name)
+
+        def start(index: int) -> subprocess.Popen[bytes]:
+            # The hosts' names do not resolve, so torchrun needs their addresses.
+            options = [*rendezvous(hosts), "--max-restarts", 5, "--local-addr", hosts[index].address]
+            script = ["benchmarks.baselines.torchrun_dcp", "--dir", folder, "--preset", preset, "--steps", STEPS]
+            command = job_command(*script, "--every", 5, ranks=1, options=options, launcher=TORCHRUN)
+            return start_on(hosts[index], command, folder, TORCHRUN_ENVIRONMENT)
+
+        agents, log = [start(index) for index in range(size)], folder / "steps-0.jsonl"
+        await_line(log, lambda line: line["step"] >= WARM, agents[0])
         old, before, killed_ns = lines(log)[-1]["pid"], lines(log)[-1]["step"], time.monotonic_ns()
         hosts[size - 1].kill()
-        hosts[size - 1].popen(commands[size - 1], env=environment)
-        wait_for(lambda: any(line["pid"] != old for line in lines(log)), DEADLINE_S, "torchrun going on")
-        first = next(line for line in lines(log) if line["pid"] != old)
-        for host in hosts:
-            host.kill()
+        start(size - 1)
+        first = await_line(log, lambda line: line["pid"] != old, agents[0])
     return {"recovery_s": (first["ns"] - killed_ns) / 1e9, "steps_lost": before - first["step"] + 1}
 
 
@@ -86,13 +75,13 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--hosts", type=int, default=3)
     parser.add_argument("--preset", default="demo")
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
-    reason = Hosts.available()
+    reason = EmulatedHosts.available()
     if reason is not None:
         print(f"not run: {reason}")
         return 2
-    report = Report(arguments.markdown, "Death of a host to the next committed step")
+    report = BenchmarkReport.from_options(arguments, "Loss of a host to the next committed step")
     ours: list[dict[str, float]] = []
     theirs: list[dict[str, float]] = []
     for number in range(arguments.rounds):
@@ -118,9 +107,11 @@ def main() -> int:
     ratio = line["ratio"]
     met = "met" if ratio["median"] <= GOAL else "missed"
     columns = ["hosts", "model", "step s", "Holdfast s", "beyond a step s", "torchrun + DCP s", "ratio", "goal"]
-    cells = [shown(line[name]) for name in ("step_s", "holdfast_s", "beyond_one_step_s", "torchrun_dcp_s")]
-    note = f"Steps that torchrun lost, which cost it nothing here: {line['steps_lost_torchrun']}."
-    report.table(columns, [[arguments.hosts, arguments.preset, *cells, shown(ratio), f"<= {GOAL}: {met}"]], note)
+    cells = [format_spread(line[name]) for name in ("step_s", "holdfast_s", "beyond_one_step_s", "torchrun_dcp_s")]
+    note = f"Steps that torchrun lost, which are not counted against it: {line['steps_lost_torchrun']}."
+    report.table(
+        columns, [[arguments.hosts, arguments.preset, *cells, format_spread(ratio), f"<= {GOAL}: {met}"]], note
+    )
     report.close()
     return 0
 

@@ -1,15 +1,15 @@
-"""Rebuild of a lost host's snapshot on an empty host, over the smaller of bare loopback and decoding, in one run.
+"""Measure how fast a lost host's snapshot is rebuilt on an empty host, relative to loopback TCP and decoding.
 
-    python benchmarks/recovery/parity_rebuild.py [--mib 192] [--rounds 7] [--codes 1+1,2+1,4+2,6+2] [--memory warm]
+Each host has a snapshot manager and a parity service, all on this machine. One step is protected, then the first host
+is killed. In each round an empty replacement starts and rebuilds the lost slot: it receives the data from k other hosts
+over TCP, checksums it, decodes it, checksums the result and seals it. Rates count received bytes, which is k for each
+rebuilt byte.
 
-A snapshot manager and a protector a host, all on this machine. A step is protected and the first host killed. In each
-round a replacement that holds nothing starts, and has the lost slot rebuilt: every byte comes from k other hosts over
-TCP (mirror: one), is digested, decoded, digested where it lies, and sealed. Around each rebuild, in turn: the same
-number of bytes over one bare connection from another process (from and into warm memory of the slot's size), and
-decoding alone, block by block in warm memory. Rates are of received bytes, k for each byte rebuilt. The replacement
-has taken the memory before, as a rank does at its start (--memory warm), or takes it then (cold): on a virtual machine
-new memory costs many times its use. A ratio is of one round: rebuild over the smaller of decoding and the mean of the
-two transfers around it. Goal: >= 0.6. One JSON line a code and kind of memory.
+With --memory warm the replacement allocates its memory beforehand, as a rank does at startup. With cold it allocates
+during the rebuild, which is far more expensive on a virtual machine.
+
+A round's ratio divides the rebuild rate by the lower of two rates, both in warm memory: decoding alone, and the mean of
+two plain loopback transfers of the same size, before and after the rebuild. Goal: at least 0.6.
 """
 
 from __future__ import annotations
@@ -25,12 +25,11 @@ from typing import Any
 
 import numpy
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
-
-from support.protected import Cluster, Host, image_bytes
+from holdfast.runtime.testing.parity_cluster import ParityCluster, ParityHost, image_bytes
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 BLOCK = 1 << 20
 GOAL = 0.6
@@ -46,12 +45,12 @@ with socket.create_connection(("127.0.0.1", port)) as out:
 
 
 def warm(nbytes: int) -> memoryview:
-    """Memory whose pages are there."""
+    """Allocate memory and touch all of its pages."""
     return memoryview(bytearray(b"\1" * nbytes))
 
 
 def loopback(nbytes: int, target: memoryview) -> float:
-    """Bytes a second over one connection from another process, in blocks."""
+    """Measure the bytes per second of one loopback connection from another process."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         numbers = server.getsockname()[1], nbytes, len(target), BLOCK
         command = [sys.executable, "-c", SENDER, *map(str, numbers)]
@@ -70,7 +69,7 @@ def loopback(nbytes: int, target: memoryview) -> float:
 
 
 class Decoding:
-    """One lost data shard of k, decoded block by block; memory and codec are warm."""
+    """Decodes one lost data shard block by block, with warm memory and a warm codec."""
 
     def __init__(self, code: erasure.Code, nbytes: int) -> None:
         self._code = code
@@ -80,7 +79,7 @@ class Decoding:
         self.rate()
 
     def rate(self) -> float:
-        """Bytes read a second."""
+        """Measure the input bytes decoded per second."""
         started = time.perf_counter()
         for start in range(0, len(self._want), BLOCK):
             have = {shard: data[start : start + BLOCK] for shard, data in self._have.items()}
@@ -89,17 +88,17 @@ class Decoding:
 
 
 class Group:
-    """k+m hosts with one protected step, the first of them lost, and an empty host that starts anew each time."""
+    """k+m hosts with one protected step, and a replacement host that starts empty for each rebuild."""
 
     def __init__(self, k: int, m: int, nbytes: int) -> None:
         self.nbytes = nbytes
-        # Only slot 0 is rebuilt; the others make it stripes of k on k+m hosts.
-        self.made = Cluster({slot: nbytes for slot in range(k + m)}, k + m + 1)
+        # Only slot 0 is rebuilt. The other slots fill the stripes, each of which has k data shards on k+m hosts.
+        self.made = ParityCluster({slot: nbytes for slot in range(k + m)}, k + m + 1)
         self.spare = self.made.hosts[-1]
         self._number = 1
 
     def protect(self, k: int, m: int) -> None:
-        """Write one step, and wait for its parity; then lose the first host."""
+        """Write one step, wait for its parity, and kill the first host."""
         made, hosts = self.made, range(k + m)
         made.start(hosts)
         made.tell(self._place(k, m, hosts))
@@ -113,11 +112,11 @@ class Group:
         return place(slots, [HostInfo(host, f"host-{host}") for host in hosts], Redundancy(k, m), 1)
 
     def rebuild(self, *, taken: bool, check: bool) -> tuple[float, tuple[str, ...]]:
-        """Seconds, and where the bytes came from."""
+        """Rebuild the lost slot. Returns the duration in seconds and the shards that were used."""
         spare = self.spare
         spare.start()
         try:
-            self._tell(spare)
+            self._announce(spare)
             assert spare.writer is not None
             if taken:
                 for half in (0, 1):
@@ -131,8 +130,8 @@ class Group:
             spare.kill()
         return rebuilt.seconds, rebuilt.shards
 
-    def _tell(self, spare: Host) -> None:
-        """Everybody who is left learns of the new host, as after a loss."""
+    def _announce(self, spare: ParityHost) -> None:
+        """Send the topology with the replacement to all running hosts, as after a real failure."""
         addresses = {host.number: host.address for host in self.made.hosts if host.alive}
         self._number += 1
         for host in self.made.hosts:
@@ -143,7 +142,7 @@ class Group:
 
 
 def run_code(k: int, m: int, arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    """All rounds of one code."""
+    """Run all rounds for one code."""
     nbytes = arguments.mib * BLOCK
     received = k * nbytes
     target = warm(nbytes)
@@ -169,7 +168,7 @@ def run_code(k: int, m: int, arguments: argparse.Namespace) -> list[dict[str, An
 
 
 def as_line(code: str, kind: str, arguments: argparse.Namespace, rates: dict[str, list[float]]) -> dict[str, Any]:
-    """What is printed."""
+    """Summarize the rounds as a result line."""
     least = [min(pair) for pair in zip(rates["loopback"], rates["decode"], strict=True)]
     ratios = [ours / bound for ours, bound in zip(rates["rebuild"], least, strict=True)]
     finite = {name: [rate / 1e9 for rate in found if rate != float("inf")] for name, found in rates.items()}
@@ -188,11 +187,11 @@ def as_line(code: str, kind: str, arguments: argparse.Namespace, rates: dict[str
 
 
 def as_row(line: dict[str, Any]) -> list[object]:
-    """The line in a table."""
+    """Format a result line as a table row."""
     rates = line["received_gb_per_s"]
-    cells = [shown(rates[name]) if rates[name] else "" for name in ("rebuild", "loopback", "decode")]
+    cells = [format_spread(rates[name]) if rates[name] else "" for name in ("rebuild", "loopback", "decode")]
     met = "met" if line["ratio"]["median"] >= GOAL else "missed"
-    return [line["code"], line["memory"], line["ms"], *cells, shown(line["ratio"]), f">= {GOAL}: {met}"]
+    return [line["code"], line["memory"], line["ms"], *cells, format_spread(line["ratio"]), f">= {GOAL}: {met}"]
 
 
 def main() -> int:
@@ -201,10 +200,12 @@ def main() -> int:
     parser.add_argument("--mib", type=int, default=192, help="size of the lost slot (192)")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--codes", default="1+1,2+1,4+2,6+2")
-    parser.add_argument("--memory", choices=("warm", "cold", "both"), default="warm", help="of the replacement (warm)")
-    add_markdown(parser)
+    parser.add_argument(
+        "--memory", choices=("warm", "cold", "both"), default="warm", help="the replacement's memory (warm)"
+    )
+    add_output_options(parser)
     arguments = parser.parse_args()
-    report = Report(arguments.markdown, "Rebuild of a lost host")
+    report = BenchmarkReport.from_options(arguments, "Rebuild of a lost host")
     rows = []
     for text in arguments.codes.split(","):
         k, m = map(int, text.split("+"))
@@ -212,7 +213,7 @@ def main() -> int:
             report.line(line)
             rows.append(as_row(line))
     columns = ["code", "memory", "ms", "rebuild GB/s", "loopback GB/s", "decode GB/s", "ratio", "goal"]
-    note = "Rates are of received bytes, k for each byte rebuilt; median (least-most) over rounds."
+    note = "Rates count received bytes, k for each rebuilt byte. Median (minimum-maximum) over rounds."
     report.table(columns, rows, note)
     report.close()
     return 0

@@ -1,16 +1,14 @@
-"""A loop of the user's own with DDP: from SIGKILL to the next new step, and what healthy steps cost.
+"""Measure the recovery time and the snapshot overhead of a DDP loop under protect().
 
-    python benchmarks/recovery/protect.py [--rounds 5] [--preset small] [--markdown FILE] [--lm-resiliency FOLDER]
+Each round runs baselines/ddp_loop.py on two ranks: under `holdfast run` with protect(), and under torchrun with a DCP
+checkpoint every 5 steps. With --lm-resiliency FOLDER it also runs under torchrun with lm-resiliency's in-memory copies
+every 10 steps, its default. Install it with `pip install --no-deps --target FOLDER lm-resiliency==0.2.0`.
 
-Each round runs the same script (ddp_loop.py) on two ranks under `holdfast run` with protect(), under torchrun with
-checkpoints of torch's own (DCP) every 5 steps, and under torchrun with lm-resiliency's copies in memory every 10, its
-default, if `pip install --no-deps --target FOLDER lm-resiliency==0.2.0` has put it there (beside torch, torch would
-import it for the others too). Each time one seeded rank is killed at a seeded moment; taken are the time until a step
-is done that had not been done before, and the steps that were done twice. torchrun is given what makes its restarts
-work. Then the cost: one job takes a snapshot before one step of each pair. Prints one JSON line.
+In each job a seeded rank is killed at a seeded time. The benchmark records the time until the first new step completes,
+and how many steps ran twice. A final job measures the overhead by taking a snapshot before one step of each pair.
 
-Goals: <= 1.0 s beyond the script's own start and the step that is redone (`beyond_s`); <= 1/5 of torchrun's; healthy
-steps take <= 1 + 1.5 x (time to copy the state / step time) + 0.01 of others.
+Goals: at most 1.0 s beyond the script's setup and the redone step (`beyond_s`); at most 1/5 of torchrun's time; a step
+time ratio of at most 1 + 1.5 x (time to copy the state / step time) + 0.01.
 """
 
 from __future__ import annotations
@@ -31,37 +29,42 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.baselines.ddp_loop import kept_before
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown
-from holdfast.benchmarks.recovery.rank_failure import DEADLINE_S, await_line, lines, spread
-
-HERE = Path(__file__).resolve().parent
-
+from holdfast.benchmarks.harness.launch import (
+    DEADLINE_S,
+    HOLDFAST_RUN,
+    TORCHRUN,
+    TORCHRUN_ENVIRONMENT,
+    await_line,
+    job_command,
+)
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
 RANKS, STEPS, KILL_AFTER, WARM = 2, 60, 17, 20
-OURS = ["holdfast.launcher.cli", "run"]
-TORCHRUN = ["torch.distributed.run", "--standalone", "--max-restarts", "3"]
+RESTARTING = (*TORCHRUN, "--standalone", "--max-restarts", "3")
 CONTESTANTS = {
-    "holdfast": ("`holdfast run`, `protect()`", OURS, ("--keeper", "protect")),
-    "torchrun_dcp": ("torchrun, DCP every 5 steps", TORCHRUN, ("--keeper", "dcp", "--every", "5")),
+    "holdfast": ("`holdfast run`, `protect()`", HOLDFAST_RUN, ("--keeper", "protect")),
+    "torchrun_dcp": ("torchrun, DCP every 5 steps", RESTARTING, ("--keeper", "dcp", "--every", "5")),
 }
 
 
-def lm_resiliency(packages: Path) -> tuple[str, list[str], tuple[str, ...]]:
-    """One more contestant, from the folder that it is installed in."""
+def lm_resiliency(packages: Path) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+    """Return an entry like those of CONTESTANTS for lm-resiliency, which is installed in `packages`."""
     more = ("--keeper", "lm_resiliency", "--every", "10", "--packages", str(packages.resolve()))
-    return "torchrun, lm-resiliency every 10 steps", TORCHRUN, more
+    return "torchrun, lm-resiliency every 10 steps", RESTARTING, more
 
 
-def job(folder: Path, launcher: list[str], preset: str, *more: str, steps: int = STEPS) -> subprocess.Popen[bytes]:
-    """One run of the script."""
-    command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(RANKS), str(HERE / "ddp_loop.py")]
-    command += ["--dir", str(folder), "--preset", preset, "--steps", str(steps), *more]
-    environment = {**os.environ, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1"}
+def job(
+    folder: Path, launcher: tuple[str, ...], preset: str, *more: str, steps: int = STEPS
+) -> subprocess.Popen[bytes]:
+    """Start the DDP loop."""
+    arguments = ["--dir", folder, "--preset", preset, "--steps", steps, *more]
+    command = job_command("benchmarks.baselines.ddp_loop", *arguments, ranks=RANKS, launcher=launcher)
+    environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1"}
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment)
 
 
 def kill_one(folder: Path, process: subprocess.Popen[bytes], chance: random.Random) -> dict[str, float]:
-    """Seconds from SIGKILL until a new step is done; those that neither the script's start nor a step explains."""
+    """Kill one rank, and measure the time until a new step completes. Terminates the job afterwards."""
     log = folder / "steps-0.jsonl"
     try:
         await_line(log, lambda line: line["step"] >= KILL_AFTER, process)
@@ -84,11 +87,11 @@ def kill_one(folder: Path, process: subprocess.Popen[bytes], chance: random.Rand
 
 
 def overhead(folder: Path, preset: str, pairs: int) -> dict[str, Any]:
-    """A step beside a snapshot over its neighbour without: the median and its 95 % interval; and what a copy costs."""
+    """Measure the median ratio of steps with and without a snapshot, its 95 % interval, and the time of a copy."""
     import torch
 
     steps = WARM + 2 * pairs
-    process = job(folder, OURS, preset, "--pairs", steps=steps)
+    process = job(folder, HOLDFAST_RUN, preset, "--pairs", steps=steps)
     try:
         output, _ = process.communicate(timeout=4 * DEADLINE_S)
     finally:
@@ -108,7 +111,7 @@ def overhead(folder: Path, preset: str, pairs: int) -> dict[str, Any]:
         copies.append(time.perf_counter() - began)
     step_s, copy_s = statistics.median(bare for _, bare in both), statistics.median(copies[2:])
     goal = 1 + 1.5 * copy_s / step_s + 0.01
-    ratio = spread(ratios[edge : pairs - edge])
+    ratio = spread(ratios[edge : pairs - edge], 4)
     return {"step_s": round(step_s, 4), "copy_s": round(copy_s, 4), "ratio": ratio, "goal": round(goal, 3)}
 
 
@@ -117,12 +120,12 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--preset", default="small")
-    parser.add_argument("--pairs", type=int, default=200, help="of healthy steps")
+    parser.add_argument("--pairs", type=int, default=200, help="pairs of steps for the overhead measurement")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--lm-resiliency", type=Path, metavar="FOLDER", help="where pip has put it (default: left out)")
-    add_markdown(parser)
+    parser.add_argument("--lm-resiliency", type=Path, metavar="FOLDER", help="also measure lm-resiliency from FOLDER")
+    add_output_options(parser)
     arguments = parser.parse_args(argv)
-    report = Report(arguments.markdown, "A loop of the user's own")
+    report = BenchmarkReport.from_options(arguments, "A DDP loop under protect()")
     chance, found = random.Random(arguments.seed), dict[str, list[dict[str, float]]]()
     contestants = dict(CONTESTANTS)
     if arguments.lm_resiliency:
@@ -154,10 +157,10 @@ def main(argv: list[str] | None = None) -> int:
     }
     report.line(line)
     rows = [
-        [title, shown(line[f"{name}_s"], " s"), f"{max(one['steps_twice'] for one in found[name]):g}"]
+        [title, format_spread(line[f"{name}_s"], " s"), f"{max(one['steps_twice'] for one in found[name]):g}"]
         for name, (title, _, _) in contestants.items()
     ]
-    healthy = f"A healthy step with a snapshot of each: {shown(cost['ratio'])} of one without (goal {cost['goal']})."
+    healthy = f"Step time with a snapshot / without: {format_spread(cost['ratio'])} (goal {cost['goal']})."
     healthy += " Its range is the 95 % confidence interval of the median."
     report.table(["", "SIGKILL to the next new step", "steps done twice, at most"], rows, healthy)
     report.close()

@@ -1,18 +1,15 @@
-"""(a) From SIGKILL of one rank to the next committed step: Holdfast against torchrun --max-restarts with DCP.
+"""Measure the time from SIGKILL of one rank to the next committed step, against torchrun with DCP checkpoints.
 
-    python benchmarks/recovery/rank_failure.py [--rounds 5] [--preset demo]          also: holdfast bench recovery
+The two systems take turns. Each round trains the same model on 4 ranks and kills a seeded rank at a seeded time. For
+torchrun the clock stops when the restarted rank 0 completes any step, so the steps that it loses are listed but not
+counted against it.
 
-The two take turns in one run: each round trains the same model with 4 ranks under both, kills one seeded rank
-with SIGKILL at a seeded moment, and takes the time until some step is committed after it (torchrun: by the
-restarted rank 0, whatever step that is, so steps it lost cost it nothing here; they are listed). torchrun gets
-TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, without which its restarts fail with gloo. Prints one JSON line. Goals:
-ratio <= 1/40; Holdfast <= 0.15 s + one step.
+Goals: at most 1/40 of torchrun's time, and at most 0.15 s plus one step.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import shutil
@@ -23,51 +20,19 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
-HERE = Path(__file__).resolve().parent
-EXAMPLE = HERE.parent / "examples" / "pretrain.py"
-RANKS, STEPS, DEADLINE_S = 4, 36, 240.0
+from holdfast.benchmarks.harness.launch import TORCHRUN, TORCHRUN_ENVIRONMENT, await_line, job_command
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, lines, spread
 
-
-def lines(path: Path) -> list[dict[str, Any]]:
-    """A JSON-lines file so far; a line being written is left out."""
-    if not path.exists():
-        return []
-    found = []
-    for line in path.read_text().splitlines():
-        try:
-            found.append(json.loads(line))
-        except ValueError:
-            continue
-    return found
-
-
-def await_line(path: Path, accept: Any, process: subprocess.Popen[bytes]) -> dict[str, Any]:
-    """First line that `accept` likes. Raises RuntimeError at the deadline or when the job ended without it."""
-    until = time.monotonic() + DEADLINE_S
-    while time.monotonic() < until:
-        ended = process.poll() is not None
-        for line in lines(path):
-            if accept(line):
-                return line
-        if ended:
-            break
-        try:
-            process.wait(0.02)
-        except subprocess.TimeoutExpired:
-            continue
-    raise RuntimeError(f"no such line in {path.name}: the job ended with {process.poll()}")
+RANKS, STEPS = 4, 36
 
 
 def holdfast(folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """One job, one kill. Seconds from SIGKILL to the next commit, and the median step."""
+    """Run one job and kill one rank. Returns the recovery time, its phases, and the median step time."""
     events = folder / "events.jsonl"
-    command = [
-        sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(RANKS), "--standbys", "1",
-        "--checkpoint-dir", "none", "--events", str(events), str(EXAMPLE), "--preset", preset, "--steps", str(STEPS),
-        "--step-log", str(folder / "steps.jsonl"),
-    ]  # fmt: skip
+    arguments = ["--preset", preset, "--steps", STEPS, "--step-log", folder / "steps.jsonl"]
+    options = ["--standbys", 1, "--checkpoint-dir", "none", "--events", events]
+    command = job_command("examples.pretrain", *arguments, ranks=RANKS, options=options)
     process = subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         steps = folder / "steps.jsonl"
@@ -88,13 +53,11 @@ def holdfast(folder: Path, preset: str, chance: random.Random) -> dict[str, floa
 
 
 def torchrun(folder: Path, preset: str, chance: random.Random) -> dict[str, float]:
-    """The same under torchrun with DCP checkpoints every 5 steps."""
-    command = [
-        sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS),
-        "--max-restarts", "3", str(HERE / "torchrun_dcp.py"), "--dir", str(folder), "--preset", preset,
-        "--steps", str(STEPS), "--every", "5",
-    ]  # fmt: skip
-    environment = {**os.environ, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    """Run the same job under torchrun, with a DCP checkpoint every 5 steps."""
+    arguments = ["--dir", folder, "--preset", preset, "--steps", STEPS, "--every", 5]
+    launcher = [*TORCHRUN, "--standalone", "--max-restarts", "3"]
+    command = job_command("benchmarks.baselines.torchrun_dcp", *arguments, ranks=RANKS, launcher=launcher)
+    environment = {**os.environ, **TORCHRUN_ENVIRONMENT}
     process = subprocess.Popen(
         command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment, start_new_session=True
     )
@@ -114,11 +77,6 @@ def torchrun(folder: Path, preset: str, chance: random.Random) -> dict[str, floa
     return {"recovery_s": (first["ns"] - kill_ns) / 1e9, "steps_lost": before - first["step"] + 1}
 
 
-def spread(values: list[float]) -> dict[str, float]:
-    """Median, least and most."""
-    return {"median": round(statistics.median(values), 4), "min": round(min(values), 4), "max": round(max(values), 4)}
-
-
 def main(argv: list[str] | None = None) -> int:
     """Run the rounds and print the ratio."""
     parser = argparse.ArgumentParser(
@@ -127,7 +85,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--preset", default="demo")
     parser.add_argument("--seed", type=int, default=0)
+    add_output_options(parser)
     arguments = parser.parse_args(argv)
+    report = BenchmarkReport.from_options(arguments, "Loss of a rank to the next committed step")
     chance = random.Random(arguments.seed)
     ours: list[dict[str, float]] = []
     theirs: list[dict[str, float]] = []
@@ -147,7 +107,7 @@ def main(argv: list[str] | None = None) -> int:
         "holdfast_s": spread(mine),
         "torchrun_dcp_s": spread(peers),
         "ratio": round(statistics.median(mine) / statistics.median(peers), 4),
-        "ratio_spread": spread([a / b for a, b in zip(mine, peers, strict=True)]),
+        "ratio_spread": spread([a / b for a, b in zip(mine, peers, strict=True)], 4),
         "goal_ratio": 0.025,
         "step_s": spread([r["step_s"] for r in ours]),
         "holdfast_beyond_one_step_s": spread([r["recovery_s"] - r["step_s"] for r in ours]),
@@ -155,7 +115,8 @@ def main(argv: list[str] | None = None) -> int:
         "spans_ms": {name: spread([r[name] for r in ours]) for name in ("detect", "reform", "restore", "resume")},
         "steps_lost_torchrun": [r["steps_lost"] for r in theirs],
     }
-    print(json.dumps(line))
+    report.line(line)
+    report.close()
     return 0
 
 

@@ -1,17 +1,12 @@
-"""(g) One rank of many is lost: what it costs the coordinator until the last rank knows how to go on.
+"""Measure the coordinator's cost of one rank failure in a large job, until every rank has its resume instructions.
 
-    python benchmarks/scale/coordinator.py [--ranks 64 256 1024] [--rounds 10] [--processes 2] [--markdown FILE]
+The real coordinator process talks over gRPC to emulated hosts, which run in a few processes. An emulated rank computes
+nothing: it sends a Join when its generation ends, and is finished when it receives its Form with the addresses that it
+needs. A round starts when an agent reports that a rank exited, and the replacement connects immediately.
 
-    this process ── lose rank r ──▶ a few processes: emulated hosts, each with an agent's stream and a relay's
-                                         ║ gRPC
-                                    python -m holdfast.launcher.coordinator, as agents start it
-
-An emulated rank computes nothing: it joins when it is fenced, and is told when it has its Form and the addresses that
-it needs. A round begins when an agent says that a rank ended, and its replacement says hello at once. Counted are bytes
-of messages, without the framing of HTTP/2, and the processor time of all the coordinator's threads (`alone_ms`): on few
-cores the emulated ranks take most of `wall_ms`, and on a machine of its own the coordinator needs about that time.
-`start_ms` is its processor time until the first generation stands. Prints one JSON line per number of ranks.
-Goals at 1,024: 150 ms, 4 kB a rank.
+Bytes are message sizes without HTTP/2 framing. `alone_ms` is the CPU time of all the coordinator's threads, which
+approximates the time on a dedicated machine; `wall_ms` also includes waiting for the emulated ranks. `start_ms` is the
+coordinator's CPU time until the first generation has formed. Goals at 1,024 ranks: 150 ms and 4 kB per rank.
 """
 
 from __future__ import annotations
@@ -35,7 +30,6 @@ from typing import Any, Final
 
 import grpc.aio
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
 from holdfast.launcher.coordinator.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
@@ -49,17 +43,17 @@ from holdfast.proto.plan import Stage
 ON_HOST: Final = 8
 REPLICAS: Final = 8
 UNITS: Final = 2
-"""Of each stage."""
+"""Layers per stage."""
 IMAGE_BYTES: Final = 1 << 28
-"""Of a snapshot: an eighth of its stage's state."""
+"""Size of one rank's snapshot, which is an eighth of its stage's state."""
 STEP: Final = 1000
 TOKEN: Final = "scale"
 ADDRESS_BYTES: Final = 30
-"""What a rank says of where it is."""
+"""Size of a rank's network address."""
 
 
 class Stream:
-    """One emulated process' connection. Counts what it hears and says."""
+    """The connection of one emulated process. It counts the bytes sent and received."""
 
     def __init__(self, address: str, method: str, traffic: Counter[str]) -> None:
         own = ("grpc.use_local_subchannel_pool", 1)
@@ -68,15 +62,14 @@ class Stream:
         self._name, self._traffic = method, traffic
         self._closed, self._writing = False, asyncio.Lock()
 
-    async def say(self, message: Any) -> None:
-        """Send it."""
+    async def write(self, message: Any) -> None:
         data = message.SerializeToString()
         self._traffic[f"{self._name} up"] += len(data)
-        async with self._writing:  # gRPC takes one at a time
+        async with self._writing:  # gRPC allows one write at a time
             await self._call.write(data)
 
-    async def hear(self, kind: Any) -> Any:
-        """The next order; None at the end."""
+    async def read(self, kind: Any) -> Any:
+        """Return the next message, or None when the stream has ended."""
         try:
             data = await self._call.read()
         except (asyncio.CancelledError, grpc.aio.AioRpcError):
@@ -89,69 +82,69 @@ class Stream:
         return kind.FromString(data)
 
     async def close(self) -> None:
-        """As a process that is killed does."""
+        """Drop the connection, as a killed process does."""
         self._closed = True
         await self._channel.close()
 
 
 class Relayed:
-    """The stream of all ranks of a host, fed as its relay does."""
+    """Emulates a host's relay, which multiplexes all of its ranks onto one stream."""
 
     def __init__(self, stream: Stream) -> None:
-        self._stream, self._said, self._numbers = stream, Batch(), itertools.count(1)
+        self._stream, self._pending, self._numbers = stream, Batch(), itertools.count(1)
         self.lines: dict[int, Rank] = {}
 
     def open(self, rank: Rank) -> Line:
-        """A rank connects."""
+        """Connect a rank."""
         number = next(self._numbers)
         self.lines[number] = rank
         return Line(self, number)
 
     def put(self, number: int, message: Any) -> None:
-        """Send it soon; None ends the line."""
-        self._said.put(pb.RankSaid(line=number, message=message))
+        """Queue a message. None closes the rank's line."""
+        self._pending.put(pb.RankSaid(line=number, message=message))
 
     async def send(self) -> None:
-        """What its ranks say, for ever."""
+        """Send the ranks' messages in batches, indefinitely."""
         while True:
-            said = await self._said.taken()
+            said = await self._pending.taken()
             await asyncio.sleep(TOGETHER_S)
-            await self._stream.say(pb.HostSaid(said=[*said, *self._said.rest()]))
+            await self._stream.write(pb.HostSaid(said=[*said, *self._pending.rest()]))
 
     async def receive(self) -> None:
-        """What they are told."""
-        while (batch := await self._stream.hear(pb.HostTold)) is not None:
+        """Deliver the coordinator's messages to the ranks."""
+        while (batch := await self._stream.read(pb.HostTold)) is not None:
             for told in batch.told:
                 for number in told.lines:
-                    if number in self.lines and (answer := self.lines[number].hear(told.order)) is not None:
+                    if number in self.lines and (answer := self.lines[number].read(told.order)) is not None:
                         self.put(number, answer)
 
 
 @dataclass(frozen=True)
 class Line:
-    """One rank of a host, in its host's stream."""
+    """One rank's channel within its host's stream."""
 
     host: Relayed
     number: int
 
-    async def say(self, message: Any) -> None:
-        """Send it, with what the others have to say meanwhile."""
+    async def write(self, message: Any) -> None:
+        """Queue a message for the host's next batch."""
         self.host.put(self.number, message)
 
     async def close(self) -> None:
-        """As a process that is killed does."""
+        """Close the channel, as a killed process does."""
         del self.host.lines[self.number]
         self.host.put(self.number, None)
 
 
 def linked(rank: int, peers: tuple[int, ...], world_size: int) -> tuple[int, ...]:
-    """Whom it talks to: its replicas, the stages beside its own, and 2^k ranks further, for what all must know."""
+    """Return a rank's peers: its replicas, the adjacent stages, and its partners in the collectives."""
     others = {*peers, rank - REPLICAS, rank + REPLICAS, *(rank ^ 1 << k for k in range(world_size.bit_length() - 1))}
     return tuple(sorted(other for other in others - {rank} if 0 <= other < world_size))
 
 
 def report(rank: int, incarnation: int, world_size: int) -> Join:
-    """The Join of a rank that has trained, in a pipeline of stages with 8 replicas each."""
+    """Build the Join of a rank that has trained, in a pipeline with 8 replicas per stage."""
     stage, host = rank // REPLICAS, rank // ON_HOST
     replicas = [tuple(range(first, first + REPLICAS)) for first in range(0, 1 if rank else world_size, REPLICAS)]
     peers = tuple(range(stage * REPLICAS, (stage + 1) * REPLICAS))
@@ -174,22 +167,22 @@ def report(rank: int, incarnation: int, world_size: int) -> Join:
 
 
 class Rank:
-    """One process of a rank. Its Join is written beforehand: real ranks do that side by side, on their own cores."""
+    """One emulated rank process. Its Join is built in advance, because real ranks build theirs in parallel."""
 
-    def __init__(self, trained: Join, told: Callable[[int, int], None]) -> None:
-        """`told` is given its rank and the generation of each Form."""
+    def __init__(self, trained: Join, on_form: Callable[[int, int], None]) -> None:
+        """`on_form` is called with the rank and the generation whenever a Form arrives."""
         new = replace(trained, live_step=NO_STEP if trained.incarnation else STEP, told_step=NO_STEP, links=())
         self._next, self._trained = envelope(pb.RankMessage, new), envelope(pb.RankMessage, trained)
-        self._rank, self._told = trained.rank, told
+        self._rank, self._on_form = trained.rank, on_form
 
     def holds(self, parity: list[Any]) -> None:
-        """Its host has these chunks."""
+        """Report these parity chunks as stored on this rank's host."""
         for message in (self._next, self._trained):
             del message.join.parity.chunks[:]
             message.join.parity.chunks.extend(parity)
 
-    def hear(self, order: Any) -> Any:
-        """Its answer to an order, or None."""
+    def read(self, order: Any) -> Any:
+        """Handle a message from the coordinator, and return the reply, if any."""
         match order.WhichOneof("body"):
             case "fence":
                 self._next.join.generation = order.fence.generation
@@ -198,15 +191,15 @@ class Rank:
                 self._next, join = self._trained, self._trained.join
                 join.last_form = order.form.generation
                 join.address_since = join.address_since or join.last_form
-                self._told(self._rank, join.last_form)
+                self._on_form(self._rank, join.last_form)
         return None
 
 
 class Crowd:
-    """Some hosts with their agents and ranks, in one process."""
+    """A range of emulated hosts with their agents and ranks, in one process."""
 
     def __init__(self, address: str, world_size: int, hosts: range, *, direct: bool, parity: bool) -> None:
-        """`direct`: every rank has a connection of its own, as those of the first host do."""
+        """With `direct`, every rank has its own connection, as the ranks on the leader's host do."""
         self._image_bytes = IMAGE_BYTES if parity else 0
         self._parity: dict[int, list[Any]] = {}
         self._processes: dict[int, Rank] = {}
@@ -217,21 +210,21 @@ class Crowd:
         self._ranks: dict[int, Stream | Line] = {}
         self._incarnations = dict.fromkeys(range(hosts.start * ON_HOST, hosts.stop * ON_HOST), 0)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._told: dict[int, int] = {}
-        self._all_told = asyncio.Event()
+        self._formed_ns: dict[int, int] = {}
+        self._all_formed = asyncio.Event()
         self.generation = 0
 
     async def start(self) -> None:
-        """All hosts come at once."""
+        """Start all hosts at once."""
         await asyncio.gather(*map(self._start, self._hosts))
 
     async def _start(self, host: int) -> None:
-        """Its agent says hello, then every rank."""
+        """Connect a host's agent, then its ranks."""
         self._agents[host] = agent = Stream(self._address, "AgentSession", self.traffic)
         own, port = range(host * ON_HOST, (host + 1) * ON_HOST), f"127.0.0.1:{host + 1}"
         told = Host(host, f"host-{host}", "127.0.0.1", liveness_port=port, coordinator=port, capacity=2 * ON_HOST)
         ranks = tuple(RankStarted(rank, 0, 1, "fresh") for rank in own)
-        await agent.say(envelope(pb.AgentMessage, AgentHello(told, ranks, self._world_size)))
+        await agent.write(envelope(pb.AgentMessage, AgentHello(told, ranks, self._world_size)))
         self._spawn(self._follow(agent))
         if not self._direct:
             self._relays[host] = relay = Relayed(Stream(self._address, "HostSession", self.traffic))
@@ -252,19 +245,19 @@ class Crowd:
             os._exit(1)
 
     async def _follow(self, agent: Stream) -> None:
-        """An agent: it learns every cluster state, and beats when its coordinator does."""
-        while (order := await agent.hear(pb.AgentOrder)) is not None:
+        """Emulate an agent: acknowledge each cluster state and answer heartbeats."""
+        while (order := await agent.read(pb.AgentOrder)) is not None:
             match order.WhichOneof("body"):
                 case "cluster" | "change" as body:
                     state = order.cluster if body == "cluster" else order.change.news
-                    await agent.say(pb.AgentMessage(learnt=pb.Learnt(term=state.term, number=state.number)))
+                    await agent.write(pb.AgentMessage(learnt=pb.Learnt(term=state.term, number=state.number)))
                 case "topology" if order.topology.HasField("placement") and not self._parity:
-                    self._keep(order.topology.placement)
+                    self._assign_parity(order.topology.placement)
                 case "beat":
-                    await agent.say(pb.AgentMessage(beat=pb.Beat()))
+                    await agent.write(pb.AgentMessage(beat=pb.Beat()))
 
-    def _keep(self, placement: Any) -> None:
-        """Every host has the parity that it is to keep, of the steps that it has snapshots of."""
+    def _assign_parity(self, placement: Any) -> None:
+        """Give each host the parity chunks of the placement, for the steps that it has snapshots of."""
         for number, stripe in enumerate(placement.stripes):
             for index, host in enumerate(stripe.parity):
                 chunk = pb.HeldParity(placement=placement.number, stripe=number, index=index, steps=[STEP - 1, STEP])
@@ -273,58 +266,58 @@ class Crowd:
             process.holds(self._parity.get(rank // ON_HOST, []))
 
     async def _live(self, rank: int, incarnation: int) -> None:
-        """A process of a rank begins."""
+        """Run one process of a rank."""
         trained, host = (
             replace(report(rank, incarnation, self._world_size), image_bytes=self._image_bytes),
             rank // ON_HOST,
         )
-        self._processes[rank] = process = Rank(trained, self._is_told)
+        self._processes[rank] = process = Rank(trained, self._on_form)
         process.holds(self._parity.get(host, []))
         stream = Stream(self._address, "RankSession", self.traffic) if self._direct else None
         self._ranks[rank] = line = stream or self._relays[host].open(process)
-        await line.say(envelope(pb.RankMessage, Hello(rank, incarnation, 1, host, self._world_size)))
-        while stream is not None and (order := await stream.hear(pb.RankOrder)) is not None:
-            if (answer := process.hear(order)) is not None:
-                await stream.say(answer)
+        await line.write(envelope(pb.RankMessage, Hello(rank, incarnation, 1, host, self._world_size)))
+        while stream is not None and (order := await stream.read(pb.RankOrder)) is not None:
+            if (answer := process.read(order)) is not None:
+                await stream.write(answer)
 
-    def _is_told(self, rank: int, generation: int) -> None:
-        self._told[rank], self.generation = time.monotonic_ns(), generation
-        if len(self._told) == len(self._incarnations):
-            self._all_told.set()
+    def _on_form(self, rank: int, generation: int) -> None:
+        self._formed_ns[rank], self.generation = time.monotonic_ns(), generation
+        if len(self._formed_ns) == len(self._incarnations):
+            self._all_formed.set()
 
     async def lose(self, rank: int) -> int:
-        """A process is killed, and a standby takes its place. When that was."""
+        """Kill a rank and replace it with a standby. Returns the time of the failure."""
         agent, old = self._agents[rank // ON_HOST], self._ranks[rank]
         now, incarnation = time.monotonic_ns(), self._incarnations[rank] + 1
-        await agent.say(envelope(pb.AgentMessage, RankExited(rank, incarnation - 1, "SIGKILL", now, now)))
-        await agent.say(envelope(pb.AgentMessage, RankStarted(rank, incarnation, 2, "standby")))
+        await agent.write(envelope(pb.AgentMessage, RankExited(rank, incarnation - 1, "SIGKILL", now, now)))
+        await agent.write(envelope(pb.AgentMessage, RankStarted(rank, incarnation, 2, "standby")))
         self._incarnations[rank] = incarnation
         self._spawn(self._live(rank, incarnation))
         self._spawn(old.close())
         return now
 
-    async def told(self) -> int:
-        """When the last of these ranks was told."""
-        await self._all_told.wait()
-        self._all_told.clear()
-        told, self._told = self._told, {}
-        return max(told.values())
+    async def formed(self) -> int:
+        """Wait until all of these ranks have their Form, and return the time at which the last one arrived."""
+        await self._all_formed.wait()
+        self._all_formed.clear()
+        times, self._formed_ns = self._formed_ns, {}
+        return max(times.values())
 
     async def counted(self) -> Counter[str]:
-        """Bytes until now."""
+        """Return the bytes counted so far."""
         return self.traffic.copy()
 
-    async def go_on(self) -> None:
-        """Every rank has its state, and commits the next step."""
+    async def resume(self) -> None:
+        """Report that every rank has restored its state and committed the next step."""
         said = Restored(self.generation, STEP), Committed(self.generation, STEP + 1, 1.0, first=True)
         messages = [envelope(pb.RankMessage, one) for one in said]
         for stream in self._ranks.values():
             for message in messages:
-                await stream.say(message)
+                await stream.write(message)
 
 
 async def crowd_main(pipe: Connection, address: str, world_size: int, hosts: range, **how: bool) -> None:
-    """Do what this benchmark's first process says."""
+    """Execute the commands of the benchmark's main process."""
     crowd, loop = Crowd(address, world_size, hosts, **how), asyncio.get_running_loop()
     while (order := await loop.run_in_executor(None, pipe.recv)) is not None:
         name, *arguments = order
@@ -334,17 +327,17 @@ async def crowd_main(pipe: Connection, address: str, world_size: int, hosts: ran
 def crowd_process(pipe: Connection, address: str, world_size: int, hosts: range, **how: bool) -> None:
     """Entry point of a process with emulated hosts."""
     asyncio.run(crowd_main(pipe, address, world_size, hosts, **how))
-    os._exit(0)  # without taking a thousand connections down
+    os._exit(0)  # skips closing a thousand connections
 
 
 def cpu_ms(pid: int) -> float:
-    """Processor time of all threads of a process until now."""
+    """Return the CPU time that all threads of a process have used."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
 
 
 def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[bytes], str]:
-    """As an agent does. Returns it and where it listens."""
+    """Start a coordinator as an agent does. Returns the process and its address."""
     news, write = os.pipe()
     command = [sys.executable, "-m", "holdfast.launcher.coordinator", "--bind", "127.0.0.1:0", "--job", "scale"]
     command += ["--options", JobOptions(job="scale").encoded(), "--world-size", str(world_size), "--token-env", "SCALE"]
@@ -357,7 +350,9 @@ def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[by
 
 
 def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[str, Any]:
-    """Lose a rank that many times."""
+    """Lose one rank in each round, and summarize the rounds as a result line."""
+    from holdfast.runtime.testing.report import spread
+
     with tempfile.TemporaryDirectory() as folder:
         coordinator, address = start_coordinator(world_size, folder)
         count = world_size // ON_HOST
@@ -370,32 +365,32 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
             crowds[-1].start()
             pipes.append(mine)
 
-        def everybody(*order: Any) -> list[Any]:
+        def broadcast(*order: Any) -> list[Any]:
             for pipe in pipes:
                 pipe.send(order)
             return [pipe.recv() for pipe in pipes]
 
         busy = cpu_ms(coordinator.pid)
-        everybody("start")
-        everybody("told")
+        broadcast("start")
+        broadcast("formed")
         start_ms = cpu_ms(coordinator.pid) - busy
-        everybody("go_on")
+        broadcast("resume")
         found: dict[str, list[float]] = {"wall": [], "alone": []}
         traffic: Counter[str] = Counter()
         for number in range(rounds):
-            time.sleep(max(0.5, world_size / 2048))  # what is said after a recovery is heard
+            time.sleep(max(0.5, world_size / 2048))  # lets the messages after a recovery drain
             rank = (number * 37 + 5) % world_size
             host = rank // ON_HOST
             crowd = next(i for i in range(processes) if edges[i] <= host < edges[i + 1])
-            before, busy = everybody("counted"), cpu_ms(coordinator.pid)
+            before, busy = broadcast("counted"), cpu_ms(coordinator.pid)
             pipes[crowd].send(("lose", rank))
             began = pipes[crowd].recv()
-            last = max(everybody("told"))
+            last = max(broadcast("formed"))
             found["alone"].append(cpu_ms(coordinator.pid) - busy)
             found["wall"].append((last - began) / 1e6)
-            for old, new in zip(before, everybody("counted"), strict=True):
+            for old, new in zip(before, broadcast("counted"), strict=True):
                 traffic += new - old
-            everybody("go_on")
+            broadcast("resume")
         for pipe in pipes:
             pipe.send(None)
         for process in crowds:
@@ -416,25 +411,30 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
 
 
 def main() -> None:
+    # Imported here because it loads torch, which the processes with the emulated hosts do not need.
+    from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread
+
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", type=int, nargs="+", default=[64, 256, 1024])
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--direct", action="store_true", help="every rank has a connection of its own")
-    parser.add_argument(
-        "--parity", action="store_true", help="hosts keep parity, and each rank reports that of its own"
-    )
-    add_markdown(parser)
+    parser.add_argument("--direct", action="store_true", help="give every rank its own connection")
+    parser.add_argument("--parity", action="store_true", help="include parity: each rank reports its host's chunks")
+    add_output_options(parser)
     arguments = parser.parse_args()
-    results, rows = Report(arguments.markdown, "One rank of many is lost"), []
+    results, rows = BenchmarkReport.from_options(arguments, "Coordinator cost of one rank failure"), []
     for world_size in arguments.ranks:
         found = measure(
             world_size, arguments.rounds, arguments.processes, direct=arguments.direct, parity=arguments.parity
         )
         results.line(found)
-        times = shown(found["alone_ms"], " ms"), shown(found["wall_ms"], " ms"), f"{found['start_ms']} ms"
+        times = (
+            format_spread(found["alone_ms"], " ms"),
+            format_spread(found["wall_ms"], " ms"),
+            f"{found['start_ms']} ms",
+        )
         rows.append([world_size, found["bytes_a_rank"], *times])
-    columns = ["ranks", "bytes a rank", "processor time of the coordinator", "wall time", "its time for the start"]
+    columns = ["ranks", "bytes per rank", "coordinator CPU time", "wall time", "coordinator CPU time at startup"]
     results.table(
         columns, rows, "From the loss until the last rank has its Form; ranks are emulated, on the same cores."
     )

@@ -1,18 +1,24 @@
-"""Throughput when a rank is lost for good and comes back, on emulated devices: layers that wait for what they cost.
+"""Measure throughput on emulated devices when a rank is lost permanently and later returns.
 
-    python benchmarks/scale/shrink.py [--grids 2x2,4x2] [--layer-ms 1.5] [--rounds 3] [--case loss] [--markdown FILE]
+Each rank emulates a device: its layers sleep for their compute time, so two cores can emulate many devices. One job is
+measured before the failure, right after it, after the layers are repartitioned, and after the rank returns. Then
+torchft, installed in its own environment, trains the same layers and loses the same rank. It drops that rank's entire
+pipeline and its part of the batch.
 
-Each rank is a device that computes one thing at a time: a layer waits for its forward, twice as long for its backward,
-and computes real, small numbers, so two cores show what so many devices would do. One job is measured before the loss,
-from it to the next new step, with the layers as they were, divided anew, and with the rank back. Then torchft trains
-the same layers (emulated.py, torchft_pipeline.py) and loses the same rank: it drops the whole pipeline, and its part of
-the batch. It is installed once, in an environment of its own (environments.py). Ratios are of samples a second, over
-Holdfast's before the loss; `over_torchft` is Holdfast's over torchft's, both after it. Prints JSON lines.
+Throughputs are relative to Holdfast's before the failure:
 
-Goals: 2x2: at once >= 0.5, within 10 s >= 0.70 (at most 0.75); 4x2: >= 0.82 (at most 0.875); back: >= 0.98; >= 1.35
-times torchft's answer. `pause_s`: what the first step under the new partition takes beyond a later one, switch included
-(goal 0.3 s). `moving_step`: that step from the end of the switch, while the moments move, over a later one;
-`next_steps`: the three after it (goals 1.10). `moved_mb` went from rank to rank. `back_pause_s`: when the rank is back.
+    at_once        before repartitioning; goal for 2x2: 0.5
+    divided        after repartitioning; goals: 0.70 within 10 s for 2x2 (ideal 0.75), 0.82 for 4x2 (ideal 0.875)
+    back           after the rank has returned; goal: 0.98
+
+Other figures:
+
+    over_torchft   Holdfast's throughput over torchft's, both after the failure; goal: 1.35
+    pause_s        extra time of the first step after repartitioning, including the switch; goal: 0.3 s
+    back_pause_s   the same when the rank returns
+    moving_step    that step without the switch, while optimizer state moves, over a later step; goal: 1.10
+    next_steps     the following three steps over a later step; goal: 1.10
+    moved_mb       state transferred between ranks
 """
 
 from __future__ import annotations
@@ -32,12 +38,9 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.environments import environment
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
-from holdfast.benchmarks.recovery.rank_failure import await_line, lines
-
-HERE = Path(__file__).resolve()
-ROOT = HERE.parents[1]
-
+from holdfast.benchmarks.harness.launch import await_line, job_command, script_path
+from holdfast.launcher.coordinator_client import ControlClient
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
 LAYERS, MICROBATCHES, LOST_AT, BACK_AT, STEPS = 4, 16, 20, 40, 65
 SLOWDOWN, SLOW_AT = 3, 12
@@ -48,12 +51,24 @@ BALLAST = "SHRINK_LAYER_MB"
 # ---- the job -----------------------------------------------------------------------------------------------
 
 
+def request(action: str, rank: int) -> None:
+    """Ask the job's coordinator to remove a rank permanently ("gone"), or to bring it back and wait for it."""
+    with ControlClient(os.environ["HOLDFAST_COORDINATOR"], os.environ["HOLDFAST_TOKEN"]) as client:
+        if action == "gone":
+            assert client.inject(rank, action, 0, 10.0)
+            return
+        refused, _ = client.drain(str(rank), 10.0, undo=True)
+        assert not refused, refused
+        deadline = time.monotonic() + DEADLINE_S
+        while not client.status(10.0)["ranks"][rank]["connected"]:
+            assert time.monotonic() < deadline, f"rank {rank} did not return"
+            time.sleep(0.02)
+
+
 def train(arguments: argparse.Namespace) -> None:
-    """One rank of it. Rank 0 writes when each step was done, and its processor time until then."""
+    """Run one rank. Rank 0 logs the wall time and its own CPU time at the end of each step."""
     from holdfast.benchmarks.harness import emulated
     from holdfast.runtime import Trainer
-
-    from support.scripts.elastic import obey
 
     device = emulated.Device(arguments.layer_ms / 1e3)
     trainer = Trainer(
@@ -71,7 +86,7 @@ def train(arguments: argparse.Namespace) -> None:
     with Path("steps.jsonl").open("a") as log:
         for step in trainer.steps(until=arguments.steps):
             if trainer.rank == 0 and str(step.number) in orders:
-                obey(orders[str(step.number)])
+                request(*orders[str(step.number)])
             if step.number == arguments.slow_at and trainer.rank == 1:
                 device.forward_s *= SLOWDOWN
             step.run()
@@ -88,23 +103,21 @@ def run(
     layer_ms: float,
     microbatches: int,
     steps: int,
-    orders: dict[int, str],
+    orders: dict[int, tuple[str, int]],
     *,
     layers: int = LAYERS,
     slow_at: int = 0,
 ) -> Any:
-    """Times of the steps, and the event record. `layers`: of each stage."""
+    """Run a job with `layers` layers per stage. Returns its step log and its events."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(stages * replicas)]
-        command += ["--min-ranks", "1", "--events", "events.jsonl", str(HERE), "--job", "--stages", str(stages)]
-        command += ["--replicas", str(replicas), "--layers", str(layers * stages), "--layer-ms", str(layer_ms)]
-        command += ["--microbatches", str(microbatches), "--steps", str(steps), "--orders", json.dumps(orders)]
-        command += ["--slow-at", str(slow_at)]
+        script = ["--job", "--stages", stages, "--replicas", replicas, "--layers", layers * stages]
+        script += ["--layer-ms", layer_ms, "--microbatches", microbatches, "--steps", steps]
+        script += ["--orders", json.dumps(orders), "--slow-at", slow_at]
+        options = ["--min-ranks", 1, "--events", "events.jsonl"]
+        command = job_command("benchmarks.scale.shrink", *script, ranks=stages * replicas, options=options)
         variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": folder}
         subprocess.run(command, cwd=folder, env=variables, check=True, timeout=DEADLINE_S, capture_output=True)
-        found = [[json.loads(line) for line in Path(folder, name).read_text().splitlines()]
-                 for name in ("steps.jsonl", "events.jsonl")]  # fmt: skip
-    return found
+        return [lines(Path(folder, name)) for name in ("steps.jsonl", "events.jsonl")]
 
 
 def step_s(times: dict[int, int], first: int, last: int) -> float:
@@ -114,9 +127,9 @@ def step_s(times: dict[int, int], first: int, last: int) -> float:
 
 
 def torchft(stages: int, replicas: int, layer_ms: float) -> tuple[float, float, float]:
-    """Samples a second before and after SIGKILL to the last rank, and seconds from that to the next step."""
+    """Return torchft's samples per second before and after the last rank is killed, and its recovery time."""
     each = MICROBATCHES // replicas
-    command = [str(environment("torchft")), str(HERE.with_name("torchft_pipeline.py")), f"--stages={stages}"]
+    command = [str(environment("torchft")), script_path("benchmarks.baselines.torchft_pipeline"), f"--stages={stages}"]
     command += [f"--replicas={replicas}", f"--layers={LAYERS}", f"--microbatches={each}", f"--layer-ms={layer_ms}"]
     command += [f"--layer-mb={os.environ.get(BALLAST, '0')}"]
     with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w+", errors="replace") as log:
@@ -128,7 +141,7 @@ def torchft(stages: int, replicas: int, layer_ms: float) -> tuple[float, float, 
             first = done(lambda line: line["replicas"] == replicas)["step"]
             last = done(lambda line: line["replicas"] == replicas and line["step"] >= first + LOST_AT)["step"]
             killed_ns = time.monotonic_ns()
-            # The rest of its pipeline too, without the moment that torchrun would take to end it.
+            # Kill the rest of its pipeline too, without the delay that torchrun would add.
             for rank in reversed(ranks[-stages:]):
                 rank.kill()
             after = done(lambda line: line["replicas"] < replicas and line["ns"] > killed_ns)
@@ -146,9 +159,9 @@ def torchft(stages: int, replicas: int, layer_ms: float) -> tuple[float, float, 
 
 
 def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
-    """One job that loses its last rank, and gets it back; then torchft with the same loss."""
+    """Measure a job that loses its last rank and gets it back, then torchft with the same failure."""
     lost = stages * replicas - 1
-    orders = {LOST_AT: f"gone {lost}", BACK_AT: f"back {lost},await {lost}"}
+    orders = {LOST_AT: ("gone", lost), BACK_AT: ("back", lost)}
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, STEPS, orders)
     times = {step: at for step, at, _ in steps}
     (recovery,) = [event for event in events if event["event"] == "recovery"]
@@ -179,9 +192,9 @@ def measure(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
 
 
 def beside_control(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
-    """`back` against a job that lost nobody and runs at the same moment: the machine's own drift is in both."""
+    """Measure `back` against a concurrent job without failures, so that the machine's drift affects both."""
     lost = stages * replicas - 1
-    orders = {3: f"gone {lost}", 9: f"back {lost},await {lost}"}
+    orders = {3: ("gone", lost), 9: ("back", lost)}
     with ThreadPoolExecutor() as pool:
         control = pool.submit(run, stages, replicas, layer_ms, MICROBATCHES, 55, {})
         steps, events = run(stages, replicas, layer_ms, MICROBATCHES, 45, orders)
@@ -193,7 +206,7 @@ def beside_control(stages: int, replicas: int, layer_ms: float) -> dict[str, flo
 
 
 def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
-    """One job whose rank 1 becomes SLOWDOWN times as slow."""
+    """Measure a job whose rank 1 becomes SLOWDOWN times slower."""
     last = SLOW_AT + 30
     steps, events = run(stages, replicas, layer_ms, MICROBATCHES, last, {}, slow_at=SLOW_AT)
     times = {step: at for step, at, _ in steps}
@@ -209,8 +222,8 @@ def straggle(stages: int, replicas: int, layer_ms: float) -> dict[str, float]:
 
 
 CASES = {
-    "loss": (measure, "A rank is lost for good, and comes back"),
-    "back": (beside_control, "A job that has grown back, beside one that lost nobody"),
+    "loss": (measure, "A rank is lost permanently and later returns"),
+    "back": (beside_control, "A job whose lost rank has returned, against a job without failures"),
     "straggler": (straggle, "A rank becomes slow"),
 }
 
@@ -219,22 +232,24 @@ def main() -> int:
     """Measure the grids in turn."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--grids", default="2x2,4x2", help="stages x replicas")
-    parser.add_argument("--layer-ms", type=float, default=1.5, help="forward of one layer")
-    parser.add_argument("--layer-mb", type=float, default=0.0, help="trained weights of a layer; moments: twice that")
+    parser.add_argument("--layer-ms", type=float, default=1.5, help="duration of one layer's forward pass")
+    parser.add_argument(
+        "--layer-mb", type=float, default=0.0, help="weights per layer; the optimizer state is twice as large"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--case", choices=CASES, default="loss")
     parser.add_argument("--job", action="store_true", help=argparse.SUPPRESS)
     for name in ("stages", "replicas", "layers", "microbatches", "steps", "slow-at"):
         parser.add_argument(f"--{name}", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--orders", default="{}", help=argparse.SUPPRESS)
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
     if arguments.job:
         train(arguments)
         return 0
     os.environ[BALLAST] = str(arguments.layer_mb)
     case, title = CASES[arguments.case]
-    report = Report(arguments.markdown, title)
+    report = BenchmarkReport.from_options(arguments, title)
     grids = [tuple(map(int, grid.split("x"))) for grid in arguments.grids.split(",")]
     rounds: dict[tuple[int, ...], list[dict[str, float]]] = {grid: [] for grid in grids}
     for _ in range(arguments.rounds):
@@ -243,9 +258,9 @@ def main() -> int:
             rounds[stages, replicas].append(found)
             report.line({"stages": stages, "replicas": replicas, **{name: round(v, 3) for name, v in found.items()}})
     names = list(next(iter(rounds.values()))[0])
-    rows = [[f"{s}x{r}", *(shown(spread([one[name] for one in found])) for name in names)]
+    rows = [[f"{s}x{r}", *(format_spread(spread([one[name] for one in found])) for name in names)]
             for (s, r), found in rounds.items()]  # fmt: skip
-    report.table(["stages x replicas", *names], rows, "Ratios are of samples a second without the fault.")
+    report.table(["stages x replicas", *names], rows, "Ratios are relative to the throughput without the fault.")
     report.close()
     return 0
 

@@ -1,12 +1,9 @@
-"""How many host losses at once leave all state: the placement that runs, every policy, exact and drawn.
+"""Compute which simultaneous host and rack failures each redundancy survives, using the real placement code.
 
-    python benchmarks/scale/survival.py [--trials 20000] [--seed 0] [--out survival.json]
-
-Prints the Markdown tables of docs/guides/multi-host.md and writes the same as JSON. One slot a host, equal images.
-Exact
-figures count every set of lost hosts: stripes never leave their group, so subsets are counted group by group and the
-counts multiplied. The same fraction is drawn by chance through `lost_slots`, which shares no code with the
-count, and stands beside the closed formula for fixed groups. No processes, no bytes: this measures where shards lie.
+Each host has one slot, and all snapshots have the same size. No processes are started. The exact figures count every
+set of lost hosts: stripes never leave their group, so subsets are counted per group and the counts are multiplied. As a
+check, the same fraction is sampled with `lost_slots`, which shares no code with the count, and compared with the closed
+formula for fixed groups. Prints Markdown tables.
 """
 
 from __future__ import annotations
@@ -22,8 +19,9 @@ from typing import Any
 
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
-
-from support.placements import lost_slots
+from holdfast.runtime.testing.oracles import lost_slots
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
+from holdfast.runtime.testing.report import markdown as table
 
 POLICIES = [Redundancy(1, 1), Redundancy(7, 1), Redundancy(6, 2), Redundancy(8, 3), Redundancy(12, 4)]
 NAMES = {Redundancy(1, 1): "mirror", Redundancy(7, 1): "xor (7+1)"}
@@ -58,7 +56,7 @@ def survives(masks: Iterable[int], m: int, lost: Collection[int]) -> bool:
 
 
 def groups_of(masks: Collection[int]) -> list[tuple[list[int], list[int]]]:
-    """(hosts, masks) of each set of hosts that no stripe leaves."""
+    """Return the hosts and stripe masks of each group. A group is a set of hosts that no stripe leaves."""
     parts: list[int] = []
     for mask in masks:
         touching = [part for part in parts if part & mask]
@@ -73,7 +71,7 @@ def groups_of(masks: Collection[int]) -> list[tuple[list[int], list[int]]]:
 
 
 def times(a: Sequence[int], b: Sequence[int], most: int) -> list[int]:
-    """Product of two counts by size: ways to lose i here and j there."""
+    """Convolve two lists that count the ways to lose 0, 1, ... hosts, up to `most` hosts."""
     total = [0] * (most + 1)
     for (i, x), (j, y) in itertools.product(enumerate(a), enumerate(b)):
         if i + j <= most:
@@ -82,7 +80,7 @@ def times(a: Sequence[int], b: Sequence[int], most: int) -> list[int]:
 
 
 def exact(masks: Collection[int], m: int, hosts: int, most: int) -> list[float]:
-    """Fraction of the sets of f lost hosts that lose nothing, f = 0..most; every set is counted."""
+    """Return the exact fraction of sets of f lost hosts that lose no state, for f = 0..most."""
     counts = [1]
     for members, own in groups_of(masks):
         within = [
@@ -94,7 +92,10 @@ def exact(masks: Collection[int], m: int, hosts: int, most: int) -> list[float]:
 
 
 def formula(masks: Collection[int], m: int, hosts: int, most: int) -> list[float]:
-    """Fixed groups: nothing is lost while no group loses more than m. A lower bound where groups exceed k+m."""
+    """Apply the formula for fixed groups: no group may lose more than m hosts.
+
+    The result is a lower bound if a group has more than k+m hosts.
+    """
     counts = [1]
     for members, _ in groups_of(masks):
         counts = times(counts, [math.comb(len(members), f) for f in range(m + 1)], most)
@@ -113,7 +114,7 @@ def host_losses(hosts: int, trials: int, rng: random.Random) -> list[dict[str, A
         masks = masks_of(placement)
         sizes = sorted(len(members) for members, _ in groups_of(masks))
         parity = sum(placement.parity_bytes(h) for h in range(hosts))
-        # A stripe has k + m hosts and a trial looks at all of them: fewer trials where there are more stripes.
+        # A trial examines every stripe, so larger clusters get fewer trials.
         tries = max(500, trials * 16 // hosts)
         rows.append(
             {
@@ -132,7 +133,7 @@ def host_losses(hosts: int, trials: int, rng: random.Random) -> list[dict[str, A
 
 
 def rack_losses(hosts: int) -> list[dict[str, Any]]:
-    """Whole racks: placed by rack labels, and as groups of adjacent hosts, the usual way without labels."""
+    """Compute rack failures for a placement by rack labels, and for the usual groups of adjacent hosts."""
     rack, rows = RACK[hosts], []
     racks = [range(first, first + rack) for first in range(0, hosts, rack)]
     for redundancy in POLICIES:
@@ -161,7 +162,7 @@ def rack_losses(hosts: int) -> list[dict[str, Any]]:
 
 
 def spreading(trials: int, rng: random.Random) -> list[dict[str, Any]]:
-    """Why groups: chance that m + 1 losses are fatal with the same code in groups, rotated, and over random hosts."""
+    """Compute the probability that m + 1 failures lose state, for stripes in groups, rotated, and on random hosts."""
     hosts, rows = HOSTS[-1], []
     for redundancy in (Redundancy(6, 2), Redundancy(12, 4)):
         n, m = redundancy.k + redundancy.m, redundancy.m
@@ -178,19 +179,14 @@ def spreading(trials: int, rng: random.Random) -> list[dict[str, Any]]:
 
 
 def percent(fraction: float, digits: int = 1) -> str:
-    """Never rounded up to a full 100 %, nor down to an empty 0."""
+    """Format a percentage without rounding it up to 100 or down to 0."""
     if fraction in (0.0, 1.0):
         return f"{100 * fraction:.0f} %"
     shown = f"{100 * fraction:.{digits}f}"
     return f"{100 * fraction:.{digits + 2}f} %" if float(shown) in (0.0, 100.0) else f"{shown} %"
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [head, ["---"] * len(head), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
-def markdown(result: dict[str, Any]) -> str:
+def format_tables(result: dict[str, Any]) -> str:
     parts = []
     for hosts in HOSTS:
         rows = [row for row in result["host_losses"] if row["hosts"] == hosts]
@@ -205,7 +201,7 @@ def markdown(result: dict[str, Any]) -> str:
         parts.append(table(head, lines))
         off = max(abs(e - d) for row in rows for e, d in zip(row["exact"], row["drawn"], strict=True))
         parts.append(
-            f"Drawn {rows[0]['trials']:,} times a cell through `lost_slots`: at most {100 * off:.1f} points off."
+            f"Sampling {rows[0]['trials']:,} sets per cell differs by at most {100 * off:.1f} percentage points."
         )
     lines = [
         [
@@ -232,10 +228,12 @@ def markdown(result: dict[str, Any]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--trials", type=int, default=20_000, help="sets of lost hosts drawn for a cell of 16 hosts")
+    parser.add_argument("--trials", type=int, default=20_000, help="sampled sets of lost hosts per cell at 16 hosts")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="write all figures as JSON to this file")
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "Host and rack failures that are survived")
     rng = random.Random(arguments.seed)
     result = {
         "benchmark": "survival",
@@ -244,7 +242,8 @@ def main() -> None:
         "rack_losses": [row for hosts in HOSTS for row in rack_losses(hosts)],
         "spreading": spreading(5 * arguments.trials, rng),
     }
-    print(markdown(result))
+    report.line(result, print_as=format_tables(result))
+    report.close()
     if arguments.out:
         arguments.out.write_text(json.dumps(result, indent=1) + "\n")
 

@@ -1,19 +1,17 @@
-"""Overhead of a healthy step at 4 to 32 ranks, on the emulated devices of shrink.py.
+"""Measure the overhead of a step without failures at 4 to 32 ranks, on emulated devices.
 
-    python benchmarks/scale/weak_scaling.py [--ranks 4 8 16 32] [--layer-ms 50] [--rounds 1] [--markdown FILE]
-
-Four stages of one layer, and as many replicas as the ranks give, each with four microbatches. Every size has the same
-ideal step: (4 + 3) forwards and backwards. The rest is overhead: transfers, gradient sums, barrier, snapshots. On a
-machine with fewer cores than ranks they queue for the processor; `cpu_ms`, rank 0's processor time a step, is free of
-that. Prints JSON lines. Goal: the step is flat within 2 %.
+The job has four stages of one layer each, and each replica runs four microbatches. Every size therefore has the same
+ideal step of 4 + 3 forward and backward passes. The remainder is overhead: transfers, gradient sums, the barrier and
+snapshots. With fewer cores than ranks, the ranks also wait for a core; `cpu_ms`, rank 0's CPU time per step, excludes
+that wait. Goal: the step time stays within 2 %.
 """
 
 from __future__ import annotations
 
 import argparse
 
-from holdfast.benchmarks.harness.report import Report, add_markdown
 from holdfast.benchmarks.scale.shrink import run, step_s
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 STAGES, MICROBATCHES, WARM, STEPS = 4, 4, 2, 9
 
@@ -22,13 +20,13 @@ def main() -> None:
     """Measure the sizes in turn."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", type=int, nargs="+", default=[4, 8, 16, 32])
-    parser.add_argument("--layer-ms", type=float, default=50.0, help="forward of one layer")
+    parser.add_argument("--layer-ms", type=float, default=50.0, help="duration of one layer's forward pass")
     parser.add_argument("--rounds", type=int, default=1)
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
     if any(ranks < 1 or ranks % STAGES for ranks in arguments.ranks):
         parser.error(f"--ranks must be multiples of {STAGES}")
-    report, rows = Report(arguments.markdown, "A healthy step on emulated devices"), []
+    report, rows = BenchmarkReport.from_options(arguments, "Step time on emulated devices"), []
     ideal_s = (MICROBATCHES + STAGES - 1) * 3 * arguments.layer_ms / 1e3
     for _ in range(arguments.rounds):
         first_s = 0.0

@@ -1,13 +1,17 @@
-"""What `holdfast bench compare` makes of its figures, and of a peer that cannot be run. Nothing is measured here."""
+"""The tables of `holdfast bench compare`, including baselines that cannot run. Nothing is measured here."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+import pytest
 
-from holdfast.benchmarks import compare  # noqa: E402
-from holdfast.benchmarks.harness.report import between_markers  # noqa: E402
+from holdfast.benchmarks import compare
+from holdfast.benchmarks.harness.publish import PAGE
+from holdfast.runtime.testing.report import spread
+
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> None:
@@ -26,9 +30,15 @@ def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> No
     ]
 
 
-def test_only_what_is_between_the_markers_of_the_readme_is_rewritten() -> None:
-    readme = (ROOT / "README.md").read_text()
-    begin, end = "<!-- bench compare -->", "<!-- /bench compare -->"
-    before, after = readme.partition(begin)[0], readme.partition(end)[2]
-    twice = between_markers(between_markers(readme, compare.MARKER, "old"), compare.MARKER, "new")
-    assert twice == f"{before}{begin}\nnew\n{end}{after}"
+def test_publishing_rewrites_only_the_marked_tables_of_the_performance_page(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    original, page = (ROOT / PAGE).read_text(), tmp_path / PAGE
+    page.parent.mkdir()
+    page.write_text(original)
+    sides = {compare.OURS: spread([1.0]), "new baseline": spread([2.0])}
+    compare.update_tables(tmp_path, {compare.title_of(name): sides for name in compare.CONTESTS}, 1)
+    assert capsys.readouterr().err == ""
+    assert page.read_text().count("| new baseline |") == len(compare.CONTESTS)
+    tables = re.compile(r"<!-- (bench compare \w+) -->.*?<!-- /\1 -->", re.DOTALL)
+    assert tables.sub("", page.read_text()) == tables.sub("", original)

@@ -1,4 +1,4 @@
-"""The convergence benchmark: its traces, its numbers, and that its simulator is the runtime and not a model of it."""
+"""The convergence benchmark: its traces, its figures, and the simulator's equality with the runtime."""
 
 from __future__ import annotations
 
@@ -9,20 +9,18 @@ from pathlib import Path
 import pytest
 import torch
 
-ROOT = Path(__file__).resolve().parents[2]
+from holdfast.benchmarks.convergence import measure, report, timing
+from holdfast.benchmarks.convergence.campaign import Campaign, Job, fingerprint, jobs, read
+from holdfast.benchmarks.convergence.methods import METHODS, Method
+from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
+from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, units_of
+from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults
+from holdfast.proto.faults import parse_faults
+from holdfast.proto.recovery.fallback import Mode
+from holdfast.proto.recovery.resume_step import Resume
+from holdfast.runtime import Trainer
 
-from holdfast.benchmarks.convergence import measure, report, timing  # noqa: E402
-from holdfast.benchmarks.convergence.campaign import Campaign, Job, fingerprint, jobs, read  # noqa: E402
-from holdfast.benchmarks.convergence.methods import METHODS, Method  # noqa: E402
-from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments  # noqa: E402
-from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, units_of  # noqa: E402
-from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults  # noqa: E402
-from holdfast.proto.faults import parse_faults  # noqa: E402
-from holdfast.proto.recovery.fallback import Mode  # noqa: E402
-from holdfast.proto.recovery.resume_step import Resume  # noqa: E402
-from holdfast.runtime import Trainer  # noqa: E402
-
-from support.crew import Crew  # noqa: E402
+from support.crew import Crew
 
 # ---- traces ------------------------------------------------------------------------------------------------
 
@@ -41,7 +39,7 @@ def test_the_first_iterations_are_clean_and_no_neighbours_fail_together() -> Non
     assert together, "stages that are not adjacent may fail together"
 
 
-def test_a_lower_rate_meets_failures_of_the_higher_one_only() -> None:
+def test_a_lower_rate_gives_a_subset_of_the_failures() -> None:
     rates = sorted(RATES.values())
     for seed in range(20):
         low, high = draw(seed, rates[0], STAGES, 700), draw(seed, rates[2], STAGES, 700)
@@ -55,7 +53,7 @@ def test_the_interior_suite_spares_the_ends_and_nothing_else() -> None:
     assert {f for f in every if 1 < f.stage < 4} <= set(interior)
 
 
-def test_failures_are_as_many_as_their_rate_says() -> None:
+def test_the_number_of_failures_matches_the_rate() -> None:
     found = sum(len(draw(seed, 0.004, STAGES, 700)) for seed in range(60)) / 60
     assert 0.004 * STAGES * 650 * 0.93 < found < 0.004 * STAGES * 650 * 1.07
 
@@ -129,7 +127,7 @@ def test_every_other_microbatch_runs_the_ends_in_reverse_if_stages_are_swapped(
     assert orders[1] == ([0, 2, 1, 3, 4, 6, 5, 7] if swapped else orders[0])
 
 
-def test_a_run_that_begins_at_a_state_of_the_unbroken_one_gives_the_same_bits() -> None:
+def test_a_run_started_from_a_saved_state_is_bit_identical() -> None:
     settings = replace(TINY, iterations=14)
     states: dict[int, Checkpoint] = {}
 
@@ -164,7 +162,7 @@ def test_an_executed_rollback_is_the_unbroken_run_replayed() -> None:
     ],
 )
 def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, mode: Mode, trace: Trace) -> None:
-    """Ranks are threads here; with processes and SIGKILL it is `holdfast bench convergence --real`."""
+    """Ranks are threads here. `holdfast bench convergence --real` checks the same with processes and SIGKILL."""
     settings = replace(TINY, iterations=9)
     crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT)
     for at in sorted({failure.iteration for failure in trace}):
@@ -182,7 +180,7 @@ def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, m
 
 
 def lost(method: str, stage: int, *, every: int = 4, steps: int = 6) -> tuple[Simulator, Checkpoint, Checkpoint]:
-    """A simulator right after losing a stage; the states just before, and of step 4."""
+    """Return a simulator right after it lost a stage, its state just before that, and its state at step 4."""
     run = Run(TINY, 3, replace(METHODS[method], every=every), (Failure(steps + 1, stage),))
     states: dict[int, Checkpoint] = {}
     for iteration in range(1, steps + 1):
@@ -202,7 +200,7 @@ def changed(simulator: Simulator, before: Checkpoint) -> set[int]:
 
 
 @pytest.mark.parametrize("stage", [0, 2, 5])
-def test_a_stale_stage_alone_goes_back_with_its_moments(stage: int) -> None:
+def test_only_the_stale_stage_reverts_its_weights_and_optimizer_state(stage: int) -> None:
     simulator, before, older = lost("stale-50", stage)
     assert changed(simulator, before) == set(units_of(stage))
     now = simulator.capture()
@@ -211,7 +209,7 @@ def test_a_stale_stage_alone_goes_back_with_its_moments(stage: int) -> None:
             assert torch.equal(tensor, older.tensors[name, state])
 
 
-def test_a_replica_counts_only_once_it_can_have_landed() -> None:
+def test_a_replica_is_used_only_once_its_copy_is_complete() -> None:
     simulator, _, _ = lost("stale-50", 2, every=3)
     assert {float(s["step"]) for s in (simulator.state.optimizer.state[p] for p in simulator.state.by_unit[3])} == {3.0}
 
@@ -236,7 +234,7 @@ def test_checkfree_averages_by_gradient_norm_and_copies_at_the_ends(stage: int) 
     assert [unit for unit in range(STAGES + 2) if boosts.factor(unit) == 1.1] == [block]
 
 
-def test_random_weights_are_no_neighbours_and_differ_between_losses() -> None:
+def test_random_weights_differ_between_failures() -> None:
     simulator, before, _ = lost("random", 2)
     again, _, _ = lost("random", 2, steps=7)
     weights = [s.state.parameters[3, "attn.wq.weight"].detach() for s in (simulator, again)]
@@ -247,7 +245,7 @@ def test_random_weights_are_no_neighbours_and_differ_between_losses() -> None:
 # ---- the campaign ------------------------------------------------------------------------------------------
 
 
-def test_a_run_that_is_in_the_file_is_not_run_again_and_a_cut_line_is_no_run(tmp_path: Path) -> None:
+def test_stored_runs_are_skipped_and_a_truncated_line_is_ignored(tmp_path: Path) -> None:
     path, settings = tmp_path / "runs.jsonl", replace(TINY, iterations=3)
     wanted = [Job("all", "0", "none", 0), Job("all", "16 %", "checkfree", 0)]
     Campaign(path, settings).run(wanted)
@@ -272,7 +270,7 @@ def test_the_campaign_has_every_method_at_the_highest_rate_with_every_seed() -> 
 def test_the_report_has_a_row_for_what_was_run_and_names_what_was_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """And without matplotlib it is tables alone, with one line that says why."""
+    """Without matplotlib, only the tables are written and a warning explains why."""
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     settings = replace(TINY, iterations=50)
     wanted = [Job("all", "0", "none", 1), Job("all", "16 %", "stale-50", 1)]

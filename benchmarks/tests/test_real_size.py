@@ -9,18 +9,15 @@ from typing import Any
 
 import pytest
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
-
-from holdfast.benchmarks import compare  # noqa: E402
-from holdfast.benchmarks.harness.lockstep import Job  # noqa: E402
-from holdfast.benchmarks.harness.report import spread  # noqa: E402
-from holdfast.benchmarks.throughput import real_size  # noqa: E402
+from holdfast.benchmarks import compare
+from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.throughput import real_size
+from holdfast.runtime.testing.report import spread
 
 MB = 1 << 20
 RANK = f"""
 import mmap, os, sys
-sys.path.insert(0, {str(BENCHMARKS)!r})
-from lockstep import Gate
+from holdfast.benchmarks.harness.lockstep import Gate
 os.environ["RANK"] = "0"
 shared = mmap.mmap(-1, {64 * MB})
 for _ in range(64):
@@ -68,14 +65,16 @@ def test_growth_is_relative_to_the_growth_of_the_state() -> None:
 
 
 def test_publishing_one_contest_keeps_the_rows_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "benchmarks").mkdir()
-    readme = tmp_path / "README.md"
-    readme.write_text("before\n<!-- bench real_size -->\n<!-- /bench real_size -->\nafter")
-    monkeypatch.setattr(real_size, "HERE", tmp_path / "benchmarks")
+    for folder in ("benchmarks/results", "tests", "docs"):
+        (tmp_path / folder).mkdir(parents=True)
+    page = tmp_path / "docs" / "performance.md"
+    page.write_text("before\n<!-- bench real_size -->\n<!-- /bench real_size -->\nafter")
+    monkeypatch.chdir(tmp_path)
     for name, side in (("replicas_2", "stale"), ("replicas_32", "other"), ("replicas_2", "fresh")):
+        monkeypatch.setattr(sys, "argv", ["real_size.py", "--only", name, "--publish"])
         monkeypatch.setattr(real_size, "against", lambda *_, side=side: {side: figures(1, 1)})
         assert real_size.run([name], real_size.Settings(), publish=True) == 0
-    assert [word in readme.read_text() for word in ("before", "stale", "other", "fresh", "after")] == [1, 0, 1, 1, 1]
+    assert [word in page.read_text() for word in ("before", "stale", "other", "fresh", "after")] == [1, 0, 1, 1, 1]
 
 
 def test_compare_runs_only_the_real_size_contests_that_are_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,17 +1,15 @@
-"""(c) Our pipeline engine against a hand-written 1F1B and torch.distributed.pipelining's, in one run.
+"""Compare the pipeline engine with a plain 1F1B implementation (`hand`) and with torch.distributed.pipelining.
 
-    python benchmarks/throughput/engine.py [--preset small] [--steps 30]
+All variants run in the same processes, with the same stages and data and one thread per rank. They take turns step by
+step in a seeded random order. Both baselines accumulate gradients in place. Each JSON line gives the ratio of the
+median wall times and of the median CPU times of all ranks, with the 10th and 90th percentiles of the per-turn ratios.
 
-All variants live in the same processes and take turns, step by step in seeded random order; compared are the
-medians of each step's CPU time summed over ranks and of its wall time, as ratios with their spread (10th to
-90th percentile of the per-turn ratios). Same stages, same data, one thread a rank, plain gradient sums for
-torch and the hand-written one. Prints one JSON line per ratio. Goals: engine / hand <= 1.05, engine / torch <= 1.0.
+Goals: engine / hand <= 1.05 and engine / torch <= 1.0.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import random
 import resource
 import statistics
@@ -20,8 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import spread
 from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, spread
 
 
 def cpu_s() -> float:
@@ -108,7 +106,7 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
 
 
 def hand_written(rank: Rank, world: Any, stage: Any, loss: Any, x: Any, y: Any, shape: Any) -> Callable[[int], None]:
-    """The plainest 1F1B on isend/irecv that is right: what a careful person writes for one model."""
+    """Build a minimal 1F1B step on isend and irecv, specialized for one model."""
     import torch
     import torch.distributed as dist
 
@@ -169,7 +167,7 @@ def hand_written(rank: Rank, world: Any, stage: Any, loss: Any, x: Any, y: Any, 
 def torch_1f1b(
     rank: Rank, world: Any, stage: Any, loss: Any, x: Any, y: Any, microbatches: int
 ) -> Callable[[int], None]:
-    """torch.distributed.pipelining with the same stage."""
+    """Build a step of torch.distributed.pipelining with the same stage."""
     import torch
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
@@ -189,7 +187,7 @@ def torch_1f1b(
 
 
 def ratio(ours: list[float], theirs: list[float]) -> dict[str, float]:
-    """Ratio of medians, and the spread of the per-turn ratios."""
+    """Return the ratio of the medians, and the 10th and 90th percentiles of the per-turn ratios."""
     pairs = sorted(a / b for a, b in zip(ours, theirs, strict=True))
     return {
         "ratio": round(statistics.median(ours) / statistics.median(theirs), 4),
@@ -205,7 +203,9 @@ def main() -> None:
     parser.add_argument("--stages", type=int, default=4)
     parser.add_argument("--microbatches", type=int, default=8)
     parser.add_argument("--microbatch-size", type=int, default=2)
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "Pipeline engine")
     results = run_ranks(
         f"{Path(__file__).resolve()}:rank_main",
         arguments.stages,
@@ -225,7 +225,8 @@ def main() -> None:
             line |= {"wall": ratio(wall[ours], wall[peer]), "cpu": ratio(cpu[ours], cpu[peer])}
             line |= {"step_ms": round(statistics.median(wall[ours]) * 1e3, 2), "steps": arguments.steps}
             line |= {"ours_s": spread(wall[ours]), "peer_s": spread(wall[peer])}
-            print(json.dumps(line), flush=True)
+            report.line(line)
+    report.close()
 
 
 if __name__ == "__main__":

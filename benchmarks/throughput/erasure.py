@@ -1,17 +1,15 @@
-"""(e) The erasure codec against memcpy, and against pyeclib's own API and zfec, in one run.
+"""Compare the erasure codec with memcpy, with pyeclib's own API and with zfec.
 
-    python benchmarks/throughput/erasure.py [--codes 2,1 4,2 6,2 8,3] [--megabytes 192] [--turns 15] [--json]
-    [--markdown FILE]
+All candidates process the same warm data in one thread and take turns in a seeded random order. Rates count data bytes,
+for both encoding and decoding. Ratios compare median wall and CPU times, with the 10th and 90th percentiles of the
+per-turn ratios. A ratio to memcpy can exceed 1, because memcpy writes k shards and a codec only m.
 
-All candidates work on the same warm data in the same thread and take turns in seeded random order; memcpy is one
-of them, and copies the k data shards. GB/s counts data bytes, of encoding and decoding alike. Compared are medians
-over turns, of wall time and of the thread's CPU time, as ratios with the spread (10th to 90th percentile) of the
-per-turn ratios. Decoding rebuilds m lost data shards (decode) or one (decode_one) into place; encode_blocks is
-encode, called block by block as a pipeline would. A ratio above 1 is no wonder: memcpy writes k shards, a codec m.
-Peers return new memory each time, so they get their data in segments of --segment-kb per shard (whole shards take
-them longer) and an allocator that keeps what it has; pyeclib's decode also copies what was not lost. A peer that is
-not installed is said to be so. Goals: encode / memcpy >= 0.8, decode / memcpy >= 0.7. Prints a table, or JSON lines
-(--json); --out writes the lines to a file as well.
+`decode` rebuilds m lost data shards in place and `decode_one` rebuilds one. `encode_blocks` encodes block by block, as
+a pipeline would. pyeclib and zfec allocate their output on each call, so they get segments of --segment-kb per shard,
+which is faster for them, and an allocator that retains freed memory. pyeclib's decode also copies the surviving shards.
+A library that is not installed is reported and skipped.
+
+Goals: encode / memcpy >= 0.8 and decode / memcpy >= 0.7.
 """
 
 from __future__ import annotations
@@ -30,9 +28,9 @@ from typing import Any
 
 import numpy as np
 
-from holdfast.benchmarks.harness.report import Report, add_markdown
 from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode, engine
 from holdfast.proto.errors import HoldfastError
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 GOALS = {"encode": 0.8, "encode_blocks": 0.8, "decode": 0.7, "decode_one": 0.7}
 WARM_TURNS = 2
@@ -44,7 +42,7 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 
 @dataclass(frozen=True)
 class Stripe:
-    """One stripe in memory, and warm memory to write to."""
+    """One stripe in memory, with warm output buffers."""
 
     code: Code
     data: list[Any]
@@ -62,7 +60,7 @@ class Stripe:
 
 
 Candidates = dict[tuple[str, str], Callable[[], object]]
-"""(engine, operation) to what is timed."""
+"""(engine, operation) -> the function to time."""
 
 
 def make_stripe(code: Code, megabytes: int, segment_bytes: int) -> Stripe:
@@ -145,7 +143,7 @@ def zfec_api(stripe: Stripe, segment_bytes: int) -> Candidates:
 
 
 def measure(candidates: Candidates, turns: int, seed: int) -> dict[tuple[str, str], list[tuple[float, float]]]:
-    """(wall, CPU of this thread) in seconds, for each candidate and turn."""
+    """Return the wall time and this thread's CPU time, in seconds, for each candidate and turn."""
     times: dict[tuple[str, str], list[tuple[float, float]]] = {name: [] for name in candidates}
     order = random.Random(seed)
     for turn in range(WARM_TURNS + turns):
@@ -161,7 +159,7 @@ def measure(candidates: Candidates, turns: int, seed: int) -> dict[tuple[str, st
 
 
 def ratio(fast: list[float], slow: list[float]) -> dict[str, float]:
-    """How many times `fast` is as quick as `slow`: of the medians, and the spread over turns."""
+    """Return the speedup of `fast` over `slow`: the ratio of the medians, and percentiles of the per-turn ratios."""
     pairs = sorted(b / a for a, b in zip(fast, slow, strict=True))
     return {
         "ratio": round(statistics.median(slow) / statistics.median(fast), 3),
@@ -171,7 +169,7 @@ def ratio(fast: list[float], slow: list[float]) -> dict[str, float]:
 
 
 def keep_freed_memory() -> None:
-    """glibc gives large blocks back to the system; taking them again would be most of what the peers do."""
+    """Stop glibc from returning large blocks to the system, since reallocation would dominate the baselines' time."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(M_MMAP_THRESHOLD, 1 << 30)
@@ -228,7 +226,7 @@ def as_text(line: dict[str, Any]) -> str:
 
 
 def as_row(line: dict[str, Any]) -> list[object]:
-    """The line in a table."""
+    """Format a result line as a table row."""
 
     def over(name: str, of: str) -> str:
         found = line.get(f"over_{name}")
@@ -240,7 +238,7 @@ def as_row(line: dict[str, Any]) -> list[object]:
 
 
 def is_met(line: dict[str, Any]) -> bool:
-    """Whether the goal is: by CPU time, which other processes change least."""
+    """Judge the goal by CPU time, which is least affected by other processes."""
     return bool(line["over_memcpy"]["cpu"]["ratio"] >= line["goal"])
 
 
@@ -255,16 +253,18 @@ def code_of(text: str) -> Code:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--codes", nargs="+", type=code_of, default=[Code(2, 1), Code(4, 2), Code(6, 2), Code(8, 3)])
-    parser.add_argument("--megabytes", type=int, default=192, help="data per stripe (192): beyond any cache")
+    parser.add_argument(
+        "--megabytes", type=int, default=192, help="data per stripe; the default of 192 exceeds the caches"
+    )
     parser.add_argument("--turns", type=int, default=15)
-    parser.add_argument("--segment-kb", type=int, default=64, help="per shard and call, for the peers (64)")
+    parser.add_argument("--segment-kb", type=int, default=64, help="size per shard and call for pyeclib and zfec (64)")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--json", action="store_true", help="print JSON lines")
-    parser.add_argument("--out", type=Path, help="write the JSON lines there")
-    add_markdown(parser)
+    parser.add_argument("--out", type=Path, help="write the JSON lines to this file")
+    add_output_options(parser)
     arguments = parser.parse_args()
     keep_freed_memory()
-    report = Report(arguments.markdown, "Erasure code against memcpy, pyeclib and zfec")
+    report = BenchmarkReport.from_options(arguments, "Erasure code against memcpy, pyeclib and zfec")
     lines = []
     for code in arguments.codes:
         for line in run_code(code, arguments):

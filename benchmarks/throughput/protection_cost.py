@@ -1,15 +1,14 @@
-"""What snapshots, parity and a restore cost at a given size of state, relative to the bare operations.
-
-    python benchmarks/throughput/protection_cost.py [--gigabytes 1.5] [--scale 0.3 3] [--cases ...] [--markdown FILE]
+"""Measure the cost of snapshots, parity and a restore, relative to the bare operations on the same bytes.
 
 Each case runs protection_cost_job.py under `holdfast run`, with all hosts on this machine.
 
-* Added processor time: of all processes of the job over two steps, one of them snapshotted, minus the updates
-  themselves and minus what the idle job uses. The first two snapshots, which map the buffers, are left out.
-* Bare: one copy into shared memory and one digest of the state. With parity also one encoding and one transfer over
-  loopback TCP. It is measured before and after each job.
-* Restore: the slowest rank's wall time to load its state after a kill. Bare is a copy into new tensors and a digest.
-* Memory: the proportional set size of all processes of the job after the warm-up, including its shared memory.
+- Added CPU time: the time of all the job's processes over two steps, one of them snapshotted, minus the updates
+  themselves and the job's idle usage. The first two snapshots map the buffers and are excluded.
+- Bare: one copy into shared memory and one checksum of the state. With parity, also one encoding and one transfer over
+  loopback TCP. This is measured before and after each job.
+- Restore: the slowest rank's wall time to load its state after a kill. The bare equivalent is a copy into new tensors
+  and a checksum.
+- Memory: the proportional set size of all the job's processes after the warm-up, including shared memory.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ import signal
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -36,11 +34,11 @@ import psutil
 import torch
 import xxhash
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
+from holdfast.benchmarks.harness.launch import job_command, rendezvous_options
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.options import BLOCK_BYTES
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
-JOB = Path(__file__).resolve().with_name("protection_cost_job.py")
 WIDTH = 2048
 TENSOR_BYTES = 4 * WIDTH * WIDTH
 WARM_STEPS = 6
@@ -74,7 +72,7 @@ def cpu_of(work: Callable[[], object]) -> float:
 
 
 def send(views: list[memoryview]) -> None:
-    """Over loopback TCP, to a thread that receives one block at a time."""
+    """Send the views over loopback TCP to a thread that receives one block at a time."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
         receiver, block = server.accept()[0], bytearray(BLOCK_BYTES)
 
@@ -92,7 +90,7 @@ def send(views: list[memoryview]) -> None:
 
 
 def bare(tensors: int, case: Case) -> dict[str, float]:
-    """Seconds of each bare operation on that many tensors."""
+    """Measure the seconds of each bare operation on that many tensors."""
     sources = [torch.ones(TENSOR_BYTES // 4) for _ in range(tensors)]
     shared = memoryview(mmap.mmap(-1, tensors * TENSOR_BYTES))
     views = [shared[index * TENSOR_BYTES :][:TENSOR_BYTES] for index in range(tensors)]
@@ -123,20 +121,11 @@ def memory_bytes() -> int:
 
 
 def run_job(case: Case, settings: dict[str, Any]) -> tuple[list[dict[str, Any]], int]:
-    """The job's log, and its memory in the step before the measured ones."""
+    """Run the job. Returns its log, and its memory in the step before the measured ones."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         endpoint = f"127.0.0.1:{free.getsockname()[1]}"
-    several = ["--nnodes", str(case.hosts), "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-id", "cost"]
-    command = [
-        str(Path(sys.executable).with_name("holdfast")),
-        "run",
-        *(several if case.hosts > 1 else ["--standalone"]),
-    ]
-    command += [
-        "--nproc-per-node",
-        str(case.ranks // case.hosts),
-        str(JOB),
-    ]
+    options = rendezvous_options(case.hosts, endpoint) if case.hosts > 1 else ["--standalone"]
+    command = job_command("benchmarks.throughput.protection_cost_job", ranks=case.ranks // case.hosts, options=options)
     with tempfile.TemporaryDirectory() as folder, Path(folder, "out").open("w") as out:
         log = Path(folder, "log")
         log.touch()
@@ -160,7 +149,7 @@ def run_job(case: Case, settings: dict[str, Any]) -> tuple[list[dict[str, Any]],
 
 
 def step_costs(rows: list[dict[str, Any]]) -> list[float]:
-    """Processor time of the job in each step after the warm-up, without the updates. The first has a snapshot."""
+    """Return the job's CPU time in each step after the warm-up, without the updates. The first has a snapshot."""
     totals: dict[int, float] = {}
     for row in rows:
         if "step" in row:
@@ -208,15 +197,15 @@ def main() -> None:
     parser.add_argument("--scale", type=float, nargs="*", default=[0.3, 3.0], help="further sizes for one host")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--snapshots", type=int, default=4, help="measured snapshots in each job")
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the job is ended too
-    report, rows = Report(arguments.markdown, "Cost of snapshots, parity and restore"), []
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also terminates the job
+    report, rows = BenchmarkReport.from_options(arguments, "Cost of snapshots, parity and restore"), []
     runs = [(name, arguments.gigabytes) for name in arguments.cases] + [("one-host", size) for size in arguments.scale]
     for name, gigabytes in runs:
         report.line(line := measure(name, gigabytes, arguments.snapshots))
-        cost = [shown(line["added_cpu_s"]), line["added_ratio"]]
+        cost = [format_spread(line["added_cpu_s"]), line["added_ratio"]]
         restore = [line.get("restore_s", ""), line.get("restore_ratio", "")]
         rows.append([name, line["state_gb"], *cost, *restore, line["memory_gb"]])
     columns = ["case", "state, GB", "added processor time, s", "of bare", "restore, s", "of bare", "memory, GB"]

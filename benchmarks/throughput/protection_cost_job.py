@@ -1,7 +1,7 @@
 """The job that protection_cost.py measures: AdamW updates of square layers under protect(), with constant gradients.
 
-There is no forward or backward pass. A sleep stands for a device that computes while the host is idle. Every second
-step is snapshotted, and each rank appends its processor time at every step to a log.
+There is no forward or backward pass. A sleep represents a device that computes while the host is idle. Every second
+step is snapshotted, and each rank logs its CPU time at every step.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def log(**values: Any) -> None:
 
 
 def cpu_s(pid: int) -> float:
-    """Processor time of all threads of a process, at the scheduler's resolution."""
+    """Return the CPU time of all threads of a process, at the scheduler's resolution."""
     try:
         return time.clock_gettime(~pid << 3 | 2)
     except OSError:

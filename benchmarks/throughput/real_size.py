@@ -1,19 +1,18 @@
-"""Step time and peak memory at real size: 1.5 GB of synthetic state, and a pretrained model of 135 M parameters.
+"""Measure step time and peak memory with 1.5 GB of synthetic state, and with a pretrained 135 M model.
 
-    holdfast bench real_size                             all contests; writes benchmarks/results/ and README.md
-    holdfast bench real_size --only growth               writes holdfast-runs/ and leaves README.md as it is
-    holdfast bench real_size --only growth --publish     updates the rows of that contest in today's results
+    holdfast bench real_size                           in a checkout, updates the results and docs/performance.md
+    holdfast bench real_size --only growth             writes to holdfast-runs/
+    holdfast bench real_size --only growth --publish   updates only the rows of that contest
 
-Each job has two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns
-(lockstep.py), so a slow phase of the machine hits all of them. The full size needs about 20 GB of memory. A side that
-fails, or whose losses differ from the baseline's, has the reason in its row, and the exit code is 1.
+Each job has two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns, so a
+slow phase of the machine affects all of them. The full size needs about 20 GB of memory. If a system fails or its
+losses differ from the baseline's, its row gives the reason and the exit code is 1.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import math
 import os
 import sys
@@ -23,19 +22,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.report import Report, between_markers, machine, markdown, reason, seconds, spread
-
-HERE = Path(__file__).resolve().parent
-
+from holdfast.benchmarks.harness.publish import destination, reason, seconds, update_page
+from holdfast.runtime.testing.report import BenchmarkReport, lines, machine, markdown, spread
 
 MARKER = "bench real_size"
 RANKS = 2
 LAYER_GB = 12 * (2048 + 1) * 2048 / 1e9
-"""Weights and both AdamW moments of one synthetic layer."""
+"""The weights and AdamW state of one synthetic layer."""
 WARM_UP_STEPS = 2
 LOSS_TOLERANCE = 1e-4
-"""Relative. The systems add gradients in different orders."""
+"""Relative tolerance, needed because the systems add gradients in different orders."""
 COLUMNS = ["", "system", "step, s", "/ baseline", "peak memory, GB", "/ baseline"]
 GROWTH_COLUMNS = ["", "state, GB", "step, s", "recovery, s", "peak memory, GB", "growth / growth of the state"]
 Results = dict[str, Any]
@@ -62,15 +60,14 @@ class Side:
     """Whether it saves every step. That work overlaps the next step, so the first step of a turn is not timed."""
 
     def start(self, workload: Sequence[object]) -> Job:
-        launcher = ["torch.distributed.run"]
+        launcher = TORCHRUN
         if self.system in ("trainer", "protect"):
-            launcher = ["holdfast.launcher.cli", "run", "--snapshots", "on" if self.protected else "off"]
-        script = [HERE / "real_size_rank.py", self.system, *workload, *self.options]
-        words = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node", RANKS, *script]
-        return Job([str(word) for word in words], RANKS)
+            launcher = (*HOLDFAST_RUN, "--snapshots", "on" if self.protected else "off")
+        script = ["benchmarks.throughput.real_size_rank", self.system, *workload, *self.options]
+        return Job(job_command(*script, ranks=RANKS, options=["--standalone"], launcher=launcher), RANKS)
 
     def turn(self, job: Job) -> float:
-        """The seconds of one step."""
+        """Run one turn, and return the seconds of one step."""
         return job.advance(2 if self.protected else 1)[-1]
 
 
@@ -85,7 +82,7 @@ def warm_up(job: Job) -> None:
 
 
 def against(baseline: Side, groups: Sequence[Sequence[Side]], workload: Sequence[object], turns: int) -> Results:
-    """Each group of sides takes turns with the baseline. A group is what fits into memory beside it."""
+    """Measure each group of sides in turns with the baseline. A group must fit into memory beside the baseline."""
     found: Results = {}
     times: list[float] = []
     with contextlib.closing(baseline.start(workload)) as reference:
@@ -108,7 +105,7 @@ def _measure(
     turns: int,
     all_times: list[float],
 ) -> Results:
-    """The figures of one group. Appends the baseline's step times to `all_times`."""
+    """Measure one group, and append the baseline's step times to `all_times`."""
     with contextlib.ExitStack() as stack:
         jobs = {side: stack.enter_context(contextlib.closing(side.start(workload))) for side in group}
         everyone = {baseline: reference, **jobs}
@@ -176,7 +173,7 @@ def model_pipeline(settings: Settings) -> Results:
 def model_replicas(settings: Settings) -> Results:
     """{model}, 2 replicas
 
-    float32, fused AdamW, one sequence of 64 tokens a rank; the losses must agree. The last three sides save every step:
+    float32, fused AdamW, one 64-token sequence per rank; the losses must agree. The last three sides save every step:
     Holdfast to shared memory, which counts as its memory, and dcp.async_save to the temporary folder, whose page cache
     does not. Only the checkpoint on disk survives the loss of the host.
     """
@@ -224,7 +221,7 @@ CONTESTS = {one.__name__: one for one in (replicas_2, replicas_32, model_pipelin
 
 
 def rows(title: str, found: Results) -> list[list[str]]:
-    """One for each side, the baseline first."""
+    """Return one table row for each side, starting with the baseline."""
     table, baseline = [], next(iter(found.values()))
     for at, (name, one) in enumerate(found.items()):
         if isinstance(one, str):
@@ -239,7 +236,7 @@ def rows(title: str, found: Results) -> list[list[str]]:
 
 
 def growth_rows(found: Results) -> list[list[str]]:
-    """One for each side and size."""
+    """Return one table row for each side and size."""
     table = []
     for name, sizes in found.items():
         if isinstance(sizes, str):
@@ -254,70 +251,49 @@ def growth_rows(found: Results) -> list[list[str]]:
     return table
 
 
-def tables(lines: Sequence[dict[str, Any]]) -> list[tuple[list[str], list[list[str]]]]:
-    """Columns and rows for the newest line of each contest."""
-    newest = {line["contest"]: line for line in lines}
+def tables(results: Sequence[dict[str, Any]]) -> list[tuple[list[str], list[list[str]]]]:
+    """Return columns and rows for the newest result of each contest."""
+    newest = {line["contest"]: line for line in results if "contest" in line}
     paired = [newest[name] for name in CONTESTS if name in newest and name != "growth"]
     compared = [row for line in paired for row in rows(line["title"], line["sides"])]
     grown = growth_rows(newest["growth"]["sides"]) if "growth" in newest else []
     return [(columns, body) for columns, body in ((COLUMNS, compared), (GROWTH_COLUMNS, grown)) if body]
 
 
-def update_readme(results: Path) -> None:
-    """Put the newest figures of each contest in that file between README's markers."""
-    lines = [json.loads(line) for line in results.read_text().splitlines() if line.startswith('{"benchmark"')]
-    link = f"[Settings](benchmarks/results/{results.name})"
-    where = f"Median (least-most); {machine()}; {time.strftime('%Y-%m-%d')}.\n{link}."
-    text = "\n\n".join([*(markdown(*table) for table in tables(lines)), where])
-    readme = HERE.parent / "README.md"
-    try:
-        readme.write_text(between_markers(readme.read_text(), MARKER, f"\n{text}\n"))
-    except ValueError:
-        print(f"README.md has no markers <!-- {MARKER} --> and <!-- /{MARKER} -->: not updated", file=sys.stderr)
+def format_tables(results: Sequence[dict[str, Any]]) -> str:
+    return "\n\n".join(markdown(*table) for table in tables(results))
 
 
 def run(names: Sequence[str], settings: Settings, *, publish: bool) -> int:
-    """Measure these contests and append them to today's file of results. Returns the exit code."""
-    folder = HERE / "results" if publish else Path("holdfast-runs")
-    folder.mkdir(exist_ok=True)
-    path = folder / f"real_size_{os.cpu_count()}vcpu_{time.strftime('%Y-%m-%d')}.md"
-    report, lines = Report(path, "Holdfast at real size"), []
-    notes = [
-        "Median (least-most). Step ratios compare the steps of the same turn. Memory is the peak PSS of all "
-        "processes of a job, shared memory included, from its second step on."
-    ]
+    """Measure these contests, add them to the result file, and return the exit code."""
+    path, checkout = destination("real_size", publish=publish)
+    report, results = BenchmarkReport("Holdfast at real size", results=path), []
     sizes = {"state_gb": f"{settings.layers * LAYER_GB:.1f}", "layers": settings.layers}
     for number, name in enumerate(names, 1):
         text = CONTESTS[name].__doc__.format(**sizes, model=Path(settings.model).name)
-        title, _, description = text.partition("\n\n")
-        notes.append(f"**{title}.** {' '.join(description.split())}")
-        print(f"\n[{number} of {len(names)}] {title}\n{description.rstrip()}", file=sys.stderr)
+        title = text.partition("\n\n")[0]
+        print(f"\n[{number} of {len(names)}] {text.rstrip()}", file=sys.stderr)
         began = time.monotonic()
         sides = CONTESTS[name](settings)
         took_s = round(time.monotonic() - began)
-        lines.append({"benchmark": "real_size", "contest": name, "title": title, "took_s": took_s, "sides": sides})
-        report.line(lines[-1])
-    *others, last = tables(lines)
-    for table in others:
-        report.table(*table)
-    report.table(*last, "\n\n".join(notes))
+        results.append({"benchmark": "real_size", "contest": name, "title": title, "took_s": took_s, "sides": sides})
+        report.line(results[-1])
     report.close()
-    print(
-        "",
-        *(markdown(*table) for table in (*others, last)),
-        f"written: {os.path.relpath(path)}",
-        sep="\n\n",
-        file=sys.stderr,
-    )
-    if publish:
-        update_readme(path)
-    return int(any(isinstance(one, str) for line in lines for one in line["sides"].values()))
+    print(f"\n{format_tables(results)}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
+    if checkout:
+        where = f"Median (minimum-maximum); {machine()}; {time.strftime('%Y-%m-%d')}."
+        update_page(checkout, MARKER, f"{format_tables(lines(path))}\n\n{where}")
+    return int(any(isinstance(one, str) for line in results for one in line["sides"].values()))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
-    parser.add_argument("--publish", action="store_true", help="write benchmarks/results/ and README.md in any case")
+    parser.add_argument(
+        "--publish",
+        action="store_true",
+        help="update the checkout's results and documentation even after a partial run",
+    )
     parser.add_argument(
         "--rounds", type=int, choices=range(1, 100), default=Settings.rounds, metavar="N", help="default %(default)s"
     )
@@ -327,7 +303,7 @@ def main() -> int:
         choices=range(3, 1000),
         default=Settings.layers,
         metavar="N",
-        help="of the synthetic model, 50 MB of state each; default %(default)s",
+        help="layers of the synthetic model, with 50 MB of state each; default %(default)s",
     )
     parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
     arguments = parser.parse_args()

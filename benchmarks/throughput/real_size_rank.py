@@ -1,7 +1,7 @@
 """One rank of a job of real_size.py: the same training under each of the systems that it compares.
 
 Every step trains on the same batch, so all systems see the same samples however they divide them. Only the Holdfast
-systems import Holdfast, and only the pretrained model imports transformers.
+systems import Holdfast's runtime, and only the pretrained model imports transformers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def adamw(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 class Synthetic:
-    """A stack of linear layers with microbatches of one row, so a step costs what the size of the state costs."""
+    """A stack of linear layers with microbatches of one row, so the size of the state determines the step time."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._layers = options.layers

@@ -1,20 +1,18 @@
-"""A data-parallel step with its gradient exchange in three ways, in the same processes, in turn: time, and bytes sent.
+"""Measure the time and traffic of a data-parallel step with three ways of exchanging gradients.
 
-    python benchmarks/throughput/replicas.py [--ranks 2 4 8] [--width 1448] [--rounds 20]
+    shares      each replica sums its share of the elements in tree order and sends the result to the others
+    everybody   each replica sends its partial sums to all others and sums everything itself; bit-identical to shares
+    allreduce   torch's all-reduce on gloo, whose result depends on the layout
 
-  shares      each replica adds up its share of the elements in the tree's order, then all send each other theirs
-  everybody   each replica sends its tree's nodes to every other, and each adds up everything: the same bits
-  allreduce   torch's, on gloo: bits depend on the layout
-
-A step is forward and backward of one linear layer over this rank's part of 8 microbatches, the exchange, and SGD;
-before each is a barrier. Prints one JSON line per number of ranks: medians over rounds of the slowest rank's time, the
-quartiles of its ratios to `everybody`, and the gradients' multiple that a rank sends (not counted for torch).
+A step runs one linear layer forward and backward over this rank's part of 8 microbatches, then the exchange and SGD.
+The variants take turns in the same processes, each after a barrier. Each JSON line gives the slowest rank's median
+time, the quartiles of its ratios to `everybody`, and the bytes that a rank sends as a multiple of the gradient size
+(not counted for torch).
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 import time
 from contextlib import nullcontext
@@ -22,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 HERE = Path(__file__).resolve()
 
@@ -31,7 +30,7 @@ WAYS = ("shares", "everybody", "allreduce")
 
 
 class Counting:
-    """Our group, and how many bytes it was given to send."""
+    """Wraps a `Group` and counts the bytes sent through it."""
 
     def __init__(self, group: Any) -> None:
         self.group, self.sent = group, 0
@@ -43,7 +42,7 @@ class Counting:
 
 
 def everybody(group: Any, plan: Any, rank: int, nodes: dict[Any, Any]) -> Any:
-    """Total of one vector per node, each of which all ranks get."""
+    """Send this rank's partial sums (tree nodes) to all ranks, and return the total of all nodes."""
     import torch
 
     from holdfast.runtime.parallel.tree_sum import maximal_nodes, tree_total
@@ -63,7 +62,7 @@ def everybody(group: Any, plan: Any, rank: int, nodes: dict[Any, Any]) -> Any:
 
 
 def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
-    """Seconds of each round and bytes sent, by way, on one rank."""
+    """Return this rank's round times and bytes sent for each variant."""
     import torch
     from torch import nn
 
@@ -111,7 +110,7 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
             times[way].append(time.perf_counter() - started)
             sent[way] = group.sent - before
             weights += [updated] if way != "allreduce" else []
-        assert all(torch.equal(a, b) for a, b in zip(*weights, strict=True)), "other bits"
+        assert all(torch.equal(a, b) for a, b in zip(*weights, strict=True)), "the results differ"
     warm = {way: found[2:] for way, found in times.items()}
     return {"times": warm, "sent": sent, "bytes": sum(p.nbytes for p in parameters)}
 
@@ -121,7 +120,9 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8])
     parser.add_argument("--width", type=int, default=1448)
     parser.add_argument("--rounds", type=int, default=20)
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "Gradient exchange between replicas")
     for ranks in arguments.ranks:
         found = run_ranks(f"{HERE}:measure", ranks, {"width": arguments.width, "rounds": arguments.rounds})
         slowest = {way: [max(turn) for turn in zip(*(one["times"][way] for one in found), strict=True)] for way in WAYS}
@@ -131,7 +132,8 @@ def main() -> None:
             ratios = [a / b for a, b in zip(slowest[way], slowest["everybody"], strict=True)]
             line[f"{way}/everybody"] = [round(q, 2) for q in statistics.quantiles(ratios)]
         line["sent"] = {way: round(found[0]["sent"][way] / found[0]["bytes"], 2) for way in WAYS[:2]}
-        print(json.dumps(line), flush=True)
+        report.line(line)
+    report.close()
 
 
 if __name__ == "__main__":

@@ -1,17 +1,12 @@
-"""(b) Healthy step time with a snapshot sealed every step, over the same without any, in the same processes.
+"""Compare the step time with a snapshot of every step to the step time without snapshots, in the same processes.
 
-    python benchmarks/throughput/snapshot_overhead.py [--steps 240] [--preset small] [--hosts 2 3 4 --redundancy xor]
-    [--markdown FILE]
+By default four ranks run on this host. With --hosts, one rank runs on each emulated host (needs root), and the other
+hosts store the parity of its snapshots. Snapshots are switched on and off in blocks of 8 steps, of which the first two
+are not counted. A round has one block of each kind in a seeded order, and yields the ratio of their median steps.
 
-With --hosts the ranks run on that many hosts (network namespaces, one rank each) and parity of each snapshot is kept on
-the others; without, four ranks on this one. Runs itself under `holdfast run` and switches snapshots on and off in
-blocks of 8 steps: a round is a block with and a block without, which first is seeded chance, and the first two steps of
-a block are not counted. A ratio is of one round: median step with over median step without.
-
-The goal on one host follows from the machine: a copy of the state costs at least one memcpy, so ratio <= 1 + 1.5 x
-(memcpy time of the state / step time) + 0.01, with the memcpy measured in the same run (one thread, warm pages, all
-ranks' state). Several hosts have no goal: here they share the cores, and pay with a step's time for what a real host
-does beside it, the parity and the sending of all others included. Prints one JSON line for each number of hosts.
+A snapshot costs at least one memcpy, so the goal on one host is ratio <= 1 + 1.5 x (memcpy time of the state / step
+time) + 0.01. The memcpy is measured in the same run, on one thread with warm pages, for the state of all ranks. Several
+hosts have no goal: they share the cores here, so the parity work of all of them adds to the step time.
 """
 
 from __future__ import annotations
@@ -28,10 +23,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, spread
-
-HERE = Path(__file__).resolve().parent
-
+from holdfast.benchmarks.harness.hosts import host_folder, start_job
+from holdfast.benchmarks.harness.launch import job_command
+from holdfast.launcher.chaos.namespaces import EmulatedHosts
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, spread
 
 BLOCK, SETTLE = 8, 2
 
@@ -88,25 +83,21 @@ def rank_main(arguments: argparse.Namespace) -> None:
 
 
 def run(arguments: argparse.Namespace, hosts: int, folder: str) -> None:
-    """This script under `holdfast run`, on one host or on several."""
-    script = [str(Path(__file__).resolve()), "--steps", str(arguments.steps), "--preset", arguments.preset]
+    """Run this module as the script of a job on one or several hosts."""
+    script = ["benchmarks.throughput.snapshot_overhead", "--steps", arguments.steps, "--preset", arguments.preset]
+    script += ["--out", folder]
     if hosts == 1:
-        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "4", "--events", "none"]
-        subprocess.run([*command, *script, "--out", folder], check=True)
+        subprocess.run(job_command(*script, ranks=4, options=["--events", "none"]), check=True)
         return
-    from support.hosts import Hosts, start_job
-
-    with Hosts(hosts) as machines:
-        leases = ["--host-lease", "20", "--lease-min", "10"]
-        options = ["--redundancy", arguments.redundancy, "--standbys", "0", *leases]
-        job = start_job(machines, Path(script[0]), [*script[1:], "--out", folder], options=options, out=False)
-        ended = job.wait(1200.0)
-        if ended.code:
-            raise SystemExit(ended.err)
+    with EmulatedHosts(hosts) as machines:
+        options = ["--redundancy", arguments.redundancy, "--standbys", "0"]
+        for index, agent in enumerate(start_job(machines, Path(folder), *script, options=options)):
+            if agent.wait(1200.0):
+                raise SystemExit((host_folder(Path(folder), index) / "log").read_text(errors="replace"))
 
 
 def measure(arguments: argparse.Namespace, hosts: int) -> dict[str, Any]:
-    """One job, as a line."""
+    """Run one job, and summarize it as a result line."""
     with tempfile.TemporaryDirectory(prefix="holdfast-overhead-") as folder:
         run(arguments, hosts, folder)
         ranks = 4 if hosts == 1 else hosts
@@ -141,7 +132,7 @@ def measure(arguments: argparse.Namespace, hosts: int) -> dict[str, Any]:
 
 
 def as_row(line: dict[str, Any]) -> list[object]:
-    """The line in a table."""
+    """Format a result line as a table row."""
     ratio, late = line["ratio"], line["steps_without_parity_in_time"]
     goal = f"<= {line['goal']}: {'met' if ratio['median'] <= line['goal'] else 'missed'}" if line["goal"] else ""
     cells = [line["hosts"], line["redundancy"], line["state_mb"], line["step_ms"], line["with_snapshots_ms"]]
@@ -157,21 +148,21 @@ def main() -> int:
     parser.add_argument("--hosts", type=int, nargs="+", default=[1])
     parser.add_argument("--redundancy", default="xor")
     parser.add_argument("--out", help=argparse.SUPPRESS)
-    add_markdown(parser)
+    add_output_options(parser)
     arguments = parser.parse_args()
     if arguments.steps < 4 * BLOCK:
-        parser.error(f"--steps {arguments.steps} makes fewer than two rounds of {2 * BLOCK}")
+        parser.error(f"--steps {arguments.steps} is too small: two rounds need {4 * BLOCK} steps")
     if "RANK" in os.environ:
         rank_main(arguments)
         return 0
-    report = Report(arguments.markdown, "A snapshot every step, over none")
+    report = BenchmarkReport.from_options(arguments, "Step time with and without snapshots")
     rows = []
     for hosts in arguments.hosts:
         line = measure(arguments, hosts)
         report.line(line)
         rows.append(as_row(line))
     columns = ["hosts", "redundancy", "state MB", "step ms", "with ms", "ratio (quartiles)", "goal", "parity late"]
-    report.table(columns, rows, "A step's parity is late if the whole next step was over before all hosts had it.")
+    report.table(columns, rows, "A step's parity is late if the next step finished before all hosts had stored it.")
     report.close()
     return 0
 

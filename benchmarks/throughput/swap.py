@@ -1,19 +1,18 @@
-"""(e) The step of swapped stages (CheckFree+) against 1F1B on emulated devices, in one run.
+"""Compare the step time of swapped stages (CheckFree+) with 1F1B on emulated devices.
 
-    python benchmarks/throughput/swap.py [--stages 4] [--microbatches 16] [--hop-ms 20] [--steps 12]
+A device is a process whose layers sleep with the GIL released. A block's forward pass takes --hop-ms and its backward
+pass twice that; --embedding and --head are fractions of a block. Two cores can therefore emulate many devices, and the
+benchmark measures only scheduling and communication.
 
-A device is a process whose layers wait until a deadline with the GIL released: a block's forward takes --hop-ms, its
-backward twice that, the embedding --embedding and the head --head of it. So two cores are enough for many devices, and
-what is measured is order and communication. All variants live in the same processes and take turns step by step in
-seeded random order: the chain under 1F1B; every other microbatch swapped, as it trains, with and without the shadows'
-gradients; and for comparison the same orders in halves, as the greedy planner has them. Prints one JSON line a ratio,
-with its spread and what the planner foretold. Goal: swapped_shadows / chain <= 1.05 with 4 stages, 16 microbatches.
+All variants run in the same processes and take turns step by step in a seeded random order. `chain` is plain 1F1B.
+`swapped` swaps stages in every other microbatch, and `swapped_shadows` also sends the shadow layers' gradients.
+`halves` swaps them in the second half of the microbatches, with the greedy planner. `foretold` is the ratio that the
+planner predicts. Goal: swapped_shadows / chain <= 1.05 with 4 stages and 16 microbatches.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import random
 import statistics
 import threading
@@ -25,13 +24,14 @@ from typing import Any
 
 from holdfast.benchmarks.throughput.engine import ratio
 from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 DIM, CONTEXT, WORDS = 32, 16, 64
 WARM_UP = 2
 
 
 def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
-    """Variant -> its plan and costs of the units for its schedule; one block a stage."""
+    """Return each variant's plan and the layer (`unit`) costs for its schedule, with one block per stage."""
     from holdfast.proto.planner import grid_plan
     from holdfast.runtime.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
 
@@ -51,7 +51,7 @@ def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
 
 
 def emulated(share: float, hop_s: float, layer: Callable[[], Any]) -> Callable[[], Any]:
-    """The layer, on a device on which it takes `share` of a hop."""
+    """Wrap a layer factory so that the layer's forward pass takes `share` of `hop_s`."""
     import torch
     from torch import nn
 
@@ -170,7 +170,7 @@ def rank_main(
 
 
 def makespan(plan: Any, schedule: Any, costs: list[float]) -> float:
-    """How long the lists take if every action starts as soon as it can, on these costs of units."""
+    """Return the duration of a schedule with these layer costs, if every action starts as early as possible."""
     ends: dict[tuple[str, int, int], float] = {}
     total = sum(len(mine.actions) for mine in schedule.ranks)
     while len(ends) < total:
@@ -199,7 +199,9 @@ def main() -> None:
     parser.add_argument("--hop-ms", type=float, default=20.0)
     parser.add_argument("--embedding", type=float, default=0.02, metavar="SHARE")
     parser.add_argument("--head", type=float, default=0.05, metavar="SHARE")
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "Swapped stages against 1F1B")
     results = run_ranks(
         f"{Path(__file__).resolve()}:rank_main",
         arguments.stages,
@@ -222,7 +224,8 @@ def main() -> None:
             line |= {"step_ms": round(statistics.median(times[name]) * 1e3, 1), "steps": arguments.steps}
             line |= {"chain_ms": round(statistics.median(times["chain"]) * 1e3, 1)}
             line |= {"chain_foretold_ms": round(foretold["chain"] * 1e3, 1)}
-            print(json.dumps(line), flush=True)
+            report.line(line)
+    report.close()
 
 
 if __name__ == "__main__":

@@ -1,28 +1,26 @@
-"""ZeRO-1's optimizer step beside the whole one, in the same processes, in turn: time, and bytes of optimizer state.
+"""Compare the time and optimizer state size of a ZeRO-1 optimizer step with an unsharded one (`whole`).
 
-    python benchmarks/throughput/zero1.py [--ranks 2] [--width 1024] [--units 8] [--rounds 12]
-
-Every rank holds all units (data parallelism only). A round is one AdamW step over given gradients: whole on every rank,
-or of this rank's parts with the gather of the weights behind it; a barrier before each. Not measured: forward, backward
-and the exchange of gradients, which are the same. Prints one JSON line.
+Every rank holds all layers (`units`). The variants take turns in the same processes, each after a barrier. A round is
+one AdamW step on fixed gradients; with ZeRO-1 it includes gathering the weights. The forward pass, backward pass and
+gradient exchange are the same for both, and are not measured.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 import time
 from pathlib import Path
 from typing import Any
 
 from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 HERE = Path(__file__).resolve()
 
 
 def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
-    """Seconds of each round, and bytes of optimizer state, on one rank."""
+    """Return this rank's round times and bytes of optimizer state for each variant."""
     import torch
     from torch import nn
 
@@ -51,7 +49,7 @@ def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
                 times["gather"].append(time.perf_counter() - updated)
             times[kind].append(time.perf_counter() - started)
     one, other = (list(state.parameters.values()) for state in states.values())
-    assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True)), "other bits"
+    assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True)), "the results differ"
     kept = {
         kind: sum(e.tensor.nbytes for e in state.entries() if e.state.startswith("exp_avg"))
         for kind, state in states.items()
@@ -63,7 +61,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, default in (("ranks", 2), ("width", 1024), ("units", 8), ("rounds", 12)):
         parser.add_argument(f"--{name}", type=int, default=default)
+    add_output_options(parser)
     arguments = parser.parse_args()
+    report = BenchmarkReport.from_options(arguments, "ZeRO-1 optimizer step")
     settings = {name: getattr(arguments, name) for name in ("width", "units", "rounds")}
     found = run_ranks(f"{HERE}:measure", arguments.ranks, settings)
     medians = {
@@ -72,7 +72,9 @@ def main() -> None:
     }
     mib = {kind: [round(one["bytes"][kind] / 2**20, 1) for one in found] for kind in ("whole", "zero1")}
     weights = round(found[0]["weights"] / 2**20, 1)
-    print(json.dumps({**vars(arguments), "median_ms": medians, "moments_mib": mib, "weights_mib": weights}))
+    figures = {"median_ms": medians, "moments_mib": mib, "weights_mib": weights}
+    report.line({"ranks": arguments.ranks, **settings, **figures})
+    report.close()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""`holdfast bench NAME`: runs one of the benchmark scripts of the repository, which the wheel does not carry.
+"""`holdfast bench NAME`: run a benchmark in a process of its own.
 
-A benchmark is a script in benchmarks/ that interleaves both sides in one run and prints JSON lines. It is
-looked for in the current folder and those above it, so that what is measured is what one sees.
+The benchmarks are installed as `holdfast.benchmarks`. The long campaigns are tests, so they need a checkout.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import argparse
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,58 +18,79 @@ from holdfast.proto.errors import ConfigError
 from .values import OneLineParser
 
 BENCHMARKS: Final = {
-    "compare": "the table of README: against torchrun with DCP, torchft, lm-resiliency, pipelining, DeepSpeed",
-    "real_size": "step time, peak memory and recovery at 1.5 GB of state, against DDP, FSDP2, pipelining and DCP",
-    "protection_cost": "processor time of snapshots and parity, and time of a restore, against bare copies",
-    "soak": "ten minutes of mixed chaos over four hosts; the end is bit-identical to the unbroken run",
-    "goodput": "the goodput that holdfast advise predicts, against a chaos run",
-    "recovery": "SIGKILL to the next committed step, against torchrun --max-restarts with DCP",
-    "overhead": "healthy step time with a snapshot every step, against none",
-    "engine": "the pipeline engine, against a hand-written 1F1B and torch.distributed.pipelining",
-    "swap": "the step of swapped stages (CheckFree+) on emulated devices, against 1F1B",
-    "rebuild": "all groups rebuilt, against torch's destroy and init",
-    "cycles": "200 kills in one job: descriptors, threads, memory flat",
-    "checkpoints": "convert, adopt, export, save, load and verify, against DeepSpeed's tools, DCP and safetensors",
-    "campaign": "seeded faults at every point of a step; every run bit-identical to the unbroken one",
-    "convergence": "CheckFree, CheckFree+, stale stage, rollback: loss under the same failures",
+    "compare": ("compare", "Holdfast against torchrun with DCP, torchft, lm-resiliency, pipelining and DeepSpeed"),
+    "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
+    "protect": ("recovery.protect", "recovery time and snapshot overhead of a DDP loop under protect()"),
+    "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
+    "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),
+    "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
+    "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
+    "overhead": ("throughput.snapshot_overhead", "step time with a snapshot of every step, against no snapshots"),
+    "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
+    "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
+    "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
+    "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),
+    "replicas": ("throughput.replicas", "gradient exchange between replicas, against all-reduce"),
+    "zero1": ("throughput.zero1", "the ZeRO-1 optimizer step, against an unsharded one"),
+    "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),
+    "coordinator": ("scale.coordinator", "the coordinator's cost of one failure among thousands of emulated ranks"),
+    "planner": ("scale.planner", "run time and plan quality of the elastic planner"),
+    "shrink": ("scale.shrink", "throughput after a rank is lost permanently, against torchft"),
+    "weak_scaling": ("scale.weak_scaling", "step time at 4 to 32 ranks on emulated devices"),
+    "survival": ("scale.survival", "the fraction of host and rack failures that each redundancy survives"),
+    "long_report": ("scale.long_report", "time, memory and page size of holdfast report for long runs"),
+    "checkpoints": ("checkpoint", "checkpoint conversion, saving and loading, against DeepSpeed, DCP and safetensors"),
+    "convergence": ("convergence", "loss under failures with CheckFree, CheckFree+, a stale stage and rollback"),
+    "gpu": ("gpu", "the tests that need a GPU, and GPU-to-host copy rates (needs a checkout)"),
 }
-
+"""Name -> its module below `holdfast.benchmarks`, and its description."""
+CAMPAIGNS: Final = {
+    "campaign": "seeded faults at every point of a step; each run must match the uninterrupted run bit for bit",
+    "soak": "ten minutes of mixed faults on four hosts; the result must match bit for bit (needs root)",
+    "cycles": "200 kills in one job; file descriptors, threads and memory must not grow",
+}
+"""Name of a module in tests/long -> its description."""
 
 EXAMPLES: Final = """examples:
   holdfast bench compare --short
   holdfast bench real_size --only replicas_2
-  holdfast bench recovery --rounds 5
+  holdfast bench recovery --rounds 5 --results recovery.jsonl
   holdfast bench engine --help
 """
 
 
-def find(name: str, start: Path) -> Path:
-    """The script of a benchmark. Raises ConfigError."""
+def find_tests(name: str, start: Path) -> Path:
+    """Return the tests folder of the checkout that contains `start`. Raises ConfigError if there is none."""
     for folder in (start, *start.parents):
-        script = folder / "benchmarks" / f"{name}.py"
-        if script.is_file():
-            return script
-    raise ConfigError(f"no benchmarks/{name}.py here or above: run this in a checkout of the repository")
+        if (folder / "tests" / "long" / f"{name}.py").is_file():
+            return folder / "tests"
+    raise ConfigError(f"cannot find tests/long/{name}.py, which is not installed; run this in a Holdfast checkout")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Entry point of `holdfast bench`; returns the script's exit code."""
-    listed = "\n".join(f"  {name:<15} {text}" for name, text in BENCHMARKS.items())
-    about = "Run a benchmark of the repository."
-    parser = OneLineParser("holdfast bench", about, f"benchmarks:\n{listed}\n\n{EXAMPLES}")
-    parser.add_argument("name", choices=sorted(BENCHMARKS), metavar="NAME", help="which one")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="given to the script; --help for its own")
+    """Run `holdfast bench`, and return the benchmark's exit code."""
+    benchmarks = "\n".join(f"  {name:<16} {text}" for name, (_, text) in BENCHMARKS.items())
+    campaigns = "\n".join(f"  {name:<16} {text}" for name, text in CAMPAIGNS.items())
+    epilog = f"benchmarks:\n{benchmarks}\n\npass/fail campaigns (need a checkout):\n{campaigns}\n\n{EXAMPLES}"
+    parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
+    parser.add_argument("name", choices=sorted([*BENCHMARKS, *CAMPAIGNS]), metavar="NAME", help="the benchmark to run")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="the benchmark's options; --help lists them")
     arguments = parser.parse_args(list(argv))
-    script = find(arguments.name, Path.cwd())
-    return _run([sys.executable, str(script), *arguments.arguments])
+    # Files in the working directory must not shadow installed packages.
+    environment = os.environ | {"PYTHONSAFEPATH": "1"}
+    if arguments.name in CAMPAIGNS:
+        module, tests = f"long.{arguments.name}", find_tests(arguments.name, Path.cwd())
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(tests)]))
+    else:
+        module = f"holdfast.benchmarks.{BENCHMARKS[arguments.name][0]}"
+    return _run([sys.executable, "-m", module, *arguments.arguments], environment)
 
 
-def _run(command: Sequence[str]) -> int:
-    """Run a script. Unless it prints to a terminal its output passes through here, where a closed pipe does no harm."""
+def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run a command. Output that does not go to a terminal is relayed, so a closed pipe cannot crash the benchmark."""
     if sys.stdout.isatty():
-        return subprocess.run(command, check=False).returncode
-    environment = os.environ | {"PYTHONIOENCODING": "utf-8"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
+        return subprocess.run(command, env=environment, check=False).returncode
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**environment, "PYTHONIOENCODING": "utf-8"}) as process:
         for line in process.stdout or ():
             print(line.decode(errors="replace"), end="", flush=True)
     return process.returncode

@@ -1,10 +1,7 @@
-"""Ranks as plain processes over loopback, for benchmarks and oracle tests that need no agent.
+"""Run a function on several ranks over loopback, without the launcher or recovery.
 
-    run_ranks("module:function", world_size, arguments) ──▶ [result of rank 0, ...]
-
-Ranks are forks of one process that has imported torch and the target, with one intra-op thread each. A rank gets a
-`Rank` (its number, a store, our Group of a generation, a default torch process group) and returns a JSON value. No
-recovery and no Holdfast launcher.
+The ranks are forked from one process that has imported torch and the function, and each has one intra-op thread. The
+function receives a `Rank` and returns a JSON value.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ DEADLINE_S = 600.0
 
 
 class Rank:
-    """One process of a run."""
+    """One process of `run_ranks`, with access to a store, Holdfast's `Group` and torch's default process group."""
 
     def __init__(self, rank: int, world_size: int, port: int) -> None:
         import torch.distributed as dist
@@ -37,20 +34,20 @@ class Rank:
         self.rank = rank
         self.world_size = world_size
         self.store = dist.TCPStore("127.0.0.1", port, world_size, rank == 0, use_libuv=False)
-        # A client of its own for waiting: one client serialises, and a get that waits would hold up every set. Made
-        # once: a TCPStore looks the peer's name up at each connection, which may take seconds.
+        # Waiting needs its own client: a client serializes requests, so a blocking get would delay every set. The
+        # client is created once, because each TCPStore connection does a name lookup that may take seconds.
         self._reader = self.store.clone()
         self.endpoint: Any = None
         self._group: Any = None
 
     def meet(self, key: str) -> None:
-        """Wait until all ranks have come here."""
+        """Wait until all ranks have called this with `key`."""
         if self.store.add(key, 1) == self.world_size:
             self.store.set(f"{key}/all", "")
         self._reader.wait([f"{key}/all"])
 
     def torch_group(self) -> Any:
-        """The default torch process group, on gloo."""
+        """Return torch's default process group, initializing it on gloo if necessary."""
         import torch.distributed as dist
 
         if not dist.is_initialized():
@@ -58,12 +55,12 @@ class Rank:
         return dist.group.WORLD
 
     def group(self, generation: int = 1, new: int | None = None) -> Any:
-        """Our Group of one generation, its addresses exchanged through the store instead of a coordinator.
+        """Form the `Group` of a generation, exchanging addresses through the store instead of a coordinator.
 
-        `new`: that rank begins without connections and at another address, as a replacement does.
+        The rank `new` starts at a new address and without connections, as a replacement does.
         """
-        from ..comm.endpoint import Endpoint
-        from ..comm.group import Group
+        from holdfast.runtime.comm.endpoint import Endpoint
+        from holdfast.runtime.comm.group import Group
 
         if self.endpoint is not None and new == self.rank:
             self.endpoint.close()
@@ -72,11 +69,11 @@ class Rank:
             self.endpoint.listen()
             self.store.set(f"address/{self.rank}", self.endpoint.address)
 
-        def ask(who: tuple[int, ...]) -> None:
-            threading.Thread(target=lambda: group.deliver(generation, addresses(who)), daemon=True).start()
+        def ask(ranks: tuple[int, ...]) -> None:
+            threading.Thread(target=lambda: group.deliver(generation, addresses(ranks)), daemon=True).start()
 
-        def addresses(who: tuple[int, ...]) -> dict[int, bytes]:
-            return dict(zip(who, self._reader.multi_get([f"address/{rank}" for rank in who]), strict=True))
+        def addresses(ranks: tuple[int, ...]) -> dict[int, bytes]:
+            return dict(zip(ranks, self._reader.multi_get([f"address/{rank}" for rank in ranks]), strict=True))
 
         links = {*self._group.links} - {new} if self._group is not None else ()
         group = Group(self.endpoint, generation, links=links, ask=ask)
@@ -89,9 +86,10 @@ class Rank:
 def run_ranks(
     target: str, world_size: int, arguments: dict[str, Any] | None = None, *, popen: Any = subprocess.Popen
 ) -> list[Any]:
-    """Run `target` ("path/to/file.py:function" or "module:function") in `world_size` processes.
+    """Run `target` ("path/to/file.py:function" or "module:function") on `world_size` ranks, and return their results.
 
-    Raises RuntimeError with the first failing rank's error output.
+    Raises:
+        RuntimeError: A rank failed. The message includes the error output of the first failing rank.
     """
     with tempfile.TemporaryDirectory() as folder:
         with socket.socket() as probe:
@@ -99,27 +97,30 @@ def run_ranks(
             probe.bind(("127.0.0.1", 0))
             port = probe.getsockname()[1]
         request = json.dumps([target, world_size, port, arguments or {}, folder])
-        mother = popen(
+        parent = popen(
             [sys.executable, str(Path(__file__).resolve()), request],
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"},
             start_new_session=True,
         )
         try:
-            failed = mother.wait(DEADLINE_S)
+            failed = parent.wait(DEADLINE_S)
         finally:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(mother.pid, signal.SIGKILL)
-            mother.wait()
+                os.killpg(parent.pid, signal.SIGKILL)
+            parent.wait()
         if failed:
             named = f"rank {failed - 1}" if failed <= world_size else "the process that forks the ranks"
             errors = Path(folder, f"{failed - 1}.err")
-            told = errors.read_text()[-4000:] if errors.exists() else ""
-            raise RuntimeError(f"{named} of {target} failed: {told}")
+            output = errors.read_text()[-4000:] if errors.exists() else ""
+            raise RuntimeError(f"{named} of {target} failed: {output}")
         return [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(world_size)]
 
 
 def _main() -> int:
-    """Import what ranks need, fork them, wait. Exit code: 0, or 1 + the first rank that failed; it ends the others."""
+    """Import the target, fork the ranks and wait for them.
+
+    If a rank fails, the others are killed and the exit code is that rank plus one.
+    """
     target, world_size, port, arguments, folder = json.loads(sys.argv[1])
     module_name, _, function_name = target.rpartition(":")
     if module_name.endswith(".py"):
@@ -128,13 +129,13 @@ def _main() -> int:
     else:
         function = getattr(importlib.import_module(module_name), function_name)
     importlib.import_module("torch._dynamo")  # else each rank does so at its first optimizer step
-    gc.freeze()  # never looked through again, so that the pages stay shared
+    gc.freeze()  # The collector would otherwise write to inherited objects and unshare their pages.
     ranks: dict[int, int] = {}
     for rank in range(world_size):
         pid = os.fork()
         if not pid:
             os.dup2(os.open(f"{folder}/{rank}.err", os.O_WRONLY | os.O_CREAT), 2)
-            _be(rank, world_size, port, function, arguments, Path(folder, f"{rank}.json"))
+            _run_rank(rank, world_size, port, function, arguments, Path(folder, f"{rank}.json"))
         ranks[pid] = rank
     while ranks:
         pid, status = os.wait()
@@ -146,7 +147,7 @@ def _main() -> int:
     return 0
 
 
-def _be(rank: int, world_size: int, port: int, function: Any, arguments: dict[str, Any], out: Path) -> NoReturn:
+def _run_rank(rank: int, world_size: int, port: int, function: Any, arguments: dict[str, Any], out: Path) -> NoReturn:
     code = 1
     try:
         out.write_text(json.dumps(function(Rank(rank, world_size, port), **arguments)))
@@ -156,7 +157,7 @@ def _be(rank: int, world_size: int, port: int, function: Any, arguments: dict[st
     finally:
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
-        os._exit(code)  # gloo's destructors would take a second; nothing is left to write
+        os._exit(code)  # Skips gloo's destructors, which take a second. All output is flushed.
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Seeded faults at every point of a step and of a recovery; each run must end bit-identical to the unbroken one.
+"""Inject seeded faults at every point of a step and of a recovery. Each run must match the uninterrupted run.
 
-    python tests/long/campaign.py [--seeds 10] [--kills 10] [--kinds kill] [--layouts PP=4 ...] [--out results.json]
+    holdfast bench campaign [--seeds 10] [--kills 10] [--kinds kill] [--layouts PP=4 ...]
 
-For each layout (PP=4, and DP=2 x PP=2 without and with ZeRO-1) one unbroken run, then one run per seed with
-scripted faults. Checked in each: exit code 0; parameters and optimizer state torch.equal to the unbroken run's;
-every fault fired; only the ranks that were hit have a new pid. Prints one line per run and a JSON summary; exit
-code 1 if any check fails. A run is replayed by its seed.
+Each layout (PP=4, and DP=2 x PP=2 with and without ZeRO-1) runs once without faults, then once per seed with scripted
+faults. A run passes if it exits with code 0, its parameters and optimizer state are bit-identical to the reference,
+every fault fired, and only the affected ranks have a new pid. The exit code is 1 if any run fails. A run can be
+reproduced from its seed.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from typing import Any
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
 ZERO1 = "DP=2xPP=2 ZeRO-1"
 LAYOUTS = {"PP=4": ["--stages", "4"], "DP=2xPP=2": ["--stages", "2"], ZERO1: ["--stages", "2"]}
-OPTIONS = {ZERO1: ["--zero", "1"]}  # of `holdfast run`; those above are the script's
+OPTIONS = {ZERO1: ["--zero", "1"]}  # for `holdfast run`; LAYOUTS has the script's options
 WORLD_SIZE, MICROBATCHES, STEPS = 4, 8, 40
 POINTS = ("forward", "backward", "exchange", "commit", "optimizer", "applied", "snapshot", "user")
-AFTER_BARRIER = ("optimizer", "applied", "snapshot", "user")  # "user" is hit before the step that the fault names
+AFTER_BARRIER = ("optimizer", "applied", "snapshot", "user")  # "user" fires before the step that the fault names
 DURING = ("join", "build", "restore")
 
 
 def plan_faults(seed: int, layout: str, count: int, kinds: tuple[str, ...] = ("kill",)) -> list[str]:
-    """`count` scripted faults: every third comes with a second one that hits a survivor during the recovery."""
+    """Return `count` scripted faults. Every third is followed by one that hits a survivor during the recovery."""
     chance = random.Random(f"{seed} {layout}")
     faults: list[str] = []
     steps = sorted(chance.sample(range(2, STEPS), min(STEPS - 2, count)))
@@ -47,14 +47,14 @@ def plan_faults(seed: int, layout: str, count: int, kinds: tuple[str, ...] = ("k
         kind = chance.choice(kinds)
         at = f"{point}:{hosted_microbatch(chance, rank, layout)}" if point in ("forward", "backward") else point
         faults.append(f"rank={rank},step={step},at={at},kind={kind}")
-        # With ZeRO-1 and after the barrier, a survivor's live state may be that of no step: none could be named.
+        # With ZeRO-1, a survivor's live state after the barrier may mix two steps, so no step can be named for it.
         torn = layout == ZERO1 and point in ("optimizer", "applied", "gather")
         if len(faults) % 3 == 1 and len(faults) < count and not torn:
             other = chance.choice([r for r in range(WORLD_SIZE) if r != rank])
             during = chance.choice(DURING)
             faults.append(f"rank={other},step={{live}}{step},at={during},kind=kill")
-    # A survivor's live state is that of the step before the one in which the peer died, or of that step itself
-    # if the peer died after the barrier: the script names the one that certainly comes.
+    # A survivor's live state is from the step before the failure, or from that same step if the peer died after the
+    # barrier. The second fault must name the step that is certain to occur.
     return [fault.replace("{live}", "") if "{live}" not in fault else _live(fault, faults) for fault in faults]
 
 
@@ -63,7 +63,7 @@ def _rank(fault: str) -> int:
 
 
 def _during(fault: str) -> bool:
-    """Whether it hits in the recovery from the fault before it."""
+    """Return whether the fault fires during the recovery from the previous fault."""
     return fault.split(",")[2].removeprefix("at=") in DURING
 
 
@@ -75,12 +75,12 @@ def _live(fault: str, faults: list[str]) -> str:
 
 
 def _after_barrier(fault: str) -> bool:
-    """Whether it hits a rank that has seen the end of the last barrier."""
+    """Return whether the fault fires after the rank has passed the step's barrier."""
     return any(f"at={point}," in fault for point in AFTER_BARRIER)
 
 
 def hosted_microbatch(chance: random.Random, rank: int, layout: str) -> int:
-    """A microbatch that `rank` runs: all in a pipeline, its replica's half with two replicas."""
+    """Choose a microbatch that `rank` runs. With two replicas, each runs half of them."""
     if layout == "PP=4":
         return chance.randrange(MICROBATCHES)
     half = MICROBATCHES // 2
@@ -89,7 +89,7 @@ def hosted_microbatch(chance: random.Random, rank: int, layout: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What a run left."""
+    """The results of a finished job."""
 
     code: int
     output: str
@@ -113,7 +113,7 @@ class Run:
 def run_job(
     layout: str, faults: list[str] | None = None, *, timeout_s: float = 300.0, popen: Any = subprocess.Popen
 ) -> Run:
-    """`holdfast run` with 4 ranks of the example; waits for its end. Kills it (and so all of it) at the deadline."""
+    """Run the example on 4 ranks and wait for it. The job is terminated at the deadline."""
     import torch  # noqa: F401  (the comparison needs it; fail early)
     from safetensors.torch import load_file
 
@@ -134,7 +134,7 @@ def run_job(
             output, _ = process.communicate(timeout=timeout_s)
         except subprocess.TimeoutExpired:
             process.terminate()
-            output = process.communicate()[0] + f"\n[campaign] no end within {timeout_s:.0f} s"
+            output = process.communicate()[0] + f"\n[campaign] the job did not finish within {timeout_s:.0f} s"
         seconds = time.monotonic() - started
         log = folder / "events.jsonl"
         events = [json.loads(line) for line in log.read_text().splitlines()] if log.exists() else []
@@ -145,7 +145,7 @@ def run_job(
 
 
 def verify(run: Run, reference: Run, faults: list[str]) -> list[str]:
-    """What is wrong with a run; empty if nothing is."""
+    """Return a description of each check that the run failed."""
     import torch
 
     wrong = []
@@ -155,8 +155,8 @@ def verify(run: Run, reference: Run, faults: list[str]) -> list[str]:
     if different or run.state.keys() != reference.state.keys():
         wrong.append(f"{len(different)} of {len(reference.state)} tensors differ, first {different[:1]}")
     hit = Counter(_rank(fault) for fault in faults)
-    # A peer that died after the barrier: on a busy machine this rank may not have heard the barrier's end, and is then
-    # a step behind the one that its fault names.
+    # If a peer died after the barrier, this rank may not have seen the barrier complete on a busy machine. It is then
+    # one step behind the step that its fault names, and the fault does not fire.
     unsure = Counter(_rank(one) for before, one in pairwise(faults) if _during(one) and _after_barrier(before))
     for rank, pids in run.pids().items():
         if not 1 + hit[rank] - unsure[rank] <= len(pids) <= 1 + hit[rank]:
@@ -172,7 +172,7 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=10, help="faults per run (10)")
     parser.add_argument("--kinds", default="kill", help="comma-separated fault kinds (kill)")
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
-    parser.add_argument("--out", type=Path, help="write the summary there")
+    parser.add_argument("--out", type=Path, help="write the summary to this file")
     arguments = parser.parse_args()
     summary: dict[str, Any] = {"benchmark": "campaign", "kills": 0, "runs": 0, "failed": [], "points": Counter()}
     totals: list[float] = []

@@ -1,16 +1,15 @@
-"""Faults of checkpoints, seeded: what is damaged is found at its place, and what is killed leaves all or nothing.
+"""Seeded checkpoint faults: damage must be located, and an interrupted write must be complete or absent.
 
-    damage    flipped bits, truncated, missing, duplicated, renamed files, files of another step ─▶ verify, and a reader
-    kill      SIGKILL at a seeded call to the disk, of a save and of `holdfast ckpt convert`      ─▶ --resume
-    full      the disk is full from a seeded call on; and a real file system that is too small
-    hostile   pickles that would run code, in every kind of file that has pickles; headers and manifests with any bytes
+    damage    flipped bits, and files that are truncated, missing, duplicated, renamed or from another step
+    kill      SIGKILL at a seeded disk call of a save or of `holdfast ckpt convert`, followed by --resume
+    full      a full disk from a seeded call on, and a real file system that is too small
+    hostile   pickles that would execute code, in every format that has pickles; corrupted headers and manifests
 
-    python tests/long/checkpoint_faults.py [--seed S] [--only SECTION] [--damage N] [--kill N] [--full N] [--hostile N]
-                                           [--scale N] [--out FILE]
+    PYTHONPATH=tests python -m long.checkpoint_faults [--seed S] [--only SECTION] [--out FILE]
 
-Prints a JSON line for each case that is not as it should be, and one a section; closes with a table. With --out every
-case's verdict is appended to FILE, and a case that is there already is not run again: an interrupted campaign goes on.
-Cases follow from seed, section and number, so one can be run again alone. Exit code 1 if any case failed.
+Prints a JSON line for each failed case and each section, then a table. With --out, every verdict is appended to FILE
+and cases already in it are skipped, so an interrupted campaign can resume. A case is determined by its seed, section
+and number. The exit code is 1 if any case failed.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ from support.spoil import KINDS, bomb, mutated, small_disk, spoil, zipped
 SECTIONS = {"damage": 1000, "kill": 200, "full": 100, "hostile": 600}
 PIECE = 40_000
 REDONE_MAX = 0.05
-"""Of the payload; one block of the writer (4 MiB) in a checkpoint of less than 84 MB."""
+"""Fraction of the payload that may be written twice. Below 84 MB the limit is one 4 MiB writer block instead."""
 EXECUTED: list[str] = []
 WATCHED = ("os.system", "os.exec", "os.posix_spawn", "subprocess.Popen", "pickle.find_class", "os.remove", "os.fork")
 
@@ -57,7 +56,7 @@ Case = Callable[[Path, random.Random], dict[str, Any]]
 
 
 class Wrong(AssertionError):
-    """What a case found that must not be."""
+    """A case failed its check."""
 
 
 def must(condition: object, what: str) -> None:
@@ -69,7 +68,7 @@ def must(condition: object, what: str) -> None:
 
 
 class Made:
-    """Checkpoints that all cases start from, made once."""
+    """The source checkpoints of all cases, created once."""
 
     def __init__(self, root: Path, scale: int) -> None:
         self.root = root
@@ -87,7 +86,7 @@ class Made:
 
 
 def cli(*words: object) -> tuple[int, str, str]:
-    """`holdfast ckpt` in this process: exit code, stderr, stdout."""
+    """Run `holdfast ckpt` in this process. Returns the exit code, stderr and stdout."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         code = ckpt([str(word) for word in words])
@@ -101,7 +100,7 @@ def content(path: Path) -> dict[tuple[str, str], bytes]:
 
 
 def readable(path: Path) -> bool:
-    """Whether a reader takes it for a checkpoint."""
+    """Return whether a reader accepts the path as a checkpoint."""
     try:
         return bool(content(path))
     except CheckpointError:
@@ -127,7 +126,7 @@ def case_damage(made: Made) -> Case:
         found: list[FileFault] = verify(home)
         must(found, f"{kind} of {file}: nothing found")
         named = [one for one in found if one.file == file]
-        must(named, f"{kind} of {file}: told of {found[0].file}")
+        must(named, f"{kind} of {file}: verify reported {found[0].file}")
         if at >= 0 and file not in ("MANIFEST.json", "COMMIT"):
             hit = [one for one in named if one.start <= at < one.stop and (one.name, one.state) == where]
             must(len(found) == 1 and hit, f"{kind} of {file} at {at} ({where}): {found}")
@@ -137,7 +136,7 @@ def case_damage(made: Made) -> Case:
         except CheckpointError as error:
             must("\n" not in str(error), "more than one line")
         else:
-            must(read == expected[source], f"{kind} of {file}: a reader was given other bytes")
+            must(read == expected[source], f"{kind} of {file}: the reader returned wrong bytes")
         return {"kind": kind, "file": file}
 
     return case
@@ -147,7 +146,7 @@ def case_damage(made: Made) -> Case:
 
 
 class Killer(helpers.FaultyDisk):
-    """Dies at a call; what it wrote of the payload by then is in shared memory."""
+    """Kills the process at a given disk call, and counts the payload bytes written until then in shared memory."""
 
     def __init__(self, at: int, shared: mmap.mmap) -> None:
         super().__init__(at, die=True)
@@ -160,7 +159,7 @@ class Killer(helpers.FaultyDisk):
 
 
 def save(target: Path, disk: Disk, scale: int) -> int:
-    """The large checkpoint, taken up if it was interrupted; payload bytes written now."""
+    """Save the large checkpoint, resuming an interrupted save. Returns the payload bytes written by this call."""
     found = helpers.tensors(0, scale)
     with Writer(target, WriteOptions(resume=True, id="0" * 32, fsync=False), disk) as writer:
         writer.begin(helpers.plans(found))
@@ -176,7 +175,7 @@ def save(target: Path, disk: Disk, scale: int) -> int:
 
 
 def convert(source: Path, target: Path, disk: Disk) -> int:
-    """`holdfast ckpt convert --resume`; payload bytes written now."""
+    """Run `holdfast ckpt convert --resume`. Returns the payload bytes written by this call."""
     with mock.patch.object(transfer, "Disk", return_value=disk):
         code, err, out = cli("convert", source, target, "--resume", "--jobs", "1", "--json")
     if code == 6:
@@ -187,7 +186,7 @@ def convert(source: Path, target: Path, disk: Disk) -> int:
 
 
 def fork(work: Callable[[], object]) -> int:
-    """Run it in a child; the signal that ended it, 0 for none."""
+    """Run `work` in a child process. Returns the signal that killed it, or 0."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -224,7 +223,10 @@ def case_kill(made: Made) -> Case:
             must(committed and read == expected, f"{name} killed at {at}: {folder.name} is readable and wrong")
         before = int.from_bytes(shared[:8], "little")
         again = 0 if target.exists() else way(target, Disk())
-        must(content(target) == expected and verify(target) == [], f"{name} killed at {at}: resumed to something else")
+        must(
+            content(target) == expected and verify(target) == [],
+            f"{name} killed at {at}: the resumed checkpoint is wrong",
+        )
         must(hidden_of(target) == [] or not again, f"{name} killed at {at}: left {hidden_of(target)}")
         twice = max(0, before + again - totals[name]) if again else 0
         must(twice <= max(REDONE_MAX * totals[name], BLOCK_BYTES), f"{name} killed at {at}: {twice} bytes twice")
@@ -255,7 +257,7 @@ def case_full(made: Made) -> Case:
             way(target, helpers.FaultyDisk(at))
         except CheckpointError as error:
             must("no space left" in str(error) and "\n" not in str(error), f"{name} full at {at}: {error}")
-            must(not target.exists(), f"{name} full at {at}: something is there under its name")
+            must(not target.exists(), f"{name} full at {at}: the target exists")
             for folder in hidden_of(target):
                 must(not readable(folder), f"{name} full at {at}: {folder.name} is readable")
         else:
@@ -266,7 +268,7 @@ def case_full(made: Made) -> Case:
 
 
 def really_full(made: Made, work: Path) -> str:
-    """Save and convert into a file system that is too small, the check of free space switched off for the second."""
+    """Save and convert into a real file system that is too small."""
     work.mkdir(parents=True)
     with small_disk(work, 4) as place:
         if place is None:
@@ -278,7 +280,7 @@ def really_full(made: Made, work: Path) -> str:
             must("no space left" in str(error), str(error))
         code, err, _ = cli("convert", made.dcp, place / "d")
         must(code == 6 and err.count("\n") == 1, f"{code}: {err}")
-        must(not (place / "c").exists() and not (place / "d").exists(), "something is there under a target's name")
+        must(not (place / "c").exists() and not (place / "d").exists(), "a target exists")
     return "refused in one line, exit code 6"
 
 
@@ -306,14 +308,14 @@ def case_hostile(made: Made) -> Case:
             data = file.read_bytes()
             head = 8 + int.from_bytes(data[:8], "little") if kind == "header" else len(data)
             file.write_bytes(mutated(data[:head], chance) + data[head:])
-            if kind == "manifest":  # a hostile writer gets its COMMIT right
+            if kind == "manifest":  # a hostile writer would produce a matching COMMIT
                 (path / "COMMIT").write_bytes(commit_bytes(file.read_bytes()))
         began = time.monotonic()
         EXECUTED.clear()
         for verb in ("inspect", "verify"):
             code, err, _ = cli(verb, path)
             must(code in range(8), f"{kind}: exit code {code}")
-            must(err.count("\n") <= 1 or verb == "verify", f"{kind}: {verb} said more than one line: {err[:300]}")
+            must(err.count("\n") <= 1 or verb == "verify", f"{kind}: {verb} printed more than one line: {err[:300]}")
             must("Traceback" not in err, err)
             must(kind not in ("torch", "deepspeed", "dcp") or code or not EXECUTED, f"{kind}: {EXECUTED}")
         must(not canary.exists() and not EXECUTED, f"{kind}: something was executed: {EXECUTED}")
@@ -327,25 +329,25 @@ def case_hostile(made: Made) -> Case:
 
 
 def run(section: str, number: int, case: Case, root: Path, seed: int, done: dict[str, Any], out: Any) -> dict[str, Any]:
-    """All cases of a section; what they came to."""
+    """Run all cases of a section, and summarize them."""
     kinds: dict[str, int] = {}
     worst, wrong, began = 0.0, [], time.monotonic()
     for at in range(number):
         key = f"{seed}/{section}/{at}"
-        told = done.get(key)
-        if told is None:
+        verdict = done.get(key)
+        if verdict is None:
             with tempfile.TemporaryDirectory(dir=root) as work:
                 try:
-                    told = case(Path(work), random.Random(key))
-                except Exception as error:  # whatever a case meets is its verdict
-                    told = {"wrong": f"{type(error).__name__}: {error}"[:2000]}
+                    verdict = case(Path(work), random.Random(key))
+                except Exception as error:  # any exception fails only this case
+                    verdict = {"wrong": f"{type(error).__name__}: {error}"[:2000]}
             if out is not None:
-                print(json.dumps({"case": key, **told}), file=out, flush=True)
-        if "wrong" in told:
+                print(json.dumps({"case": key, **verdict}), file=out, flush=True)
+        if "wrong" in verdict:
             wrong.append(at)
-            print(json.dumps({"case": key, **told}), flush=True)
-        kinds[told.get("kind", "?")] = kinds.get(told.get("kind", "?"), 0) + 1
-        worst = max(worst, told.get("redone", 0.0))
+            print(json.dumps({"case": key, **verdict}), flush=True)
+        kinds[verdict.get("kind", "?")] = kinds.get(verdict.get("kind", "?"), 0) + 1
+        worst = max(worst, verdict.get("redone", 0.0))
     line = {"section": section, "cases": number, "wrong": wrong, "kinds": dict(sorted(kinds.items()))}
     line |= {"redone_max": worst} if section == "kill" else {}
     line["seconds"] = round(time.monotonic() - began, 1)
@@ -354,20 +356,22 @@ def run(section: str, number: int, case: Case, root: Path, seed: int, done: dict
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Seeded faults of checkpoints.")
+    parser = argparse.ArgumentParser(description="Inject seeded faults into checkpoints.")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--scale", type=int, default=16, help="size of what is killed: 0.36 MB times this (default 16)")
+    parser.add_argument(
+        "--scale", type=int, default=16, help="size of the interrupted checkpoint, in units of 0.36 MB (default 16)"
+    )
     parser.add_argument("--only", choices=list(SECTIONS))
     for section, number in SECTIONS.items():
         parser.add_argument(f"--{section}", type=int, default=number, metavar="N", help=f"cases (default {number})")
-    parser.add_argument("--out", type=Path, help="append every verdict here, and skip what is there")
+    parser.add_argument("--out", type=Path, help="append every verdict to this file, and skip the cases already in it")
     arguments = parser.parse_args()
     done = {}
     if arguments.out is not None and arguments.out.exists():
         for line in arguments.out.read_text().splitlines():
             with contextlib.suppress(ValueError):
-                told = json.loads(line)
-                done[told.pop("case")] = told
+                verdict = json.loads(line)
+                done[verdict.pop("case")] = verdict
     cases = {"damage": case_damage, "kill": case_kill, "full": case_full, "hostile": case_hostile}
     lines = []
     with tempfile.TemporaryDirectory(prefix="holdfast-faults-") as root, contextlib.ExitStack() as stack:

@@ -1,11 +1,11 @@
-"""Kill and recover, again and again, in one job: file descriptors, threads, processes, memory must stay flat.
+"""Kill and recover repeatedly in one job. File descriptors, threads, processes and memory must not grow.
 
-    python tests/long/cycles.py [--cycles 200] [--out results.json]
+    holdfast bench cycles [--cycles 200] [--out results.json]
 
-Kills seeded ranks (never rank 0, which is watched) with SIGKILL, each after the one before was survived. Samples
-rank 0, the agent, the coordinator and the snapshot manager: open descriptors, threads, resident memory; the
-number of processes of the job; and the host's shared memory. "Flat": between the first and the last tenth of
-the cycles, descriptors, threads and processes do not grow, memory grows by at most 5 %. Prints one JSON line.
+Each cycle kills a seeded rank other than rank 0 and waits for the recovery. It then samples the descriptors, threads
+and resident memory of rank 0, the agent, the coordinator and the snapshot manager, as well as the job's process count
+and the host's shared memory. From the first to the last tenth of the cycles, the counts must not grow and memory may
+grow by at most 5 %.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DEADLINE_S = 60.0
 
 
 def shared_kib() -> int:
-    """Shared memory of the host, KiB (memfds count in it)."""
+    """Return the host's shared memory in KiB, which includes memfds."""
     for line in Path("/proc/meminfo").read_text().splitlines():
         if line.startswith("Shmem:"):
             return int(line.split()[1])
@@ -37,7 +37,7 @@ def shared_kib() -> int:
 
 
 def sample(processes: dict[str, psutil.Process], agent: psutil.Process) -> dict[str, int]:
-    """What the watched processes hold now."""
+    """Sample the resource usage of the watched processes."""
     found = {"processes": 1 + len(agent.children(recursive=True)), "shared_kib": shared_kib()}
     for name, process in processes.items():
         with process.oneshot():
@@ -48,7 +48,7 @@ def sample(processes: dict[str, psutil.Process], agent: psutil.Process) -> dict[
 
 
 def classify(agent: psutil.Process, rank_pid: int) -> dict[str, psutil.Process]:
-    """The long-lived processes of a job, by their command lines."""
+    """Identify a job's long-lived processes by their command lines."""
     found = {"agent": agent, "rank0": psutil.Process(rank_pid)}
     for process in psutil.process_iter(["cmdline"]):
         command = " ".join(process.info["cmdline"] or [])
@@ -82,7 +82,7 @@ def main() -> int:
 
 
 def watch(job: subprocess.Popen[bytes], events: Path, arguments: argparse.Namespace, chance: random.Random) -> int:
-    """Kill, wait, sample."""
+    """Run the cycles, print the result, and return the exit code."""
     offset, pids, totals = 0, dict[int, int](), list[float]()
     samples: list[dict[str, int]] = []
 
@@ -122,7 +122,7 @@ def watch(job: subprocess.Popen[bytes], events: Path, arguments: argparse.Namesp
         if not until(cycle + 1):
             print(json.dumps({"benchmark": "cycles", "failed": f"cycle {cycle}: rank {victim} not recovered"}))
             return 1
-        time.sleep(0.6)  # the next standby is forked meanwhile; a gauge in flux says nothing
+        time.sleep(0.6)  # lets the next standby be forked, so that the sample is stable
         samples.append(sample(processes, agent))
     read()
     window = max(1, len(samples) // 10)

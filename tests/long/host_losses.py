@@ -1,20 +1,17 @@
-"""Losses of whole hosts, in network namespaces; every run must end with the bits of the unbroken one.
+"""Kill entire hosts in network namespaces (needs root). Every run must match the uninterrupted run bit for bit.
 
-    python tests/long/host_losses.py [--codes 1+1,2+1,3+1,4+2,6+2] [--out FILE --resume] [--budget-s S] [--per-job 8]
-                                     [--policy wait|spread|beyond] [--sample N]
+    PYTHONPATH=tests python -m long.host_losses [--codes 2+1,4+2] [--policy wait|spread|beyond] [--out FILE --resume]
 
-For each code k+m jobs of one rank a host on k+m hosts, one pipeline stage each. --policy wait: *every* combination of
-1..m hosts is lost, --per-job of them one after another in a job: all processes of those hosts are killed at the same
-moment, the hosts come back as new machines with empty memory, their ranks' state is decoded there from what the others
-hold, and once parity is complete again the next combination follows. --policy spread: a job for each combination, whose
-ranks go on on the hosts that are left. Checked: exit codes, parameters and optimizer state torch.equal to a run of one
-process without failures, a recovery for each loss. --policy beyond: a job for each combination of m+1 hosts, or for
---sample of them, which must end in seconds with one line that says whose state is lost. A combination counts as shown
-when its job ended right.
+For each code k+m, jobs run on k+m hosts with one rank and one pipeline stage per host. The policies are:
 
-It tests what is true, not how fast: leases are long, so that on a busy machine nobody is taken for lost who is not.
---out has a JSON line for each job that ended, and --resume leaves out what these show; --budget-s begins nothing that
-would end later. Prints a line per loss, and how many combinations of how many are shown. Needs root (namespaces).
+- wait: every combination of 1..m hosts is killed, --per-job combinations per job. The hosts return with empty memory
+  and their state is decoded from parity. The next combination follows once parity is complete again.
+- spread: one job per combination. The lost ranks restart on the surviving hosts.
+- beyond: one job per combination of m+1 hosts. The job must exit promptly with one line that names the lost state.
+
+The checks cover exit codes, the final parameters and optimizer state, and one recovery per failure. A combination
+counts as shown if its job passed. This tests correctness, not speed: leases are long, so that a slow host on a busy
+machine is not declared lost.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import Report, add_markdown, shown, spread
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
 from support.jobs import Ended, reference
@@ -41,30 +38,30 @@ SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "hostjob.
 SECRET = "host-losses"
 START_S, RECOVER_S, END_S = 240.0, 180.0, 240.0
 STEPS_PER_LOSS, STEPS_MORE = 24, 16
-"""While a job is not hurried: at half a second a step, twelve seconds of training for each loss."""
+"""Steps until the job is hurried. At 0.5 s per step, each failure gets 12 s of training."""
 HOST_LEASE_S, RANK_LEASE_S = 15.0, 10.0
 JOB_S = 60.0
-"""About what the start and the end of a job take, until one has shown it."""
+"""Initial estimate of a job's startup and shutdown time, used until one has been measured."""
 WAVE = 2
-"""Hosts that start at once: each imports torch three times, and these machines have two cores."""
+"""Number of hosts that start at once. Each imports torch three times, and the test machines have two cores."""
 
 
 def combinations(hosts: int, most: int) -> list[tuple[int, ...]]:
-    """Every set of 1..most hosts, in an order in which neighbours differ."""
+    """Return every set of 1..most hosts, in a fixed shuffled order."""
     found = [lost for count in range(1, most + 1) for lost in itertools.combinations(range(hosts), count)]
     random.Random(hosts).shuffle(found)
     return found
 
 
 def sets_of(k: int, m: int, policy: str) -> list[tuple[int, ...]]:
-    """What is lost under a policy: 1..m hosts, or m+1 that leave somebody to say so."""
+    """Return the sets of hosts that a policy loses: 1..m hosts, or m+1 if a host remains to report the failure."""
     if policy != "beyond":
         return combinations(k + m, m)
     return [lost for lost in combinations(k + m, m + 1) if len(lost) == m + 1 < k + m]
 
 
 def steps_of(job: HostJob) -> int:
-    """The newest step that any rank has said."""
+    """Return the newest step that any rank has printed."""
     newest = 0
     for index in job.processes:
         path = job.folder / f"host{index}" / "run.out"
@@ -77,7 +74,7 @@ def steps_of(job: HostJob) -> int:
 
 
 def count(job: HostJob, event: str) -> int:
-    """Events of that kind so far."""
+    """Count the events of one kind so far."""
     return sum(one["event"] == event for one in job.events())
 
 
@@ -97,7 +94,7 @@ def is_protected(job: HostJob) -> bool:
 
 
 def leader(job: HostJob, lost: tuple[int, ...]) -> str:
-    """Address of the coordinator in charge, from the registry of a host that was not lost; '' for none yet."""
+    """Return the leader's address from a surviving host's registry, or "" if there is no leader yet."""
     newest: tuple[float, str] = (0.0, "")
     for index, process in job.processes.items():
         if process.poll() is None and index not in lost:
@@ -108,7 +105,7 @@ def leader(job: HostJob, lost: tuple[int, ...]) -> str:
 
 
 def come_back(job: HostJob, index: int, coordinator: str) -> None:
-    """A host that was lost starts again, as a new machine, and asks to join."""
+    """Restart a lost host with empty memory, and let it join the job."""
     job.hosts[index].kill()
     job.hosts[index].power_on()
     command = job._command(index)
@@ -127,7 +124,7 @@ def options_of(code: str, policy: str, lease_s: float = 5.0, rank_lease_s: float
 
 
 def compare(ended: Any, expected: Any) -> list[str]:
-    """What differs from the unbroken run."""
+    """List the differences from the uninterrupted run."""
     import torch
 
     state, wanted = ended.state(), expected.state()
@@ -137,38 +134,38 @@ def compare(ended: Any, expected: Any) -> list[str]:
 
 
 def start_in_waves(hosts: Hosts, arguments: list[str], options: list[str]) -> HostJob:
-    """The job on all hosts, a few at a time."""
+    """Start the job on all hosts, a few at a time."""
     job = start_job(hosts, SCRIPT, arguments, options=options, env={"HOLDFAST_TOKEN": SECRET}, on=[])
     for first in range(0, len(hosts), WAVE):
         wave = range(first, min(first + WAVE, len(hosts)))
         for index in wave:
             job.start(index)
         records = [job.folder / f"host{index}" / "events.jsonl" for index in wave]
-        with contextlib.suppress(AssertionError):  # some write none until all are there
+        with contextlib.suppress(AssertionError):  # some hosts write no events until all have joined
             wait_for(lambda records=records: all(path.exists() for path in records), 4.0)  # type: ignore[misc]
     return job
 
 
 def lose(job: HostJob, lost: tuple[int, ...]) -> float:
-    """Kill these hosts at the same moment, and have them come back; seconds until training went on."""
+    """Kill these hosts at once and restart them. Returns the seconds until training resumed."""
     before, placement, step = count(job, "recovery"), newest_placement(job), steps_of(job)
     wait_for(lambda: steps_of(job) > step, RECOVER_S, "a step")
     began = time.monotonic()
     for index in lost:
         job.hosts[index].kill()
-    coordinator = wait_for(lambda: leader(job, lost), RECOVER_S, "a coordinator in charge")
+    coordinator = wait_for(lambda: leader(job, lost), RECOVER_S, "a leader")
     for index in lost:
         come_back(job, index, coordinator)
     wait_for(lambda: count(job, "recovery") > before, RECOVER_S, f"recovery from {lost}")
     seconds = time.monotonic() - began
-    # The hosts that came back are new ones, so there is another placement: the old one's parity was theirs too.
+    # The restarted hosts count as new hosts, so wait for a new placement and its parity.
     wait_for(lambda: newest_placement(job) > placement and is_protected(job), RECOVER_S, f"parity after {lost}")
     return seconds
 
 
 @dataclass
 class Clock:
-    """How long a job and a loss take, for the budget and for the time that is left."""
+    """Duration estimates for a job and a failure, used to stay within the time budget."""
 
     until: float
     job_s: float = JOB_S
@@ -176,16 +173,16 @@ class Clock:
 
     @property
     def loss_s(self) -> float:
-        """Of one combination, until its parity is complete."""
+        """The typical time for one combination, until parity is complete again."""
         return statistics.median(self.losses) if self.losses else 20.0
 
     def has_time(self, *, job: bool) -> bool:
-        """For one more combination and the end of its job, or for a job with it."""
+        """Return whether there is time for one more combination, including a new job if `job` is true."""
         return time.monotonic() + self.loss_s + self.job_s * (1.0 if job else 0.4) < self.until
 
 
 def wait_job(code: str, chosen: list[tuple[int, ...]], step_s: float, expected: Ended, clock: Clock) -> dict[str, Any]:
-    """As many of `chosen` as there is time for, in one job; hosts come back after each loss."""
+    """Lose as many of `chosen` as time allows in one job. The hosts return after each failure."""
     k, m = map(int, code.split("+"))
     result: dict[str, Any] = {"code": code, "policy": "wait", "lost": [], "wrong": [], "back_s": [], "whole_s": []}
     began, losing = time.monotonic(), 0.0
@@ -226,12 +223,12 @@ def wait_job(code: str, chosen: list[tuple[int, ...]], step_s: float, expected: 
 
 
 def steps_for(losses: int) -> int:
-    """Of a job with so many losses."""
+    """Return the number of steps for a job with that many failures."""
     return STEPS_PER_LOSS * losses + STEPS_MORE
 
 
 def wait_campaign(code: str, open_: list[tuple[int, ...]], arguments: argparse.Namespace, log: Log) -> None:
-    """Jobs until all of `open_` were lost, or there is no time for another."""
+    """Run jobs until all combinations in `open_` have been lost or time runs out."""
     clock = log.clock
     with tempfile.TemporaryDirectory() as folder:
         expected: dict[int, Ended] = {}
@@ -248,8 +245,8 @@ def wait_campaign(code: str, open_: list[tuple[int, ...]], arguments: argparse.N
             print(f"{code}: {log.says(code)}; {left / 60:.1f} min to go", file=sys.stderr, flush=True)
 
 
-def for_good_campaign(code: str, open_: list[tuple[int, ...]], arguments: argparse.Namespace, log: Log) -> None:
-    """A job for each of `open_`, whose hosts do not come back: ranks go on on the others, or nothing goes on."""
+def permanent_campaign(code: str, open_: list[tuple[int, ...]], arguments: argparse.Namespace, log: Log) -> None:
+    """Run one job for each combination in `open_`. The hosts do not return."""
     k, m = map(int, code.split("+"))
     steps = 400 if arguments.policy == "beyond" else 40
     with tempfile.TemporaryDirectory() as folder:
@@ -262,13 +259,13 @@ def for_good_campaign(code: str, open_: list[tuple[int, ...]], arguments: argpar
                 words = ["--steps", str(steps), "--step-seconds", str(arguments.step_seconds)]
                 job = start_in_waves(hosts, words, options_of(code, "spread", HOST_LEASE_S, RANK_LEASE_S))
                 result = {"code": code, "policy": arguments.policy, "lost": [list(lost)], "wrong": []}
-                log.add({**result, **lose_for_good(job, lost, expected)})
+                log.add({**result, **lose_permanently(job, lost, expected)})
             log.clock.job_s = time.monotonic() - began
             print(f"{code}: {log.says(code)}", file=sys.stderr, flush=True)
 
 
-def lose_for_good(job: HostJob, lost: tuple[int, ...], expected: Ended | None) -> dict[str, Any]:
-    """Lose these hosts of a running job, and see how it ends; `expected` None: in one line."""
+def lose_permanently(job: HostJob, lost: tuple[int, ...], expected: Ended | None) -> dict[str, Any]:
+    """Kill these hosts permanently and check the outcome. If `expected` is None, the job must fail with one line."""
     try:
         wait_for(lambda: is_protected(job) and steps_of(job) > 8, START_S, "parity")
         began = time.monotonic()
@@ -279,11 +276,11 @@ def lose_for_good(job: HostJob, lost: tuple[int, ...], expected: Ended | None) -
         job.kill()
         return {"wrong": [str(error)[-3000:]]}
     seconds = round(time.monotonic() - began, 2)
-    return stopped(ended, seconds) if expected is None else went_on(ended, expected)
+    return check_stopped(ended, seconds) if expected is None else check_resumed(ended, expected)
 
 
-def went_on(ended: HostsEnded, expected: Ended) -> dict[str, Any]:
-    """Of a job that should have ended with the bits of the unbroken run."""
+def check_resumed(ended: HostsEnded, expected: Ended) -> dict[str, Any]:
+    """Check a job that should have finished bit-identical to the uninterrupted run."""
     good = ended.code == 0
     recoveries = [one for one in ended.events if one["event"] == "recovery"]
     return {
@@ -296,20 +293,20 @@ def went_on(ended: HostsEnded, expected: Ended) -> dict[str, Any]:
     }
 
 
-def stopped(ended: HostsEnded, seconds: float) -> dict[str, Any]:
-    """Of a job that should have ended with one line that says whose state is lost."""
+def check_stopped(ended: HostsEnded, seconds: float) -> dict[str, Any]:
+    """Check a job that should have failed with one line that names the lost state."""
     lines = {line for text in ended.errs.values() for line in text.splitlines() if "holdfast: error:" in line}
     said = sorted(line for line in lines if "the state of rank" in line)
     wrong = []
     if set(ended.codes.values()) != {1} or len(said) != 1:
         wrong.append(f"exit {ended.codes}, said {sorted(lines)}")
     if any(event["event"] == "recovery" for event in ended.events):
-        wrong.append("a generation went on without the lost state")
+        wrong.append("a generation resumed without the lost state")
     return {"wrong": wrong, "said": said[:1], "back_s": [seconds], "recoveries": 0, "exact": True, "restore_ms": []}
 
 
 class Log:
-    """What jobs have shown, now and in earlier runs of the campaign."""
+    """The results of this campaign's jobs, including those of earlier runs that are resumed."""
 
     def __init__(self, policy: str, out: Path | None, resume: bool, clock: Clock) -> None:
         self.clock = clock
@@ -323,7 +320,7 @@ class Log:
                 out.unlink()
 
     def add(self, result: dict[str, Any]) -> None:
-        """One job is over."""
+        """Record a finished job."""
         self.results.append(result)
         print(json.dumps(result), flush=True)
         if self._out is not None:
@@ -331,22 +328,22 @@ class Log:
                 file.write(json.dumps(result) + "\n")
 
     def of(self, code: str, *, right: bool) -> list[dict[str, Any]]:
-        """Jobs of a code that ended as they should, or did not."""
+        """Return the jobs of a code that passed, or those that failed."""
         mine = [one for one in self.results if (one["code"], one["policy"]) == (code, self._policy)]
         return [one for one in mine if right == (not one["wrong"])]
 
     def shown(self, code: str) -> set[tuple[int, ...]]:
-        """Combinations whose job ended right."""
+        """Return the combinations whose job passed."""
         return {tuple(lost) for one in self.of(code, right=True) for lost in one["lost"]}
 
     def says(self, code: str) -> str:
-        """How many of how many."""
+        """Summarize the progress for a code."""
         k, m = map(int, code.split("+"))
         whole = len(sets_of(k, m, self._policy))
         return f"{len(self.shown(code))} of {whole} combinations shown, {len(self.of(code, right=False))} jobs wrong"
 
     def row(self, code: str) -> list[object]:
-        """Of a table."""
+        """Return the table row of a code."""
         k, m = map(int, code.split("+"))
         right = self.of(code, right=True)
         back = [seconds for one in right for seconds in one["back_s"]]
@@ -358,32 +355,32 @@ class Log:
             len(self.of(code, right=False)),
             sum(one["recoveries"] for one in right),
             all(one["exact"] for one in right),
-            shown(spread(back, 2)) if back else "",
-            shown(spread(restore, 0)) if restore else "",
+            format_spread(spread(back, 2)) if back else "",
+            format_spread(spread(restore, 0)) if restore else "",
         ]
 
 
-CAMPAIGNS = {"wait": wait_campaign, "spread": for_good_campaign, "beyond": for_good_campaign}
+CAMPAIGNS = {"wait": wait_campaign, "spread": permanent_campaign, "beyond": permanent_campaign}
 
 
 def main() -> int:
-    """Run the campaign; exit code 1 if anything went wrong, 3 if there was no time for all of it."""
+    """Run the campaign. The exit code is 1 if a job failed, and 3 if the time budget ran out."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--codes", default="1+1,2+1,3+1,4+2,6+2")
     parser.add_argument("--policy", choices=tuple(CAMPAIGNS), default="wait")
-    parser.add_argument("--sample", type=int, default=0, help="so many combinations of each code (default: all)")
+    parser.add_argument("--sample", type=int, default=0, help="combinations per code (default: all)")
     parser.add_argument("--step-seconds", type=float, default=0.5)
-    parser.add_argument("--per-job", type=int, default=8, help="combinations in one job, if hosts come back (8)")
-    parser.add_argument("--out", type=Path, help="a JSON line for each job")
-    parser.add_argument("--resume", action="store_true", help="leave out what --out shows already")
-    parser.add_argument("--budget-s", type=float, default=1e9, help="end within about so many seconds")
-    add_markdown(parser)
+    parser.add_argument("--per-job", type=int, default=8, help="combinations per job with --policy wait (8)")
+    parser.add_argument("--out", type=Path, help="write one JSON line per job to this file")
+    parser.add_argument("--resume", action="store_true", help="skip the combinations that passed according to --out")
+    parser.add_argument("--budget-s", type=float, default=1e9, help="finish within about this many seconds")
+    add_output_options(parser)
     arguments = parser.parse_args()
     reason = Hosts.available()
     if reason is not None:
         print(f"not run: {reason}")
         return 2
-    report = Report(arguments.markdown, "Losses of whole hosts")
+    report = BenchmarkReport.from_options(arguments, "Host failures")
     log = Log(arguments.policy, arguments.out, arguments.resume, Clock(time.monotonic() + arguments.budget_s))
     codes = arguments.codes.split(",")
     complete = True
@@ -394,7 +391,7 @@ def main() -> int:
         complete &= log.shown(code) >= set(chosen)
         print(f"{code}: {log.says(code)}", flush=True)
     columns = ["code", "combinations", "jobs right", "jobs wrong", "recoveries", "exact", "back s", "restore ms"]
-    note = "A combination is shown when its job ended with every tensor torch.equal to the unbroken run."
+    note = "A combination is shown when its job ended with every tensor torch.equal to the uninterrupted run."
     report.table(columns, [log.row(code) for code in codes], note)
     report.close()
     if any(log.of(code, right=False) for code in codes):

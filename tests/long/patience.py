@@ -1,10 +1,9 @@
-"""Slow jobs on a loaded machine: not one rank may be lost, and each job ends with the loss of a job that is not slow.
+"""Run slow jobs on a loaded machine. No rank may be declared lost, and the final loss must match a normal job's.
 
-    python tests/long/patience.py [--minutes 3] [--load 4] [--kinds recompile,optimizer,...]
+    PYTHONPATH=tests python -m long.patience [--minutes 3] [--load 4] [--kinds recompile,sleep,...]
 
-Jobs of two ranks take turns; in each one rank is slow in its own way, three times, for longer than the 2 s that a
-proved hang may last. Meanwhile --load processes compute without end. Prints one JSON line a job; exit code 1 if a rank
-was lost.
+Two-rank jobs run one after another while --load processes keep the CPU busy. In each job, one rank stalls three times
+in a particular way, for longer than the 2 s that a proven hang may last. The exit code is 1 if any job fails.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ STEPS: Final = 14
 DEADLINE_S: Final = 900.0
 
 
-# ---- one way to be slow each ----------------------------------------------------------------------------
+# ---- ways to be slow ------------------------------------------------------------------------------------
 
 
 def recompile() -> None:
-    """A block that torch.compile has to compile anew, as for a shape that it has not seen."""
+    """Make torch.compile recompile a block, as it does for a new shape."""
     import torch
 
     torch._dynamo.reset()
@@ -40,7 +39,7 @@ def recompile() -> None:
 
 
 def eigenvectors() -> None:
-    """What Shampoo and SOAP do every so many steps."""
+    """Compute eigenvectors, as Shampoo and SOAP do periodically."""
     import torch
 
     end = time.monotonic() + SLOW_S
@@ -49,31 +48,31 @@ def eigenvectors() -> None:
 
 
 def first_kernels() -> None:
-    """A C call that keeps the GIL, as a driver that loads its modules."""
+    """Block in a C call that holds the GIL, like a driver that loads its modules."""
     ctypes.PyDLL(None).usleep(int(SLOW_S * 1e6))
 
 
 def python_loop() -> None:
-    """Python that computes, always at the same line."""
+    """Spin in a Python loop."""
     end = time.monotonic() + SLOW_S
     while time.monotonic() < end:
         pass
 
 
 def child() -> None:
-    """A program that the layer waits for."""
+    """Wait for a child process."""
     subprocess.run([sys.executable, "-c", f"import time; time.sleep({SLOW_S})"], check=True)
 
 
 def slow_read() -> None:
-    """A read that blocks, as of a disk or a remote service that takes its time."""
+    """Block in a read, as from a slow disk or remote service."""
     with subprocess.Popen(["sh", "-c", f"sleep {SLOW_S}; echo"], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.read()
 
 
 def prompt() -> None:
-    """breakpoint(), and somebody who thinks before he answers."""
+    """Wait for input at a debugger prompt."""
     import pdb
 
     reader, writer = os.pipe()
@@ -95,7 +94,7 @@ PLACES: Final = ("layer", "optimizer", "loop")
 
 
 def train(kind: str, place: str) -> None:
-    """The job's script; rank 1 is slow at `place`. `kind` "": nobody is."""
+    """Run one rank of the job. Rank 1 is slow at `place`, unless `kind` is empty."""
     import torch
     from torch import nn
 
@@ -141,7 +140,7 @@ def train(kind: str, place: str) -> None:
 
 
 def run(kind: str, place: str) -> dict[str, Any]:
-    """One job: its exit code, last loss, and every rank that was lost."""
+    """Run one job. Returns its exit code, its last loss and the ranks that were lost."""
     with tempfile.TemporaryDirectory() as folder:
         events = Path(folder) / "events.jsonl"
         command = [
@@ -178,9 +177,9 @@ def run(kind: str, place: str) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=3.0, help="begin no further job after this")
-    parser.add_argument("--load", type=int, default=4, help="processes that compute meanwhile")
-    parser.add_argument("--kinds", default=",".join(KINDS), help="which, separated by commas")
+    parser.add_argument("--minutes", type=float, default=3.0, help="start no new job after this time")
+    parser.add_argument("--load", type=int, default=4, help="number of CPU-bound background processes")
+    parser.add_argument("--kinds", default=",".join(KINDS), help="comma-separated ways to be slow")
     parser.add_argument("--job", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.job is not None:

@@ -1,13 +1,11 @@
-"""One checkpoint, every layout, with and without ZeRO-1: the next 20 steps and the final state, bit for bit.
+"""Resume one checkpoint in every layout, with and without ZeRO-1. The next 20 steps must match bit for bit.
 
-    python tests/long/resume_matrix.py [--sgd] [--sources "PP=4" ...] [--targets "PP=1" ...] [--out results.json]
+    PYTHONPATH=tests python -m long.resume_matrix [--sgd] [--sources "PP=4" ...] [--targets "PP=1" ...]
 
-    unbroken: one process, 30 steps
-    PP=4, DP=2 x PP=2 ZeRO-1, DP=4 ZeRO-1 ── checkpoint of step 10 ──▶ each layout below ── steps 11..30 ──▶ equal?
-
-The job is tests/support/scripts/savejob.py: tied embedding, dropout, two parameter groups, a scheduler of schedulers,
-clipping, validation; parameters that do not divide by the holders (width 18). Prints one line per run and a JSON
-summary; exit code 1 if anything differs.
+The reference is one process that runs 30 steps. Each source layout saves step 10, and each target layout resumes from
+it. The job, tests/support/scripts/savejob.py, has a tied embedding, dropout, two parameter groups, nested schedulers,
+clipping and validation. With width 18, its parameters do not divide evenly among the ranks. The exit code is 1 if
+anything differs.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from support.jobs import Ended, job, reference
 
 SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "savejob.py"
 STEP, STEPS = 10, 30
-ALONE = ("--standbys", "0")  # nobody dies here
+ALONE = ("--standbys", "0")  # no rank fails here
 LAYOUTS: dict[str, tuple[int, tuple[str, ...]]] = {
     "PP=1": (1, ()),
     "PP=2": (2, ()),
@@ -40,7 +38,7 @@ SOURCES: dict[str, tuple[int, tuple[str, ...], str]] = {
 
 
 def differences(run: Ended, unbroken: Ended, since: int) -> list[str]:
-    """What is not as in the unbroken run."""
+    """List the differences from the uninterrupted run."""
     import torch
 
     if run.code != 0:
@@ -65,10 +63,10 @@ def main() -> int:
     common = ("--steps", str(STEPS), "--width", arguments.width, *(["--sgd"] if arguments.sgd else []))
     rows: list[dict[str, Any]] = []
 
-    def tell(source: str, target: str, zero: str, run: Ended, unbroken: Ended, since: int, seconds: float) -> None:
+    def record(source: str, target: str, zero: str, run: Ended, unbroken: Ended, since: int, seconds: float) -> None:
         found = differences(run, unbroken, since)
         rows.append({"from": source, "to": target, "zero": int(zero), "differs": found, "seconds": round(seconds, 1)})
-        verdict = "the same bits" if not found else f"DIFFERS: {found[:3]}"
+        verdict = "bit-identical" if not found else f"DIFFERS: {found[:3]}"
         print(f"{source:>20} -> {target:<12} zero={zero} {seconds:5.1f} s  {verdict}", flush=True)
 
     with tempfile.TemporaryDirectory(prefix="holdfast-matrix-") as name:
@@ -78,10 +76,10 @@ def main() -> int:
             ranks, layout, zero = SOURCES[source]
             base = folder / f"source{number}"
             options = (*ALONE, "--zero", zero, "--checkpoint-dir", str(base / "saved"), "--checkpoint-every", str(STEP))
-            wait = ("--step-seconds", "0.05")  # a checkpoint of a due step is written while the next steps last
+            wait = ("--step-seconds", "0.05")  # gives the checkpoint time to be written during the next steps
             started = time.monotonic()
             run = job(base, ranks, SCRIPT, *common, *layout, *wait, "--out", str(base / "out"), options=options)
-            tell("the start", source, zero, run, unbroken, 0, time.monotonic() - started)
+            record("the start", source, zero, run, unbroken, 0, time.monotonic() - started)
             for target in arguments.targets:
                 count, grid = LAYOUTS[target]
                 for wanted in ("0", "1"):
@@ -89,7 +87,7 @@ def main() -> int:
                     resume = (*ALONE, "--zero", wanted, "--resume", str(base / "saved" / f"step-{STEP:08}"))
                     started = time.monotonic()
                     run = job(where, count, SCRIPT, *common, *grid, "--out", str(where / "out"), options=resume)
-                    tell(source, target, wanted, run, unbroken, STEP, time.monotonic() - started)
+                    record(source, target, wanted, run, unbroken, STEP, time.monotonic() - started)
     bad = [row for row in rows if row["differs"]]
     summary = {"runs": len(rows), "optimizer": "SGD with momentum" if arguments.sgd else "AdamW", "different": len(bad)}
     print(json.dumps(summary))

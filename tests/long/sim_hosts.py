@@ -1,9 +1,9 @@
-"""Many more histories of simulated hosts than CI has time for (tests/sim): which seeds break a rule?
+"""Run many more simulated multi-host histories than tests/sim does, and report the seeds that violate an invariant.
 
-    .venv/bin/python tests/long/sim_hosts.py --first 0 --count 5000 --scenario anything
+    PYTHONPATH=tests python -m long.sim_hosts --first 0 --count 5000 --scenario anything
 
-One process, one core, about 17 seeds a second. Prints a line a finding and one JSON line at the end; exit code 1 if
-anything was found. A seed is replayed by SIM_SEED=N with the test of its scenario.
+One core checks about 17 seeds per second. The exit code is 1 if any seed fails. To reproduce a seed, run the test of
+its scenario with SIM_SEED=N.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SCENARIOS = {one.__name__: one for one in (anything, promised, dwindling, growin
 
 
 def verdict(seed: int, scenario: str) -> tuple[str, str]:
-    """How that history ended; and what is wrong with that, or nothing."""
+    """Return how a history ended, and a description of the failure, which is empty if it passed."""
     try:
         world = simulate(seed, SCENARIOS[scenario])
     except (AssertionError, KeyError) as error:
@@ -36,7 +36,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--count", type=int, default=1000)
     parser.add_argument("--scenario", choices=SCENARIOS, default="anything")
-    parser.add_argument("--seconds", type=float, default=540.0, help="stop after so long")
+    parser.add_argument("--seconds", type=float, default=540.0, help="stop after this many seconds")
     arguments = parser.parse_args()
     ends: Counter[str] = Counter()
     found: list[int] = []

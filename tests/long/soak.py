@@ -1,9 +1,10 @@
-"""Minutes of mixed chaos over four hosts: the job never dies, breaks no invariant, and ends bit-identical.
+"""Run minutes of mixed faults on four hosts. The job must survive, violate no invariant and end bit-identical.
 
-    python tests/long/soak.py [--minutes 10] [--layouts 4x1 2x2] [--seed 0] [--markdown FILE]
+    holdfast bench soak [--minutes 10] [--layouts 4x1 2x2] [--seed 0]
 
-`holdfast chaos --hosts 4 --kinds all` on a small model whose steps sleep. The reference is the same script in one plain
-process: every loss that chaos sees, and all weights and moments at the end, must have its bits. Needs root and cc.
+This runs `holdfast chaos --hosts 4 --kinds all` on a small model whose steps sleep. The reference is the same script in
+a single process. Every observed loss, and the final weights and optimizer state, must be bit-identical to it. Needs
+root and a C compiler.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.harness.report import Report, add_markdown
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 from long.host_losses import SCRIPT, compare
 from support import jobs
@@ -28,7 +29,7 @@ STEP_S = 0.5
 
 
 def chaos(folder: Path, faults: list[str], run: list[str], script: list[str]) -> dict[str, Any]:
-    """The report of `holdfast chaos` on the script, whose steps stop sleeping once the last fault is over."""
+    """Run `holdfast chaos` on the script, and return its report. The steps stop sleeping after the last fault."""
     folder.mkdir(parents=True)
     command = [*HOLDFAST, "chaos", "--json", "chaos.json", *faults, "--", *HOLDFAST, "run", "--events", "events.jsonl"]
     command += [*run, str(SCRIPT), *script, "--hurry", str(folder / "hurry"), "--out", str(folder / "out")]
@@ -43,10 +44,10 @@ def chaos(folder: Path, faults: list[str], run: list[str], script: list[str]) ->
 
 
 def soak(work: Path, layout: str, seed: int, arguments: argparse.Namespace) -> dict[str, Any]:
-    """One layout, and what differs from the unbroken run."""
+    """Run one layout, and compare it with the uninterrupted run."""
     steps = ["--steps", str(int(60 * arguments.minutes / STEP_S) + 30)]
     unbroken = jobs.Ended(0, "", "", [], work / f"unbroken-{steps[1]}")
-    if not (unbroken.folder / "out" / "rank-0.json").exists():  # all layouts have the same bits
+    if not (unbroken.folder / "out" / "rank-0.json").exists():  # all layouts share one reference
         jobs.reference(unbroken.folder, SCRIPT, *steps, deadline_s=3600.0)
     losses = {f"1:{one['step']}": one["loss"] for one in unbroken.told()}
     (work / "unbroken.json").write_text(json.dumps({"history": {"losses": losses, "ledgers": []}}))
@@ -70,16 +71,16 @@ def soak(work: Path, layout: str, seed: int, arguments: argparse.Namespace) -> d
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=10.0, help="of faults, for each layout")
+    parser.add_argument("--minutes", type=float, default=10.0, help="duration of the faults for each layout")
     parser.add_argument("--layouts", nargs="+", choices=("4x1", "2x2", "1x4"), default=["4x1", "2x2"])
-    parser.add_argument("--seed", type=int, default=0, help="of the first layout; the next has the next")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the first layout; each further layout adds 1")
     parser.add_argument("--kinds", default="all")
     parser.add_argument("--chaos", default="", metavar="OPTIONS", help="more options of holdfast chaos")
     parser.add_argument("--run", default="", metavar="OPTIONS", help="more options of holdfast run")
-    parser.add_argument("--out", type=Path, metavar="FOLDER", help="keep the runs there")
-    add_markdown(parser)
+    parser.add_argument("--out", type=Path, metavar="FOLDER", help="keep the runs in this folder")
+    add_output_options(parser)
     arguments = parser.parse_args()
-    report, good = Report(arguments.markdown, "Mixed chaos over four hosts"), True
+    report, good = BenchmarkReport.from_options(arguments, "Mixed chaos over four hosts"), True
     with tempfile.TemporaryDirectory(prefix="holdfast-soak-") as scratch:
         work = Path(arguments.out or scratch).resolve()
         lines = [soak(work, layout, seed, arguments) for seed, layout in enumerate(arguments.layouts, arguments.seed)]

@@ -1,19 +1,14 @@
-"""Several hosts on this machine: network namespaces on a switch of their own, to be killed, cut off and slowed down.
+"""Emulated hosts for tests: network namespaces on a private switch that can be killed, partitioned and slowed.
 
-    Hosts(3)         switch:  [ bridge g0 ]── p0, p1, p2      a namespace too: nothing appears in the machine's own
-                                 │   │   │    veth pairs
-                     hosts[i]: eth0 10.77.R.10+i, loopback, processes, HOME, TMPDIR, XDG_RUNTIME_DIR, /dev/shm
-
-    hosts[1].popen(command)        in that namespace; output in files under hosts[1].folder
-    hosts[1].kill()                all its processes die; its kernel goes on and closes their connections
-    hosts[1].power_off()           first the link, then the processes: nobody hears anything; power_on() forgets all
+    hosts[1].popen(command)        run in that namespace, with output in files under hosts[1].folder
+    hosts[1].kill()                kill all its processes; the kernel closes their connections
+    hosts[1].power_off()           cut the link first, so that peers see only silence; power_on() starts it empty
     hosts[1].cut() / .join(); hosts.partition({0, 1}, {2, 3}); hosts.heal()
     hosts[1].shape(delay_ms=20, loss_pct=1, rate_mbit=100) / .unshape()
     start_job(hosts, script, arguments).wait(60.0)             `holdfast run` on every host
 
-The namespaces are those of `holdfast chaos --hosts` (launcher/chaos/namespaces.py); here are warm processes, jobs and
-shaped links. shape() uses tc's netem where the kernel has it; elsewhere a relay, this file run as a script: a process
-between the host's port and the switch that holds frames back.
+This module adds warm processes, jobs and link shaping to launcher/chaos/namespaces.py. shape() uses tc's netem if the
+kernel has it. Otherwise this file runs as a relay process that delays frames between the host's port and the switch.
 """
 
 from __future__ import annotations
@@ -54,8 +49,8 @@ from support import jobs, warm
 
 Found = TypeVar("Found")
 TAIL: Final = 3000
-# What a host's hosts file knows: nothing; its own name as 127.0.1.1 (Debian's way); its own name as its own address;
-# the names of all. Where this machine allows no mount namespaces, hosts have its name and file, whatever was asked for.
+# The contents of a host's /etc/hosts: nothing, its own name as 127.0.1.1 (as on Debian), its own name with its own
+# address, or all hosts. Without mount namespaces, every host has this machine's name and file instead.
 Names = Literal["none", "loopback", "own", "all"]
 
 
@@ -63,7 +58,7 @@ Names = Literal["none", "loopback", "own", "all"]
 
 
 def wait_for(predicate: Callable[[], Found], deadline_s: float, what: str = "") -> Found:
-    """What `predicate` returns as soon as that is true; AssertionError at the deadline."""
+    """Poll `predicate` and return its first true result. Raises AssertionError at the deadline."""
     end, pause = time.monotonic() + deadline_s, threading.Event()
     while not (found := predicate()):
         assert time.monotonic() < end, f"not within {deadline_s:.1f} s: {what or predicate}"
@@ -72,7 +67,7 @@ def wait_for(predicate: Callable[[], Found], deadline_s: float, what: str = "") 
 
 
 def _reap(process: subprocess.Popen[bytes]) -> None:
-    """Take the exit code of one that was killed. A wait() that a signal handler interrupted takes it itself."""
+    """Reap a killed process. If this runs in a signal handler, the interrupted wait() reaps it instead."""
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(1.0)
 
@@ -81,13 +76,13 @@ def _reap(process: subprocess.Popen[bytes]) -> None:
 
 
 class Process(warm.Popen):
-    """A process on a host, its output in files."""
+    """A process on a host, with its output in files."""
 
     out: Path
     err: Path
 
     def tail(self) -> str:
-        """The end of what it wrote."""
+        """Return the end of the process's output."""
         texts = [f"--- {path.name}\n{_read(path)[-TAIL:]}" for path in (self.out, self.err) if path.exists()]
         return "\n".join(texts)
 
@@ -105,7 +100,7 @@ class Shape:
     rate_mbit: float = 0.0
 
     def netem(self) -> list[str]:
-        """tc's words; the limit is in packets, and must hold what is under way."""
+        """Return the arguments for tc. The limit counts packets and must cover all packets in flight."""
         rate = ["rate", f"{self.rate_mbit}mbit"] if self.rate_mbit else []
         return ["netem", "limit", "20000", "delay", f"{self.delay_ms}ms", "loss", f"{self.loss_pct}%", *rate]
 
@@ -148,13 +143,13 @@ class Host(EmulatedHost):
         return process
 
     def run(self, command: Sequence[str], *, deadline_s: float = COMMAND_S, env: dict[str, str] | None = None) -> str:
-        """`command` to its end; what it printed. AssertionError with its errors if it does not end well."""
+        """Run `command` to completion and return its output. Raises AssertionError if it fails or times out."""
         process = self.popen(command, env=env, name=f"run{len(self._processes)}")
         try:
             code = process.wait(deadline_s)
         except subprocess.TimeoutExpired:
             process.kill()
-            raise AssertionError(f"no end within {deadline_s} s: {list(command)}\n{process.tail()}") from None
+            raise AssertionError(f"did not finish within {deadline_s} s: {list(command)}\n{process.tail()}") from None
         assert code == 0, f"exit code {code}: {list(command)}\n{process.tail()}"
         return _read(process.out)
 
@@ -163,7 +158,7 @@ class Host(EmulatedHost):
         return [sys.executable, "-c", code, *arguments]
 
     def free_port(self) -> int:
-        """A port that is free on this host's address, and stays so: only what runs here could take it."""
+        """Return a free port on this host's address. Only processes on this host could take it later."""
         code = "import socket, sys; s = socket.socket(); s.bind((sys.argv[1], 0)); print(s.getsockname()[1])"
         return int(self.run(self.python(code, self.address)))
 
@@ -176,10 +171,12 @@ class Host(EmulatedHost):
             return wait_for(lambda: text if any(text in _read(p) for p in self.logs()) else "", deadline_s)
         except AssertionError:
             tails = "\n".join(process.tail() for process in self._processes)
-            raise AssertionError(f"host {self.index} did not say {text!r} within {deadline_s:.1f} s\n{tails}") from None
+            raise AssertionError(
+                f"host {self.index} did not print {text!r} within {deadline_s:.1f} s\n{tails}"
+            ) from None
 
     def logs(self) -> list[Path]:
-        """Files with output."""
+        """Return the output files of this host's processes."""
         return [path for process in self._processes for path in (process.out, process.err)]
 
     def kill(self) -> None:
@@ -188,25 +185,25 @@ class Host(EmulatedHost):
             _reap(process)
 
     def cut(self) -> None:
-        """Silently lose all packets between this host and all others."""
+        """Silently drop all packets between this host and the others."""
         self._hosts.cut_off.add(self.index)
         self._hosts.wire()
 
     def join(self) -> None:
-        """Undo cut(). A partition stays."""
+        """Undo cut(). A network partition remains in effect."""
         self._hosts.cut_off.discard(self.index)
         self._hosts.wire()
 
     def shape(self, *, delay_ms: float = 0.0, loss_pct: float = 0.0, rate_mbit: float = 0.0) -> None:
-        """Delay, lose and slow down what this host sends and receives, each way by as much; connections stay.
+        """Apply delay, loss and a rate limit to both directions of this host's link. Connections stay open.
 
-        A packet is what the kernel hands over: up to 64 KB of one connection. What a rate holds back longer than a
-        second is lost.
+        A packet here is up to 64 KB of one connection, as the kernel passes it on. Packets that the rate limit would
+        delay by more than a second are dropped.
         """
         self._hosts.shape(self.index, Shape(delay_ms, loss_pct, rate_mbit))
 
     def unshape(self) -> None:
-        """Undo shape(); what is under way may be lost."""
+        """Undo shape(). Packets in flight may be lost."""
         self._hosts.shape(self.index, None)
 
 
@@ -214,7 +211,7 @@ class Host(EmulatedHost):
 
 
 class Hosts(EmulatedHosts):
-    """Some hosts on one switch, with links that can be shaped; a context manager."""
+    """A context manager for several hosts on one switch, with links that can be shaped."""
 
     host_class = Host
 
@@ -227,11 +224,11 @@ class Hosts(EmulatedHosts):
         self._names = names
         self._shapes: dict[int, Shape] = {}
         self._relays: dict[int, subprocess.Popen[bytes]] = {}
-        self._netem = netem  # None: found out by the first shape()
+        self._netem = netem  # None: detected by the first shape()
 
     @staticmethod
     def can_shape(*, netem: bool = False) -> str | None:
-        """Why links cannot be shaped, None if they can; with `netem`, why not by the kernel itself."""
+        """Return why links cannot be shaped, or None if they can. With `netem`, the relay does not count."""
         reason = Hosts.available()
         if reason is not None:
             return reason
@@ -295,7 +292,7 @@ class Hosts(EmulatedHosts):
         return f"q{index}" if index in self._relays else super()._port(index)
 
     def shape(self, index: int, shape: Shape | None) -> None:
-        """Replace what a host's link is like."""
+        """Set or remove the shaping of a host's link."""
         if self._netem is None:
             self._netem = self.can_shape(netem=True) is None
         if shape is None:
@@ -317,7 +314,7 @@ class Hosts(EmulatedHosts):
                 _run([*qdisc, "add", "dev", device, "root", *shape.netem()])
 
     def _shape_by_relay(self, index: int, shape: Shape | None) -> None:
-        """p ── relay ── r ═ q on the bridge, instead of p on the bridge."""
+        """Insert a relay between the host's port and the bridge: p ── relay ── r ═ q ── bridge."""
         old = self._relays.pop(index, None)
         if old is not None:
             old.kill()
@@ -347,7 +344,7 @@ class Hosts(EmulatedHosts):
 
 @dataclass(frozen=True, slots=True)
 class HostsEnded(jobs.Ended):
-    """What a job left: jobs.Ended over all hosts (code: the first that is not 0), and each host's own."""
+    """The results of a multi-host job, combined and per host. `code` is the first nonzero exit code."""
 
     codes: dict[int, int] = field(default_factory=dict)
     outs: dict[int, str] = field(default_factory=dict)
@@ -355,7 +352,7 @@ class HostsEnded(jobs.Ended):
 
 
 class HostJob:
-    """`holdfast run` on some hosts. Folders: `folder`/out for all, `folder`/host<i> for each host's record."""
+    """`holdfast run` on several hosts. They share `folder`/out, and each has its records in `folder`/host<i>."""
 
     def __init__(self, hosts: Hosts, folder: Path, command: Callable[[int], list[str]], env: dict[str, str]) -> None:
         self.hosts, self.folder = hosts, folder
@@ -372,13 +369,13 @@ class HostJob:
         return self.processes[index]
 
     def restart(self, index: int) -> Process:
-        """The same command again, on a host that comes back: after kill(), or after power_off()."""
+        """Run the same command again on a host that returns after kill() or power_off()."""
         self.hosts[index].kill()
         self.hosts[index].power_on()
         return self.start(index)
 
     def wait(self, deadline_s: float, only: set[int] | None = None) -> HostsEnded:
-        """Wait for the end on all hosts (or `only` those); at the deadline kill all and fail with what they wrote."""
+        """Wait for the job to exit on all hosts, or on `only`. At the deadline, kill it and fail with its output."""
         end = time.monotonic() + deadline_s
         waited = {i: process for i, process in self.processes.items() if only is None or i in only}
         for process in waited.values():
@@ -386,7 +383,7 @@ class HostJob:
                 process.wait(max(0.0, end - time.monotonic()))
             except subprocess.TimeoutExpired:
                 self.kill()
-                raise AssertionError(f"no end within {deadline_s:.0f} s\n{self.tails()}") from None
+                raise AssertionError(f"the job did not finish within {deadline_s:.0f} s\n{self.tails()}") from None
         codes = {i: process.returncode for i, process in waited.items()}
         outs = {i: _read(process.out) for i, process in self.processes.items()}
         errs = {i: _read(process.err) for i, process in self.processes.items()}
@@ -395,7 +392,7 @@ class HostJob:
         return HostsEnded(code, both[0], both[1], self.events(), self.folder, codes, outs, errs)
 
     def kill(self) -> None:
-        """End the job on every host, by force."""
+        """Kill the job on every host."""
         for index in self.processes:
             self.hosts[index].kill()
 
@@ -404,12 +401,12 @@ class HostJob:
         return "\n".join(f"===== host {i} ({p.poll()})\n{p.tail()}" for i, p in self.processes.items())
 
     def events(self) -> list[dict[str, Any]]:
-        """All hosts' records in order of time, older ones of restarted hosts included; `on` says whose it is."""
+        """Return all hosts' events in time order, including those from before a restart. `on` is the host's index."""
         found = []
         for index in self.processes:
             for path in (self.folder / f"host{index}").glob("events.jsonl*"):
                 for line in path.read_text().splitlines():
-                    # A host that died while it wrote leaves a torn line.
+                    # A host that was killed while writing leaves a partial line.
                     with contextlib.suppress(ValueError):
                         found.append({**json.loads(line), "on": index})
         return sorted(found, key=lambda event: int(event.get("monotonic_ns", 0)))
@@ -427,7 +424,10 @@ def start_job(
     on: Sequence[int] | None = None,
     out: bool = True,
 ) -> HostJob:
-    """`holdfast run` of the script on every host (or those in `on`; HostJob.start() adds one). With --out for all."""
+    """Start `holdfast run` on every host, or only on those in `on`. HostJob.start() adds a host later.
+
+    With `out`, the script is also given a shared --out folder.
+    """
     number = len(list(hosts.folder.glob("job*")))
     folder = hosts.folder / f"job{number}"
     folder.mkdir(parents=True)
@@ -454,10 +454,10 @@ def start_job(
 
 
 def _frames(device: str) -> socket.socket:
-    """What comes in at a device, and the way out. The numbers are of linux/if_packet.h; Python does not name them."""
+    """Open a raw packet socket on a device. Python has no names for these constants of linux/if_packet.h."""
     end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     end.setsockopt(263, 15, 1)  # SOL_PACKET, PACKET_VNET_HDR
-    end.setsockopt(263, 23, 1)  # PACKET_IGNORE_OUTGOING: else what we send comes back
+    end.setsockopt(263, 23, 1)  # PACKET_IGNORE_OUTGOING, or sent frames would be received again
     end.setsockopt(socket.SOL_SOCKET, 33, 1 << 26)  # SO_RCVBUFFORCE
     end.setblocking(False)
     end.bind((device, 3))  # ETH_P_ALL
@@ -465,14 +465,14 @@ def _frames(device: str) -> socket.socket:
 
 
 def relay(devices: tuple[str, str], shape: Shape, seed: int) -> None:
-    """Carry frames between two devices, late and not all, until killed.
+    """Forward frames between two devices with delay and loss, until killed.
 
-    Frames come and go with what the kernel knows of them (virtio's header of 10 bytes): one may be 64 KB of a
-    connection, its checksum still open. Loss and delay are per frame.
+    Frames keep their 10-byte virtio header, because one may carry 64 KB of a connection without a computed checksum.
+    Loss and delay apply per frame.
     """
     ends = [_frames(device) for device in devices]
     chance, late, count = random.Random(seed), list[tuple[float, int, int, bytes]](), 0
-    free_at = [0.0, 0.0]  # when each direction has sent all that it was given
+    free_at = [0.0, 0.0]  # when each direction will have drained its queue
     watched = select.poll()
     for end in ends:
         watched.register(end, select.POLLIN)
@@ -487,7 +487,7 @@ def relay(devices: tuple[str, str], shape: Shape, seed: int) -> None:
                 way = ends.index(end)
                 sending_s = 8e-6 * len(frame) / shape.rate_mbit if shape.rate_mbit else 0.0
                 if chance.random() < shape.loss_pct / 100.0 or free_at[way] > now + 1.0:
-                    continue  # lost; or more waits than a switch would hold
+                    continue  # random loss, or the queue is longer than a switch would buffer
                 free_at[way] = max(now, free_at[way]) + sending_s
                 count += 1
                 heapq.heappush(late, (free_at[way] + shape.delay_ms / 1000.0, count, 1 - way, frame))

@@ -1,9 +1,9 @@
-"""Whole jobs as subprocesses, each in a folder of its own, with deadlines; for the multiprocess tests.
+"""Run complete jobs as subprocesses, each in its own folder, for the multi-process tests.
 
-    reference(folder, script, ...)   one process without an agent: what every other run must equal
+    reference(folder, script, ...)   one process without an agent; every other run must match it
     job(folder, nproc, script, ...)  `holdfast run`
 
-Nothing in here decides what is right. A job that does not end by its deadline is terminated and fails the test.
+A job that does not finish by its deadline is terminated and fails the test.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DEADLINE_S = 240.0
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """What a run left."""
+    """The results of a finished job."""
 
     code: int
     out: str
@@ -35,11 +35,11 @@ class Ended:
 
     @property
     def errors(self) -> list[str]:
-        """Lines for the operator."""
+        """The error lines that Holdfast printed."""
         return [line for line in self.err.splitlines() if "holdfast: error:" in line]
 
     def state(self) -> dict[str, Any]:
-        """Final state by name; what several ranks hold must be equal, what each holds a part of is put together."""
+        """Return the final state by name. Replicated tensors must be equal, and sharded tensors are assembled."""
         from safetensors.torch import load_file
 
         paths = sorted((self.folder / "out").glob("*.safetensors"))
@@ -53,7 +53,7 @@ class Ended:
         return {f"{path.name} {name}": tensor for path in paths for name, tensor in load_file(path).items()}
 
     def told(self, rank: int = 0) -> list[dict[str, Any]]:
-        """What the script on `rank` was told of each step."""
+        """Return the step results that the script recorded on `rank`."""
         told: list[dict[str, Any]] = json.loads((self.folder / "out" / f"rank-{rank}.json").read_text())
         return told
 
@@ -67,7 +67,7 @@ class Ended:
 
 
 def put_together(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Whole tensors by name, of tensors that may come several times (equal then) or in parts `name[start:stop]`."""
+    """Assemble tensors by name. Duplicates must be equal, and shards are named `name[start:stop]`."""
     import torch
 
     whole: dict[str, Any] = {}
@@ -87,7 +87,7 @@ def put_together(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 def execute(
     folder: Path, command: list[str], *, env: dict[str, str] | None = None, deadline_s: float = DEADLINE_S
 ) -> Ended:
-    """Run `command` in `folder` to its end, or fail."""
+    """Run `command` in `folder` to completion. Raises AssertionError at the deadline."""
     folder.mkdir(parents=True, exist_ok=True)
     environment = {
         **os.environ,
@@ -115,14 +115,16 @@ def execute(
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             out, err = process.communicate()
-        raise AssertionError(f"no end within {deadline_s:.0f} s: {command}\n{out[-2000:]}\n{err[-4000:]}") from None
+        raise AssertionError(
+            f"the job did not finish within {deadline_s:.0f} s: {command}\n{out[-2000:]}\n{err[-4000:]}"
+        ) from None
     log = folder / "events.jsonl"
     events = [json.loads(line) for line in log.read_text().splitlines()] if log.exists() else []
     return Ended(process.returncode, out, err, events, folder)
 
 
 def reference(folder: Path, script: Path, *arguments: str, deadline_s: float = DEADLINE_S) -> Ended:
-    """The script in plain Python, on one rank."""
+    """Run the script in plain Python on one rank."""
     ended = execute(
         folder, [sys.executable, str(script), *arguments, "--out", str(folder / "out")], deadline_s=deadline_s
     )

@@ -1,4 +1,4 @@
-"""A run on a cluster, as its shared folder shows it: FOLDER/run is Holdfast's, FOLDER/*.out what hosts print."""
+"""Observe a cluster job through its shared folder: Holdfast writes FOLDER/run, and hosts print to FOLDER/*.out."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEADLINE_S: Final = 300.0
 
 
 class Training:
-    """Steps are slow until hurry()."""
+    """A job whose steps are slow until hurry() is called."""
 
     def __init__(self, folder: Path, unbroken: Ended) -> None:
         self.folder, self.run, self._unbroken = folder, folder / "run", unbroken
@@ -30,7 +30,7 @@ class Training:
             str(SCRIPT), "--steps", str(STEPS), "--step-seconds", "1", "--hurry", str(folder / "hurry"),
             "--out", str(folder / "out"),
         ]  # fmt: skip
-        command = folder / "bin" / "holdfast"  # of this environment, whatever else is on the PATH
+        command = folder / "bin" / "holdfast"  # runs this environment's Holdfast, regardless of the PATH
         command.parent.mkdir()
         command.write_text(f'#!/bin/sh\nexec {sys.executable} -m holdfast.launcher.cli "$@"\n')
         command.chmod(0o755)
@@ -39,11 +39,11 @@ class Training:
         return "".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(self.folder.glob("*.out")))
 
     def log(self) -> str:
-        """The output without the script's."""
+        """Return the output without the script's own lines."""
         return re.sub(r"(?m)^.*hostjob: .*\n|^\n", "", self.output())[-8000:]
 
     def events(self, kind: str = "") -> list[dict[str, Any]]:
-        """Of the newest start of the job."""
+        """Return the events of the job's most recent start."""
         try:
             lines = (self.run / "events.jsonl").read_text().split("\n")[:-1]
         except FileNotFoundError:
@@ -51,11 +51,11 @@ class Training:
         return [event for event in map(json.loads, lines) if kind in ("", event["event"])]
 
     def step(self) -> int:
-        """The newest that any rank has reported."""
+        """Return the newest step that any rank has reported."""
         return max(map(int, re.findall(r"hostjob: rank \d+ step (\d+)", self.output())), default=0)
 
     def saved(self) -> int:
-        """The newest step on disk, which must be intact."""
+        """Return the newest step on disk, and assert that its checkpoint is intact."""
         there = committed_steps(self.run / "checkpoints")
         assert there, self.log()
         assert verify(there[max(there)]) == []
@@ -71,13 +71,13 @@ class Training:
             raise AssertionError(f"{error}\n{self.log()}") from None
 
     def goes_on(self, recoveries: int = 0) -> None:
-        """Wait for so many recoveries in all, then for new steps with parity."""
+        """Wait until the job has had that many recoveries, then for new steps with parity."""
         self.wait(lambda: len(self.events("recovery")) >= recoveries, f"recovery {recoveries}")
         step = self.step()
         self.wait(lambda: self.step() > step + 1 and is_protected(self), "steps, and their parity")
 
     def leader(self) -> str:
-        """The address of the host in charge, from the rendezvous file."""
+        """Return the address of the leader's host, from the rendezvous file."""
         bootstrap = json.loads(json.loads((self.run / "rendezvous").read_text())["bootstrap"])
         return str(bootstrap["coordinator"].rpartition(":")[0])
 

@@ -1,0 +1,17 @@
+"""Records of a simulated run, for the tests of the reporting tools."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from holdfast.launcher.event_log import records_folder
+from holdfast.launcher.observe.steps import STEP
+from holdfast.runtime.testing.synthetic_records import SyntheticRecords
+
+
+class SyntheticRun(SyntheticRecords):
+    """Synthetic records in `folder`, laid out as the launcher writes them."""
+
+    def __init__(self, folder: Path, ranks: int = 4, job: str = "synthetic") -> None:
+        events = folder / "events.jsonl"
+        super().__init__(events, records_folder(events), STEP, ranks, job)
