@@ -45,7 +45,7 @@ def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader:
     for step, batch in run.batches(loader, until=arguments.steps):
         yield step, batch
         if arguments.pairs:  # a snapshot after this step overlaps the next one
-            run._snapshots.every = 1 if on[step + 1] else 1 << 60
+            run._implementation._snapshots.every = 1 if on[step + 1] else 1 << 60
 
 
 def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:

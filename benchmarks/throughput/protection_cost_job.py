@@ -67,10 +67,10 @@ def main() -> None:
             continue
         time.sleep(CASE["sleep_s"])
         # On a busy machine parity may lag. Snapshots without parity would make the job look cheaper than it is.
-        parity = run._snapshots.redundancy
+        parity = run._implementation._snapshots.redundancy
         while parity.placement and step >= FIRST_STEPS + 2 and parity.protected()[1] < step - step % 2:
             time.sleep(0.05)
-        run.fence()
+        run._implementation.wait_for_copy()
         dist.barrier()
         began = time.thread_time()
         pids = [one.pid for one in psutil.Process(CASE["driver"]).children(recursive=True)] if RANK == 0 else []

@@ -14,8 +14,8 @@ import sys
 import time
 from collections import Counter
 
-from sim.test_elastic import dwindling, growing_and_dwindling, troubled
-from sim.test_hosts import anything, promised, simulate
+from support.simhosts.play import simulate
+from support.simhosts.random_scenarios import anything, dwindling, growing_and_dwindling, promised, troubled
 
 SCENARIOS = {one.__name__: one for one in (anything, promised, dwindling, growing_and_dwindling, troubled)}
 
