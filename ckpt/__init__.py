@@ -1,4 +1,4 @@
-"""State: what is kept, where, and how it comes back. Imports no torch at this level."""
+"""Storage of training state: in-memory snapshots, parity and disk checkpoints. This module does not import torch."""
 
 if __name__ != "holdfast.ckpt":
     raise ImportError(f"import holdfast.ckpt, not {__name__}: the checkout itself is on sys.path")

@@ -1,4 +1,4 @@
-"""Dtypes by the names that they go by: safetensors' in our files, torch's in frameworks' files. Pure; without torch."""
+"""Dtype names and sizes. Holdfast's files use safetensors' names, and frameworks use torch's. Does not import torch."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ TORCH_NAMES: Final[Mapping[str, str]] = {
     "BOOL": "bool",
     "C64": "complex64",
 }
-"""safetensors' name -> torch's."""
+"""safetensors name -> torch name."""
 ITEM_BYTES: Final[Mapping[str, int]] = {
     **dict.fromkeys(("F8_E4M3", "F8_E5M2", "F8_E8M0", "I8", "U8", "BOOL"), 1),
     **dict.fromkeys(("F16", "BF16", "I16", "U16"), 2),
     **dict.fromkeys(("F32", "I32", "U32"), 4),
     **dict.fromkeys(("F64", "I64", "U64", "C64"), 8),
 }
-"""Bytes of one element, by safetensors' names."""
+"""safetensors name -> bytes per element."""
 FROM_TORCH: Final[Mapping[str, str]] = {
     **{name: kind for kind, name in TORCH_NAMES.items()},
     **{"double": "F64", "float": "F32", "half": "F16", "long": "I64", "int": "I32", "short": "I16"},
 }
-"""torch's name, also of those that have two -> safetensors'."""
+"""torch name, including aliases such as "half" -> safetensors name."""

@@ -1,13 +1,13 @@
-"""Pieces: which part of which logical tensor. The one algebra that all kept state speaks. Pure.
+"""Pieces: flat ranges of logical tensors, the common description of all snapshotted state. No I/O.
 
     tensor "layers.3.attn.q.weight", state "exp_avg", 12 elements
     |0 1 2 3 4 5|6 7 8 9 10 11|      Piece(..., start=0, stop=6)   Piece(..., start=6, stop=12)
 
-A piece is a flat range of elements of one state of one parameter; moving state between layouts is the
-intersection of such ranges. A piece says nothing about where its bytes lie, and holds none. Invariants:
+A piece is a range of elements of one state of one parameter, so moving state between layouts amounts to intersecting
+ranges. A piece holds no data and does not record where its data is stored. Invariants:
 
-* 0 <= start <= stop <= number of elements of `shape`, and `dtype` is one that we can keep;
-* two pieces of one (name, state) that differ in dtype or shape are an error, never a conversion.
+* 0 <= start <= stop <= number of elements of `shape`, and `dtype` can be snapshotted;
+* two pieces of one (name, state) that differ in dtype or shape are an error and are never converted.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotIncomple
 from .dtypes import ITEM_BYTES as ALL_BYTES
 
 ITEM_BYTES: Final[Mapping[str, int]] = {k: n for k, n in ALL_BYTES.items() if k != "F8_E8M0"}
-"""Bytes of one element, of the dtypes that are kept in memory: a scale without sign and fraction is in files only."""
+"""Bytes per element of the dtypes that can be snapshotted. The exponent-only F8_E8M0 is supported only in files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,19 +33,21 @@ class Piece:
     name: str
     """Parameter path, such as "layers.3.attn.q.weight"."""
     state: str
-    """What of it: "weight", "exp_avg", "exp_avg_sq", "buffer", "rng", ..."""
+    """The kind of state: "weight", "exp_avg", "exp_avg_sq", "buffer", "rng", ..."""
     dtype: str
     shape: tuple[int, ...]
-    """Shape of the whole logical tensor, not of the piece."""
+    """Shape of the complete logical tensor, not of the piece."""
     start: int
     stop: int
 
     def __post_init__(self) -> None:
         if self.dtype not in ITEM_BYTES:
-            raise ConfigError("a dtype that cannot be kept", name=self.name, state=self.state, dtype=self.dtype)
+            raise ConfigError(
+                "cannot snapshot a tensor of this dtype", name=self.name, state=self.state, dtype=self.dtype
+            )
         if any(length < 0 for length in self.shape) or not 0 <= self.start <= self.stop <= self.elements:
             raise ConfigError(
-                "a piece outside of its tensor",
+                "the piece's range is outside its tensor",
                 name=self.name,
                 state=self.state,
                 shape=list(self.shape),
@@ -55,7 +57,7 @@ class Piece:
 
     @property
     def elements(self) -> int:
-        """Elements of the whole logical tensor."""
+        """Number of elements in the complete logical tensor."""
         return math.prod(self.shape)
 
     @property
@@ -63,7 +65,7 @@ class Piece:
         return (self.stop - self.start) * ITEM_BYTES[self.dtype]
 
     def intersect(self, other: Piece) -> Piece | None:
-        """What both hold; None when they share no element. A disagreement on dtype or shape is an error."""
+        """Return the overlap of two pieces, or None. Raises SnapshotCorrupt if they differ in dtype or shape."""
         if (self.name, self.state) != (other.name, other.state):
             return None
         _agree(self, other)
@@ -76,7 +78,7 @@ class Piece:
 def _agree(one: Piece, other: Piece) -> None:
     if (one.dtype, one.shape) != (other.dtype, other.shape):
         raise SnapshotCorrupt(
-            "two pieces of one tensor disagree",
+            "two pieces of one tensor disagree on its dtype or shape",
             name=one.name,
             state=one.state,
             one=f"{one.dtype}{list(one.shape)}",
@@ -85,10 +87,10 @@ def _agree(one: Piece, other: Piece) -> None:
 
 
 def gaps(pieces: Iterable[Piece], name: str, state: str) -> tuple[tuple[int, int], ...]:
-    """Ranges of (name, state) that no piece holds, ascending. No piece at all is SnapshotIncomplete."""
+    """Return the uncovered ranges of (name, state), ascending. Raises SnapshotIncomplete if it has no pieces."""
     held = sorted((p for p in pieces if (p.name, p.state) == (name, state)), key=lambda p: (p.start, p.stop))
     if not held:
-        raise SnapshotIncomplete("no piece of this tensor", name=name, state=state)
+        raise SnapshotIncomplete("no piece of this tensor was found", name=name, state=state)
     missing = []
     reached = 0
     for piece in held:
@@ -102,21 +104,21 @@ def gaps(pieces: Iterable[Piece], name: str, state: str) -> tuple[tuple[int, int
 
 
 def cover(pieces: Iterable[Piece], wished: Piece) -> None:
-    """Raise SnapshotIncomplete, naming the ranges, unless the pieces hold all of `wished`."""
+    """Raise SnapshotIncomplete with the missing ranges unless the pieces cover all of `wished`."""
     bounds = [(max(a, wished.start), min(b, wished.stop)) for a, b in gaps(pieces, wished.name, wished.state)]
     if missing := [(start, stop) for start, stop in bounds if start < stop]:
         raise SnapshotIncomplete("elements are missing", name=wished.name, state=wished.state, missing=missing)
 
 
 def assign_owners(sizes: Mapping[str, int], holders: Sequence[int]) -> dict[str, int]:
-    """Who of `holders`, all of whom hold everything in `sizes` (name -> bytes), keeps which name.
+    """Decide which of the replicas in `holders` snapshots each tensor in `sizes` (name -> bytes).
 
-    The largest name first, always to the holder with least so far, ties to the lowest holder: no holder
-    has more than the mean plus the largest name. The result depends on neither argument's order, so every
-    replica computes the same one without asking.
+    Tensors are assigned largest first, each to the holder with the fewest bytes so far, with ties going to the lowest
+    holder. No holder gets more than the mean plus the largest tensor. The result does not depend on the order of either
+    argument, so every replica computes it without communication.
     """
     if not holders or len(set(holders)) != len(holders):
-        raise ConfigError("owners need holders, each once", holders=list(holders))
+        raise ConfigError("holders must name one or more ranks, each once", holders=list(holders))
     loads = [(0, holder) for holder in sorted(holders)]
     owners: dict[str, int] = {}
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):

@@ -1,11 +1,9 @@
-"""`holdfast ckpt`: look at, check, convert, compare and merge checkpoints of any framework. Imports no torch.
+"""`holdfast ckpt`: inspect, verify, convert, compare and merge checkpoints of any supported framework.
 
-    app        finds the verb, turns errors into one line and an exit code
-    arguments  what verbs have in common           console   what people and programs see
-    source     opens any format, with a mapping    transfer  writes any format, or says what it would do
-    inspect verify adopt convert slice diff merge repair prune    one verb, or a few alike, a module
+`app` dispatches to one module per verb (or per group of similar verbs). The verbs share `arguments` (options),
+`console` (output), `source` (opening a checkpoint) and `transfer` (writing one).
 
-Stands alone: needs neither a trainer of ours nor the framework that wrote the checkpoint.
+The commands import neither torch, nor Holdfast's trainer, nor the framework that wrote the checkpoint.
 """
 
 from .app import main

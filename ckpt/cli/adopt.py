@@ -1,7 +1,9 @@
-"""`adopt`: a manifest over somebody's files: they stay where and as they are, and can be verified from then on.
+"""`adopt`: write a manifest for another framework's checkpoint, so that it can be verified without converting it.
 
-global_step100/            untouched            found by every verb that is given global_step100
-global_step100.holdfast/   MANIFEST, COMMIT     with --digest: checksums of every byte, in one read pass
+    global_step100/            the original files, unchanged
+    global_step100.holdfast/   MANIFEST and COMMIT; with --digest, checksums of every byte, computed in one pass
+
+Every verb that is given `global_step100` finds the manifest next to it.
 """
 
 from __future__ import annotations
@@ -24,16 +26,20 @@ EXAMPLES: Final = """\
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("path", help="checkpoint of a foreign format: a folder")
-    parser.add_argument("--out", metavar="FOLDER", help="where the manifest goes (beside it, as NAME.holdfast)")
-    parser.add_argument("--digest", action="store_true", help="read everything once, and keep checksums")
-    parser.add_argument("--dry-run", action="store_true", help="say what would be read and written")
+    parser.add_argument("path", help="folder of a checkpoint written by another framework")
+    parser.add_argument(
+        "--out", metavar="FOLDER", help="folder for the manifest (default: NAME.holdfast, next to the checkpoint)"
+    )
+    parser.add_argument("--digest", action="store_true", help="read all data once and store its checksums")
+    parser.add_argument("--dry-run", action="store_true", help="show what would be read and written, and write nothing")
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    path, ours = resolve(arguments.path, adopted=False)
-    if ours:
-        raise UsageError("already of our format: there is nothing to adopt", path=str(path))
+    path, is_holdfast = resolve(arguments.path, adopted=False)
+    if is_holdfast:
+        raise UsageError(
+            "the checkpoint is already in Holdfast's format and does not need to be adopted", path=str(path)
+        )
     checkpoint = open_path(path, adopted=False)
     home = Path(arguments.out) if arguments.out else default_home(path if path.is_file() else checkpoint.root)
     total = sum({s.span: s.span.nbytes for t in checkpoint.states.values() for s in t.slabs}.values())

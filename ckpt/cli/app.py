@@ -1,9 +1,8 @@
-"""Finds the verb and calls it; every error becomes one line on stderr, and an exit code that scripts can rely on.
+"""Entry point of `holdfast ckpt`: dispatches to a verb, and maps errors to one line on stderr and a stable exit code.
 
-    0 ok   1 corrupt (or: differs)   2 usage   3 incomplete   4 mapping   5 unsafe   6 storage   7 lossy
-
-A verb is a module with EXAMPLES, add(parser) for its arguments, and run(arguments, console) for the exit code; only
-the one that was asked for is imported. An error that is none of ours is a bug of ours, and keeps its traceback.
+A verb is a module that defines `EXAMPLES`, `add(parser)` to declare its arguments, and `run(arguments, console)`, which
+returns the exit code. Only the requested verb is imported. An unexpected exception is a bug in Holdfast and keeps its
+traceback.
 """
 
 from __future__ import annotations
@@ -21,27 +20,27 @@ from ..universal.errors import CheckpointError, UsageError
 from ..util.gc_pause import uncollected
 from .arguments import Parser, make_parser, parse_paths
 from .console import Console
-from .effects import refuse_ignored
+from .ignored_options import refuse_ignored
 
 VERBS: Final[Mapping[str, tuple[str, str]]] = {
-    "inspect": ("inspect", "what is in a checkpoint: headers only"),
-    "verify": ("verify", "whether its bytes are those that were written"),
-    "adopt": ("adopt", "a manifest over somebody's files, which stay as they are"),
-    "convert": ("convert", "into our format, or any other"),
-    "reshard": ("convert", "into a framework's native files, for another number of ranks"),
-    "export": ("convert", "a Hugging Face folder: weights only"),
-    "slice": ("slice", "one rank's bytes, as a file or a stream"),
-    "diff": ("diff", "what differs between two, in bits, ulps and values"),
-    "merge": ("merge", "several into one: averages of many kinds"),
-    "repair": ("repair", "damaged chunks from copies that prove to be the same"),
-    "prune": ("prune", "leave out the optimizer; or remove old checkpoints of a run"),
+    "inspect": ("inspect", "show the contents of a checkpoint, reading only its headers"),
+    "verify": ("verify", "check a checkpoint for corrupt or missing data"),
+    "adopt": ("adopt", "write a manifest for another framework's checkpoint without changing its files"),
+    "convert": ("convert", "convert a checkpoint to Holdfast's format or another supported format"),
+    "reshard": ("convert", "rewrite a checkpoint in a framework's native format for a different number of ranks"),
+    "export": ("convert", "export the weights as a Hugging Face model folder"),
+    "slice": ("slice", "write one rank's shard to a file or to stdout"),
+    "diff": ("diff", "compare two checkpoints by bits, ULPs and values"),
+    "merge": ("merge", "average several checkpoints into one"),
+    "repair": ("repair", "restore damaged chunks from copies whose digests match"),
+    "prune": ("prune", "drop state such as the optimizer from a checkpoint, or remove a run's old checkpoints"),
 }
 
 USAGE: Final = """\
 usage: holdfast ckpt VERB ... (holdfast ckpt VERB --help)
 
-Checkpoints of any framework, without that framework: DeepSpeed ZeRO, PyTorch DCP and FSDP2, Megatron, Hugging
-Face, torch.save, and our own. Nothing in a checkpoint is ever executed.
+Work with checkpoints without installing the framework that wrote them. Supported formats: DeepSpeed ZeRO, PyTorch
+DCP and FSDP2, Megatron, Hugging Face, torch.save and Holdfast. No code in a checkpoint is ever executed.
 
 verbs:
 {verbs}
@@ -56,16 +55,24 @@ exit codes: 0 ok, 1 corrupt or different, 2 usage, 3 incomplete, 4 mapping, 5 un
 """
 
 NEXT: Final[Mapping[int, str]] = {
-    1: "`holdfast ckpt verify` lists every fault, `holdfast ckpt repair` rebuilds from copies",
-    3: "bring the missing part back, or take another checkpoint",
+    1: "run `holdfast ckpt verify` to list all faults, or `holdfast ckpt repair` to restore from a copy",
+    3: "restore the missing data, or use another checkpoint",
     4: "see docs/guides/checkpoints.md on mapping files; `holdfast ckpt inspect --tensors` lists names and shapes",
-    5: "nothing was executed; ask who made the file, and save it again as safetensors",
-    7: "--allow-lossy, if that is meant",
+    5: "nothing was executed; check where the file came from, and have it saved again as safetensors",
+    7: "pass --allow-lossy to accept the loss",
 }
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run `holdfast ckpt ARGV`; the exit code."""
+    """Run `holdfast ckpt`.
+
+    Args:
+        argv: The command-line arguments after `ckpt`, starting with the verb.
+
+    Returns:
+        The exit code: 0 success, 1 corrupt (or different, for `diff`), 2 usage error, 3 incomplete checkpoint, 4
+        mapping error, 5 unsafe file, 6 storage error or out of memory, 7 lossy conversion refused, 130 interrupted.
+    """
     arguments = list(argv)
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(USAGE.format(verbs="\n".join(f"  {name:<9} {about}" for name, (_, about) in VERBS.items())), end="")
@@ -75,7 +82,7 @@ def main(argv: Sequence[str]) -> int:
     except HoldfastError as error:
         print(printable(one_line(arguments[0], error)), file=sys.stderr)
         return exit_code(error)
-    except BrokenPipeError:  # `slice --out - | head` has seen enough
+    except BrokenPipeError:  # the reader closed the pipe, as in `slice --out - | head`
         discard(sys.stdout.fileno())
         return 0
     except OSError as error:
@@ -83,10 +90,10 @@ def main(argv: Sequence[str]) -> int:
         print(printable(f"holdfast ckpt {arguments[0]}: error: {reason} [file={error.filename}]"), file=sys.stderr)
         return 6
     except MemoryError:
-        print(f"holdfast ckpt {arguments[0]}: error: out of memory; next: fewer --jobs", file=sys.stderr)
+        print(f"holdfast ckpt {arguments[0]}: error: out of memory; next: use fewer --jobs", file=sys.stderr)
         return 6
     except KeyboardInterrupt:
-        print(f"\nholdfast ckpt {arguments[0]}: interrupted; nothing was left under the target's name", file=sys.stderr)
+        print(f"\nholdfast ckpt {arguments[0]}: interrupted; no partial target was left behind", file=sys.stderr)
         return 130
 
 
@@ -96,7 +103,7 @@ def _run(verb: str, argv: list[str]) -> int:
 
         near = difflib.get_close_matches(verb, VERBS, n=1)
         hint = f"did you mean {near[0]}?" if near else f"known: {' '.join(VERBS)}"
-        raise UsageError(f"no verb {verb!r}; {hint}")
+        raise UsageError(f"unknown verb {verb!r}; {hint}")
     name, about = VERBS[verb]
     with uncollected():
         module: Any = importlib.import_module(f"{__package__}.{name}")
@@ -113,13 +120,13 @@ def _run(verb: str, argv: list[str]) -> int:
 
 
 def exit_code(error: HoldfastError) -> int:
-    """Errors of the checkpoint library say theirs; any other of ours is about what was asked for."""
+    """Return a checkpoint error's own exit code. Any other Holdfast error counts as a usage error."""
 
     return error.exit_code if isinstance(error, CheckpointError) else UsageError.exit_code
 
 
 def one_line(verb: str, error: HoldfastError) -> str:
-    """The error, its fields, and what to do next, in one line."""
+    """Format the error, its fields and a suggested next step as one line."""
     fields = {key: value for key, value in error.fields.items() if key != "next"}
     text = " ".join(str(HoldfastError(error.message, **fields)).split())
     hint = error.fields.get("next") or NEXT.get(exit_code(error), "")

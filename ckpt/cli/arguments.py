@@ -1,8 +1,6 @@
-"""What verbs have in common on the command line: options, sizes, and errors that keep our exit codes.
+"""Command-line options and argument types that the verbs share.
 
-    holdfast ckpt VERB PATH ... [--json] [--dry-run] [--max-memory 256M] [--jobs 2] [--layout map.toml] ...
-
-Reads nothing and opens nothing. Invariant: every refusal is a UsageError, one line and exit code 2.
+This module opens no files. Every invalid argument raises UsageError, which is reported as one line with exit code 2.
 """
 
 from __future__ import annotations
@@ -20,13 +18,13 @@ from ..universal.errors import UsageError
 JOBS_MAX: Final = 256
 SOURCES: Final = ("path", "source", "sources", "a", "b", "copies")
 TARGETS: Final = ("target", "out")
-"""The arguments of any verb that name what it reads, and what it writes."""
+"""Names of the arguments, across all verbs, that hold input paths and output paths."""
 
 size: Final = size_argument
 
 
 class Parser(argparse.ArgumentParser):
-    """An ArgumentParser whose errors are ours."""
+    """An ArgumentParser that raises UsageError instead of exiting."""
 
     verb: str
 
@@ -35,7 +33,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def make_parser(verb: str, about: str, examples: str) -> Parser:
-    """The parser of a verb, with what all verbs have."""
+    """Create a verb's parser with the options that all verbs share."""
     parser = Parser(
         prog=f"holdfast ckpt {verb}",
         description=f"{verb}: {about}.",
@@ -45,40 +43,56 @@ def make_parser(verb: str, about: str, examples: str) -> Parser:
     )
     parser.verb = verb
     common = parser.add_argument_group("common options")
-    common.add_argument("--json", action="store_true", help="one JSON object on stdout, for programs")
-    common.add_argument("--no-progress", action="store_true", help="no progress bar, even on a terminal")
-    common.add_argument("--jobs", type=jobs, default=2, metavar="N", help="threads that read and write (2)")
+    common.add_argument("--json", action="store_true", help="print the result as one JSON object on stdout")
+    common.add_argument("--no-progress", action="store_true", help="do not show a progress bar, even on a terminal")
+    common.add_argument(
+        "--jobs", type=jobs, default=2, metavar="N", help="number of threads that read and write (default: 2)"
+    )
     return parser
 
 
 def add_layout(parser: Parser) -> None:
-    """Options that say how names and shapes change."""
+    """Add the options that apply a mapping of tensor names and shapes."""
     group = parser.add_argument_group("mapping")
     group.add_argument(
         "--layout",
         action="append",
         default=[],
         metavar="MAP",
-        help="mapping file, or the name of a shipped one; MAP:reverse applies it backwards; may be given again",
+        help="mapping file or built-in mapping to apply; MAP:reverse applies it backwards; can be repeated",
     )
-    group.add_argument("--set", action="append", default=[], metavar="NAME=N", help="a variable of the mapping")
+    group.add_argument(
+        "--set", action="append", default=[], metavar="NAME=N", help="set a variable of the mapping; can be repeated"
+    )
 
 
 def add_writing(parser: Parser) -> None:
-    """Options of every verb that writes a checkpoint."""
+    """Add the options of the verbs that write a checkpoint."""
     group = parser.add_argument_group("writing")
-    group.add_argument("--dry-run", action="store_true", help="say what would be done: bytes, time, memory, losses")
-    group.add_argument("--max-memory", type=size, default=0, metavar="256M", help="stay below this, or refuse")
-    group.add_argument("--resume", action="store_true", help="take up an interrupted write; target in our format only")
-    group.add_argument("--allow-lossy", action="store_true", help="agree to the losses that --dry-run lists")
-    group.add_argument("--no-sync", action="store_true", help="do not wait for the disk: its faults are not seen")
-    group.add_argument("--no-verify", action="store_true", help="do not check the digests of what is read")
-    group.add_argument("--archive", action="store_true", help="compress (our format only; needs zstandard)")
+    group.add_argument(
+        "--dry-run", action="store_true", help="estimate bytes, time and memory and list any losses, but write nothing"
+    )
+    group.add_argument(
+        "--max-memory",
+        type=size,
+        default=0,
+        metavar="256M",
+        help="memory limit; the command fails if it cannot stay below it",
+    )
+    group.add_argument("--resume", action="store_true", help="resume an interrupted write (Holdfast format only)")
+    group.add_argument("--allow-lossy", action="store_true", help="accept the losses that --dry-run lists")
+    group.add_argument(
+        "--no-sync", action="store_true", help="do not flush to disk; faster, but disk errors can go unnoticed"
+    )
+    group.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
+    group.add_argument(
+        "--archive", action="store_true", help="compress the output (Holdfast format only; needs zstandard)"
+    )
     group.add_argument("--tile", action="store_true", help="store large optimizer tensors as tiles along dim 1")
 
 
 def path(text: str) -> str:
-    """The type of an option that names a file or folder."""
+    """Argument type for a file or folder."""
     parsed = path_argument(text)
     return str(parsed) if text.startswith("~") else text
 
@@ -99,37 +113,37 @@ def parse_paths(arguments: argparse.Namespace) -> list[Path]:
 
 
 def jobs(text: str) -> int:
-    """A number of threads."""
+    """Argument type for a thread count."""
     if not text.isascii() or not text.isdigit() or len(text) > VALUE_CHARS or not 1 <= int(text) <= JOBS_MAX:
-        raise argparse.ArgumentTypeError(f"from 1 to {JOBS_MAX}, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected an integer from 1 to {JOBS_MAX}, not {text!r}")
     return int(text)
 
 
 def share(text: str) -> float:
-    """A number in (0, 1]."""
+    """Argument type for a fraction in (0, 1]."""
     try:
         value = float(text)
     except ValueError:
         value = 0.0
     if not 0 < value <= 1:
-        raise argparse.ArgumentTypeError(f"a number above 0 and at most 1, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a number above 0 and at most 1, not {text!r}")
     return value
 
 
 def floats(text: str) -> list[float]:
-    """Numbers separated by commas."""
+    """Argument type for comma-separated numbers."""
     try:
         return [float(word) for word in text.split(",")]
     except ValueError:
-        raise argparse.ArgumentTypeError(f"numbers separated by commas, not {text!r}") from None
+        raise argparse.ArgumentTypeError(f"expected numbers separated by commas, not {text!r}") from None
 
 
 def variables(pairs: list[str]) -> dict[str, int]:
-    """--set NAME=N, one or more times."""
+    """Parse the values of all `--set NAME=N` options."""
     found = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not re.fullmatch(r"[A-Za-z_]\w*", name) or not re.fullmatch(r"-?\d{1,18}", value):
-            raise UsageError("--set takes NAME=N, a whole number", got=pair)
+            raise UsageError("--set takes NAME=N, where N is an integer", got=pair)
         found[name] = int(value)
     return found

@@ -1,10 +1,9 @@
-"""What people and programs see: tables or one JSON object on stdout, notes and a progress bar on stderr.
+"""Output of the verbs: the result goes to stdout at the end, and notes and the progress bar go to stderr.
 
-    stdout   result, once, at the end             stderr   notes; and on a terminal
-                                                  ██████▌     63 %  1.2 of 1.9 GB  312 MB/s  2 s left
+A separate thread draws the bar by polling a counter, so the code that does the work is unaware of it.
 
-The bar is drawn by a thread that asks how far the work is; the work does not know of it. Invariants: with
---json stdout holds exactly one JSON object; without a terminal stderr holds no control characters.
+Invariants: with --json, stdout contains exactly one JSON object; stderr contains no control characters unless it is a
+terminal.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ WIDTH: Final = 24
 
 
 class Console:
-    """Where the output of one verb goes."""
+    """Prints one verb's notes, progress and result."""
 
     def __init__(self, *, json: bool, verb: str, progress: bool = True) -> None:
         self.json: Final = json
@@ -34,12 +33,12 @@ class Console:
         self.notes: list[str] = []
 
     def note(self, text: str) -> None:
-        """Something to know that is no error; also in the JSON object."""
+        """Print a note to stderr. With --json, it is also included in the result."""
         self.notes.append(text)
         print(f"holdfast ckpt {self.verb}: note: {printable(text)}", file=sys.stderr)
 
     def result(self, value: Mapping[str, Any], lines: Iterable[str]) -> None:
-        """The outcome: `value` for programs, `lines` for people."""
+        """Print the result: `value` with --json, otherwise `lines`."""
         if self.json:
             notes = {"notes": self.notes} if self.notes else {}
             print(json.dumps(plain({**value, **notes}), allow_nan=False))
@@ -73,7 +72,7 @@ class Console:
 
 
 def bar(what: str, done: int, total: int, seconds: float) -> str:
-    """One line of progress."""
+    """Format one line of the progress bar."""
     part = min(done / total, 1.0)
     eighths = round(part * WIDTH * 8)
     drawn = "█" * (eighths // 8) + (" ▏▎▍▌▋▊▉"[eighths % 8] if eighths % 8 else "")
@@ -83,7 +82,7 @@ def bar(what: str, done: int, total: int, seconds: float) -> str:
 
 
 def human(nbytes: int) -> str:
-    """A number of bytes for people."""
+    """Format a byte count with a decimal unit."""
     value, units = float(nbytes), ["B", "KB", "MB", "GB", "TB", "PB"]
     while abs(value) >= 999.5 and len(units) > 1:
         value /= 1000
@@ -92,14 +91,14 @@ def human(nbytes: int) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A time for people."""
+    """Format a duration in seconds, minutes or hours."""
     if seconds < 90:
         return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s"
     return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """Columns, aligned: numbers right, text left."""
+    """Format a table, with numbers aligned right and text aligned left."""
     cells = [[printable(str(cell)) for cell in row] for row in rows]
     right = [all(row[at].replace(",", "").replace(".", "").isdigit() for row in cells) for at in range(len(head))]
     widths = [max(len(head[at]), *(len(row[at]) for row in cells), 0) for at in range(len(head))]
@@ -111,7 +110,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON can hold it: infinities and NaN become text."""
+    """Make `value` JSON-serializable. Infinities and NaN become strings."""
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     if isinstance(value, Mapping):

@@ -1,10 +1,11 @@
-"""`convert`, `reshard`, `export`: one checkpoint in, one of another format, layout or world size out.
+"""`convert`, `reshard` and `export`: rewrite a checkpoint in another format, layout or world size.
 
-    convert   into our format, or what --to says           the universal form: resume anywhere
-    reshard   --to is required: a framework's own files    its ordinary loader reads them
-    export    a Hugging Face or PEFT folder; weights only  transformers, vLLM and others load it
+    convert   writes Holdfast's format, which can resume on any layout, or the format given by --to
+    reshard   requires --to; writes a framework's native files, which its usual loader reads
+    export    writes only the weights, as a Hugging Face or PEFT folder for transformers, vLLM and others
 
-Losses are listed and refused unless --allow-lossy. The optimizer is what export leaves out by its name.
+A conversion that would lose state lists the losses and fails unless --allow-lossy is given. `export` is meant to omit
+the optimizer, so that does not count as a loss.
 """
 
 from __future__ import annotations
@@ -24,14 +25,15 @@ from .source import open_reader
 
 TO: Final = """\
 targets of --to:
-  holdfast                          our format (convert's default)
-  deepspeed:zero1|zero2|zero3,dp=N  DeepSpeed's native files for N data-parallel ranks; ,tp=M: times M tensor-parallel
-  deepspeed-universal               DeepSpeed's universal folder, for load_universal
+  holdfast                          Holdfast's format (default of convert)
+  deepspeed:zero1|zero2|zero3,dp=N  DeepSpeed's native files for N data-parallel ranks; ,tp=M adds M-way tensor
+                                    parallelism
+  deepspeed-universal               DeepSpeed's universal checkpoint, for load_universal
   dcp:dp=N   fsdp2:dp=N             PyTorch distributed checkpoint
   hf[:dtype=BF16]                   Hugging Face folder: weights and companion files
   peft[:dtype=BF16]                 PEFT adapter folder
-  trainer   accelerate   lightning  what that framework resumes from
-  torch                             one file of torch.save"""
+  trainer   accelerate   lightning  a checkpoint that this framework can resume from
+  torch                             a single torch.save file"""
 
 EXAMPLES: Final = {
     "convert": f"""\
@@ -57,20 +59,24 @@ EXAMPLES: Final = {
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("source", help="checkpoint of any format, or a run's folder")
-    parser.add_argument("target", help="what to make; must not be there yet")
+    parser.add_argument("source", help="checkpoint in any supported format, or a run folder")
+    parser.add_argument("target", help="output path; must not exist")
     if parser.verb == "export":
-        parser.add_argument("--dtype", default="", help="convert weights to this: bf16, fp16, fp32")
-        parser.add_argument("--shard-size", type=size, default=0, metavar="5G", help="largest file")
+        parser.add_argument("--dtype", default="", help="convert the weights to this dtype: bf16, fp16 or fp32")
+        parser.add_argument("--shard-size", type=size, default=0, metavar="5G", help="maximum size of one output file")
         parser.add_argument("--masters", action="store_true", help="export the float32 master copies as the weights")
     else:
         parser.add_argument(
-            "--to", required=parser.verb == "reshard", default="holdfast", metavar="TARGET", help="see below"
+            "--to",
+            required=parser.verb == "reshard",
+            default="holdfast",
+            metavar="TARGET",
+            help="output format; see the list of targets",
         )
         parser.add_argument(
             "--param-names",
             metavar="FILE",
-            help="parameter names in the optimizer's order, for states that the checkpoint only numbers",
+            help="file of parameter names in optimizer order, for checkpoints that index optimizer state by number",
         )
     add_layout(parser)
     add_writing(parser)
@@ -79,8 +85,8 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     export = console.verb == "export"
     spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
-    # Our own format keeps the layer numbers, without which a Trainer cannot resume.
-    with open_reader(arguments, arguments.source, model_names=spec != transfer.OURS) as reader:
+    # Holdfast's format keeps the layer numbers, which a Trainer needs to resume.
+    with open_reader(arguments, arguments.source, model_names=spec != transfer.HOLDFAST) as reader:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
@@ -89,12 +95,12 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _more(arguments: argparse.Namespace) -> dict[str, Any]:
-    """What `export` tells the writer of Hugging Face folders."""
-    told = {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters}
-    return {name: value for name, value in told.items() if value}
+    """Return the options that `export` passes to the Hugging Face writer."""
+    options = {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters}
+    return {name: value for name, value in options.items() if value}
 
 
 def _memory(reader: Reader) -> int:
-    """What all mappings on the way keep blocks in."""
+    """Return the total size of the block caches of all mappings between `reader` and the files."""
     own: int = getattr(reader, "memory", 0)
     return own + sum(map(_memory, reader.sources if isinstance(reader, View) else ()))

@@ -1,11 +1,8 @@
-"""`diff`: what differs between two checkpoints of any formats and layouts; 0 if nothing does, else 1.
+"""`diff`: compare two checkpoints of any format and layout. Exits with 0 if they are equal, otherwise 1.
 
-    A (--layout) ──┐
-                   ├─▶ per tensor and state: bits, ulps, max |a - b|, cosine ─▶ table, worst first
-    B ─────────────┘
-
-With --ulp or --abs a tensor within that distance counts as equal. Metadata and the files beside the tensors are
-compared unless told otherwise. Every file that is not compared is named.
+Each tensor state is compared by bits, ULPs, max |a - b| and cosine similarity, and the largest differences are listed
+first. With --ulp or --abs, a tensor within that tolerance counts as equal. Metadata and accompanying files are compared
+by default. The output lists every file that was not compared.
 """
 
 from __future__ import annotations
@@ -36,21 +33,27 @@ SHOWN_MAX: Final = 40
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("a", help="a checkpoint; --layout applies to this one")
-    parser.add_argument("b", help="another")
-    parser.add_argument("--ulp", type=int, default=0, metavar="N", help="equal if at most this many floats apart")
-    parser.add_argument("--abs", type=float, default=0.0, metavar="X", help="equal if at most this far apart")
-    parser.add_argument("--weights-only", action="store_true", help="compare only weights, buffers and ties")
-    parser.add_argument("--tensors-only", action="store_true", help="do not compare ties, groups, metadata or files")
-    parser.add_argument("--common", action="store_true", help="leave out what only one of them has")
-    parser.add_argument("--all", action="store_true", help="list equal tensors too")
-    parser.add_argument("--no-verify", action="store_true", help="do not check the digests of what is read")
+    parser.add_argument("a", help="first checkpoint; --layout applies to this one")
+    parser.add_argument("b", help="second checkpoint")
+    parser.add_argument(
+        "--ulp", type=int, default=0, metavar="N", help="treat values at most N representable floats apart as equal"
+    )
+    parser.add_argument(
+        "--abs", type=float, default=0.0, metavar="X", help="treat values that differ by at most X as equal"
+    )
+    parser.add_argument("--weights-only", action="store_true", help="compare only weights, buffers and weight ties")
+    parser.add_argument(
+        "--tensors-only", action="store_true", help="do not compare weight ties, parameter groups, metadata or files"
+    )
+    parser.add_argument("--common", action="store_true", help="ignore tensors and files that only one checkpoint has")
+    parser.add_argument("--all", action="store_true", help="also list equal tensors")
+    parser.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
     add_layout(parser)
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.ulp < 0 or not arguments.abs >= 0:
-        raise UsageError("a tolerance below zero")
+        raise UsageError("--ulp and --abs must not be negative")
     unmapped = argparse.Namespace(no_verify=arguments.no_verify)
     with contextlib.ExitStack() as stack:
         sides = ((arguments, arguments.a), (unmapped, arguments.b))
@@ -85,14 +88,14 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
-    """Whether one has a Trainer's layer numbers and the other the model's own names, as its export does."""
+    """Return whether one checkpoint uses a Trainer's layer numbers and the other the model's names, as exports do."""
     if a.states.keys() & b.states.keys():
         return False
     return bool(under_model_names(a).states.keys() & under_model_names(b).states.keys())
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:
-    """The files of either checkpoint that were not compared, each with the reason."""
+    """Return the files of either checkpoint that were not compared, with the reason for each."""
     found = {**a.skipped, **b.skipped}
     if arguments.tensors_only or arguments.weights_only:
         option = "--tensors-only" if arguments.tensors_only else "--weights-only"
@@ -107,7 +110,7 @@ def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> d
 def accepted(diff: TensorDiff, arguments: argparse.Namespace) -> bool:
     """Whether a tensor counts as equal."""
     if diff.kind != "differs":
-        # Without a tolerance bits are what counts; of two dtypes only values can.
+        # Without a tolerance the bits must match, unless the dtypes differ and only values can be compared.
         return diff.kind == "same" or (diff.kind == "close" and bool(diff.note or arguments.ulp or arguments.abs))
     ulp: int = arguments.ulp
     apart: float = arguments.abs

@@ -1,6 +1,7 @@
-"""`inspect`: what is in a checkpoint, from its headers: no tensor is read, nothing is executed.
+"""`inspect`: show a checkpoint's contents from its headers, without reading tensors or executing anything.
 
-format, source, files ▸ tensors by state and dtype ▸ optimizer groups ▸ what came along ▸ (--tensors) each
+The output lists the format and source, the tensors by state and dtype, the optimizer's parameter groups, the
+accompanying files and, with --tensors, every tensor.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ HYPER_SHOWN: Final = ("lr", "betas", "eps", "weight_decay", "momentum")
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("path", help="checkpoint of any format, or a run's folder")
+    parser.add_argument("path", help="checkpoint in any supported format, or a run folder")
     parser.add_argument("--tensors", action="store_true", help="list every tensor")
     add_layout(parser)
 
@@ -42,7 +43,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def parameters(checkpoint: Checkpoint) -> int:
-    """Elements of parameters, each name once."""
+    """Count the parameter elements, counting each parameter once however many states it has."""
     sizes: dict[str, int] = {}
     for (name, state), tensor in checkpoint.states.items():
         if tensor.role in ("param", "frozen") and state != "rng":
@@ -97,7 +98,7 @@ def _tensor(tensor: TensorState) -> dict[str, Any]:
 
 
 def lines(checkpoint: Checkpoint, value: dict[str, Any], *, tensors: bool) -> list[str]:
-    """The same for people."""
+    """Format the result of `describe` as text."""
     source = value["source"] if isinstance(value["source"], dict) else {}
     mesh = " ".join(f"{axis}={n}" for axis, n in sorted((source.get("mesh") or {}).items()))
     made = " ".join(str(part) for part in (source.get("framework"), source.get("version")) if part)

@@ -1,9 +1,7 @@
-"""`merge`: several checkpoints of one model into one, averaged with weights of many kinds.
+"""`merge`: compute a streaming weighted average of several checkpoints of one model, and write it in any format.
 
-    a, b, c ─▶ weights (uniform, given, by loss, step, score, ...) ─▶ streaming average ─▶ any target
-
-Steps come from the checkpoints; losses and scores from --values, or from a place in the metadata (--metric).
-Optimizer moments are left out unless --moments average. The kernels are in ../universal/tools/weights.py.
+Steps are read from the checkpoints. Losses and scores come from --values, or from the metadata key given by --metric.
+Optimizer state is dropped unless `--moments average` is given. The weighting schemes are in universal/tools/weights.py.
 """
 
 from __future__ import annotations
@@ -40,38 +38,67 @@ EXAMPLES: Final = """\
   holdfast ckpt merge a b c --out soup --weights loss-power --metric trainer.loss
   holdfast ckpt merge out/checkpoint-* --out adapter --to source --weights loss-exp --metric eval_loss
 
-weights, all scaled to sum 1 (a: --penalty; 0 is uniform):
+weighting schemes, normalized to sum to 1 (a is --penalty; a = 0 gives uniform weights):
   uniform       1                                    explicit     --values
-  ema           (1 - beta) beta^(number of newer)    last-k       the --k newest, uniformly
+  ema           (1 - beta) beta^(newer checkpoints)  last-k       the --k newest, uniformly
   loss-power    (1 / loss)^a                         loss-exp     exp(-a (loss - min) / (max - min))
   step-power    step^a                               step-exp     exp(a step / max)
   score-power   score^a"""
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("sources", nargs="+", help="two or more checkpoints of one model, of any formats")
-    parser.add_argument("--out", required=True, metavar="TARGET", help="what to make; must not be there yet")
-    parser.add_argument("--to", default="holdfast", metavar="TARGET", help="as in convert; source: the same framework")
-    parser.add_argument("--weights", choices=kernels.MODES, default="uniform", help="how much each counts")
-    parser.add_argument("--values", type=floats, metavar="X,Y,..", help="weights, losses, steps or scores, in order")
-    parser.add_argument("--metric", default="", metavar="KEY", help="the recorded loss or score, such as eval_loss")
-    parser.add_argument("--penalty", type=float, default=1.0, metavar="A", help="of the metric kernels (1)")
-    parser.add_argument("--beta", type=float, default=0.9, help="of ema (0.9)")
-    parser.add_argument("--k", type=int, default=0, help="of last-k")
-    parser.add_argument("--moments", choices=("drop", "average"), default="drop", help="optimizer states (drop)")
-    parser.add_argument("--masters", action="store_true", help="keep averaged float32 master copies, too")
-    parser.add_argument("--int-policy", choices=INT_POLICIES, default="equal", help="integers that differ (refuse)")
+    parser.add_argument("sources", nargs="+", help="two or more checkpoints of the same model, in any supported format")
+    parser.add_argument("--out", required=True, metavar="TARGET", help="output path; must not exist")
+    parser.add_argument(
+        "--to",
+        default="holdfast",
+        metavar="TARGET",
+        help="output format, as for convert; `source` keeps the input's format (default: holdfast)",
+    )
+    parser.add_argument(
+        "--weights", choices=kernels.MODES, default="uniform", help="weighting scheme (default: uniform)"
+    )
+    parser.add_argument(
+        "--values", type=floats, metavar="X,Y,..", help="the weight, loss, step or score of each checkpoint, in order"
+    )
+    parser.add_argument(
+        "--metric", default="", metavar="KEY", help="metadata key of the loss or score, such as eval_loss"
+    )
+    parser.add_argument(
+        "--penalty",
+        type=float,
+        default=1.0,
+        metavar="A",
+        help="parameter a of the loss, step and score schemes (default: 1)",
+    )
+    parser.add_argument("--beta", type=float, default=0.9, help="decay for --weights ema (default: 0.9)")
+    parser.add_argument(
+        "--k", type=int, default=0, help="number of newest checkpoints to average with --weights last-k"
+    )
+    parser.add_argument(
+        "--moments",
+        choices=("drop", "average"),
+        default="drop",
+        help="drop or average the optimizer state (default: drop)",
+    )
+    parser.add_argument("--masters", action="store_true", help="also keep the averaged float32 master copies")
+    parser.add_argument(
+        "--int-policy",
+        choices=INT_POLICIES,
+        default="equal",
+        help="how to merge integer tensors that differ (default: equal, which fails if they do)",
+    )
     add_layout(parser)
     add_writing(parser)
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if len(arguments.sources) < 2:
-        raise UsageError("a merge takes two or more checkpoints", given=len(arguments.sources))
+        raise UsageError("merge needs at least two checkpoints", given=len(arguments.sources))
     with contextlib.ExitStack() as stack:
         readers = [stack.enter_context(open_reader(arguments, path)) for path in arguments.sources]
         if same_identity(readers):
-            console.note("one of the checkpoints is given twice: it counts twice")
+            console.note("the same checkpoint is given twice, so it counts twice")
         weights = weigh(arguments, [reader.checkpoint for reader in readers])
         about = {
             "weights": arguments.weights,
@@ -106,17 +133,17 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _refuse_idle_options(merged: Checkpoint, spec: str, arguments: argparse.Namespace) -> None:
-    """--moments average and --masters need such states in the sources, and room for them in the target."""
+    """Reject --moments average and --masters if the sources lack that state or the target cannot store it."""
     keeps, tensors = keeps_of(spec.partition(":")[0]), merged.states.values()
     if arguments.moments == "average" and not (merged.groups or any(map(is_optimizer, tensors))):
         raise UsageError("--moments average has no effect: the checkpoints have no optimizer states")
     if arguments.moments == "average" and not keeps.optimizer:
-        raise UsageError(f"--moments average has no effect with --to {spec}, which holds no optimizer")
+        raise UsageError(f"--moments average has no effect with --to {spec}, which stores no optimizer")
     if arguments.masters and not any(tensor.state == "fp32" for tensor in tensors):
         raise UsageError("--masters has no effect: the checkpoints have no float32 master copies")
     if arguments.masters and not (keeps.masters or "masters=true" in spec):
         raise UsageError(
-            f"--masters has no effect with --to {spec}, which holds no master copies",
+            f"--masters has no effect with --to {spec}, which stores no master copies",
             next="add the target's option masters=true to write them as the weights",
         )
 
@@ -128,13 +155,13 @@ def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespa
     if note := lora_note(merged.checkpoint):
         yield note
     if arguments.moments == "average":
-        yield "averaged moments are a starting point, not the state of any optimizer"
+        yield "the averaged optimizer state is only a starting point: no real optimizer ever had this state"
     elif any(one.groups or any(map(is_optimizer, one.states.values())) for one in every):
         yield "optimizer states are left out (--moments average keeps an average)"
     if framework_of(merged.checkpoint) or merged.checkpoint.opaque:
         yield f"everything but the averaged tensors is taken from {base}"
     if differing := [*differing_settings(every), *merged.differing_files]:
-        yield f"the checkpoints differ in {some(differing)}; {base} decides"
+        yield f"the checkpoints differ in {some(differing)}; the values from {base} are used"
     if framework_of(merged.checkpoint):
         files = sorted({name for one in every for name in one.opaque} - merged.checkpoint.opaque.keys())
         if arguments.moments == "drop":
@@ -156,13 +183,13 @@ def _read_bytes(merged: Merged, reader: Reader) -> int:
 
 
 def weigh(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint]) -> list[float]:
-    """The weight of each checkpoint."""
+    """Return the weight of each checkpoint."""
     mode, count = arguments.weights, len(checkpoints)
     if mode == "uniform":
         return kernels.normalized([1.0] * count)
     if mode == "explicit":
         if arguments.values is None:
-            raise UsageError("--weights explicit needs --values, one each")
+            raise UsageError("--weights explicit needs --values, with one value per checkpoint")
         return kernels.explicit(arguments.values, count)
     if mode in ("ema", "last-k"):
         steps = _values(arguments, checkpoints, "step")
@@ -174,7 +201,9 @@ def _values(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint], wh
     if arguments.values is not None:
         given: list[float] = arguments.values
         if len(given) != len(checkpoints):
-            raise UsageError("one value for each checkpoint", values=len(given), checkpoints=len(checkpoints))
+            raise UsageError(
+                "--values needs one value for each checkpoint", values=len(given), checkpoints=len(checkpoints)
+            )
         return given
     found = []
     for checkpoint, path in zip(checkpoints, arguments.sources, strict=True):
@@ -183,7 +212,7 @@ def _values(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint], wh
             value = step_of(checkpoint)
         if value is None:
             place = f"at {arguments.metric} " if arguments.metric else ""
-            message = f"no {what} {place}in the metadata: give --values or --metric"
+            message = f"no {what} {place}in the metadata: pass --values or --metric"
             raise UsageError(message, checkpoint=path, next=available(checkpoint))
         found.append(value)
     return found

@@ -1,9 +1,9 @@
-"""`prune`: a checkpoint without what is not needed any more; or a run's folder without its old checkpoints.
+"""`prune`: copy a checkpoint without unneeded state, or remove old checkpoints from a run folder.
 
-    prune CHECKPOINT OUT [--drop optimizer,rng]      a new, smaller checkpoint; the old one stays
-    prune RUNS --keep-last 3 [--keep-best 2 --metric trainer.loss]     removes; the newest is never removed
+    prune CHECKPOINT OUT [--drop optimizer,rng]                      writes a smaller copy; the original stays
+    prune RUNS --keep-last 3 [--keep-best 2 --metric trainer.loss]   removes old ones, never the newest
 
-A checkpoint that is removed becomes unreadable in one rename before its first file goes.
+A checkpoint is made unreadable by a single rename before any of its files is deleted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ..universal.view import View
 from . import transfer
 from .arguments import Parser, add_layout, add_writing
 from .console import Console, human
-from .runs import SavedCheckpoint, list_run
+from .run_listing import SavedCheckpoint, list_run
 from .source import open_reader
 from .targets import note_own_format, target_spec
 
@@ -38,14 +38,30 @@ EXAMPLES: Final = """\
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("source", help="a checkpoint; or a run's folder, with --keep-last")
-    parser.add_argument("target", nargs="?", help="the smaller checkpoint to make")
-    parser.add_argument("--drop", default="optimizer", metavar="A,B", help=f"{', '.join(DROPS)} (optimizer)")
-    parser.add_argument("--to", default="holdfast", metavar="TARGET", help="as in convert; source: the same framework")
-    parser.add_argument("--keep-last", type=int, metavar="N", help="remove all but the newest N of a run")
-    parser.add_argument("--keep-best", type=int, default=0, metavar="N", help="and the best N, by --metric")
-    parser.add_argument("--metric", default="", metavar="KEY", help="a number in the metadata, like trainer.loss")
-    parser.add_argument("--best", choices=("min", "max"), default="min", help="which is best (min)")
+    parser.add_argument("source", help="a checkpoint, or a run folder with --keep-last")
+    parser.add_argument("target", nargs="?", help="output path of the smaller checkpoint")
+    parser.add_argument(
+        "--drop", default="optimizer", metavar="A,B", help=f"state to drop: {', '.join(DROPS)} (default: optimizer)"
+    )
+    parser.add_argument(
+        "--to",
+        default="holdfast",
+        metavar="TARGET",
+        help="output format, as for convert; `source` keeps the input's format (default: holdfast)",
+    )
+    parser.add_argument("--keep-last", type=int, metavar="N", help="remove all but the newest N checkpoints of a run")
+    parser.add_argument(
+        "--keep-best", type=int, default=0, metavar="N", help="also keep the best N checkpoints, ranked by --metric"
+    )
+    parser.add_argument(
+        "--metric", default="", metavar="KEY", help="metadata key of a number to rank by, such as trainer.loss"
+    )
+    parser.add_argument(
+        "--best",
+        choices=("min", "max"),
+        default="min",
+        help="whether the lowest or highest --metric is best (default: min)",
+    )
     add_layout(parser)
     add_writing(parser)
 
@@ -53,32 +69,36 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     if arguments.keep_last is not None:
         if arguments.target is not None:
-            raise UsageError("--keep-last works on a run's folder, and makes nothing", target=arguments.target)
+            raise UsageError(
+                "--keep-last removes checkpoints from a run folder and takes no target", target=arguments.target
+            )
         return _run_folder(arguments, console)
     if arguments.target is None:
-        raise UsageError("a target for the smaller checkpoint, or --keep-last N for a run's folder")
+        raise UsageError("pass a target for the smaller checkpoint, or --keep-last N for a run folder")
     drops = arguments.drop.split(",")
     if not set(drops) <= set(DROPS):
-        raise UsageError("not something to drop", drop=arguments.drop, known=list(DROPS))
-    with open_reader(arguments, arguments.source, model_names=arguments.to not in (transfer.OURS, "source")) as reader:
+        raise UsageError("unknown kind of state in --drop", drop=arguments.drop, known=list(DROPS))
+    with open_reader(
+        arguments, arguments.source, model_names=arguments.to not in (transfer.HOLDFAST, "source")
+    ) as reader:
         source = reader.checkpoint
         absent = [kind for kind in drops if not holds(source, kind)]
         if absent == drops:
             raise UsageError(
                 f"--drop {arguments.drop} has no effect: the checkpoint has no such state",
-                next="`holdfast ckpt inspect` lists what it has; `holdfast ckpt convert` copies it",
+                next="use `holdfast ckpt inspect` to list its contents, or `holdfast ckpt convert` to copy it",
             )
         if absent:
             console.note(f"there is nothing to drop for {', '.join(absent)}")
         spec = target_spec(arguments.to, source)
         note_own_format(source, spec, console)
         with View(pruned(source, drops), [reader]) as view:
-            wanted = Wanted(weights_only=spec == transfer.OURS)
+            wanted = Wanted(weights_only=spec == transfer.HOLDFAST)
             job = transfer.Transfer(target=Path(arguments.target), spec=spec, wanted=wanted)
             return transfer.run(view, job, arguments, console)
 
 
-# ---- a run's folder -----------------------------------------------------------------------------------------
+# ---- run folders --------------------------------------------------------------------------------------------
 
 
 def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
@@ -86,7 +106,9 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
     if not folder.is_dir():
         raise UsageError("no such folder", path=str(folder))
     if arguments.keep_last < 1:
-        raise UsageError("the newest checkpoint always stays: --keep-last 1 or more", keep_last=arguments.keep_last)
+        raise UsageError(
+            "--keep-last must be at least 1: the newest checkpoint is always kept", keep_last=arguments.keep_last
+        )
     if arguments.keep_best and not arguments.metric:
         raise UsageError("--keep-best needs a --metric")
     listing = list_run(folder)
@@ -96,7 +118,7 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
         console.note(f"there are no checkpoints directly in {folder}")
     unwanted = [name for series in listing.series for name in _unwanted(series, arguments, console)]
     for name in filter(listing.protected.__contains__, unwanted):
-        console.note(f"{name} stays: it is named by {listing.protected[name]}")
+        console.note(f"{name} stays: it is referenced by {listing.protected[name]}")
     names = [name for name in unwanted if name not in listing.protected]
     sizes = {name: _size(folder / name) for name in names}
     if not arguments.dry_run:
@@ -121,7 +143,7 @@ def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, 
         message = f"--keep-best has no effect: no checkpoint records {key}; nothing was removed"
         raise UsageError(message, checkpoint=series[-1].name, next=available(series[-1].checkpoint))
     if unrated:
-        console.note(f"without {key}, and so not among the best: {', '.join(unrated)}")
+        console.note(f"these checkpoints do not record {key} and cannot count as best: {', '.join(unrated)}")
     return plan_prune(found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best)
 
 
@@ -131,7 +153,7 @@ def _size(path: Path) -> int:
 
 
 class _FilesAndFolders(Disk):
-    """Lightning's checkpoints are single files."""
+    """A Disk that also removes single files, because Lightning's checkpoints are not folders."""
 
     def remove_tree(self, path: Path) -> None:
         if path.is_dir():

@@ -1,10 +1,11 @@
-"""`repair`: damaged chunks rebuilt in place, from whatever copy proves by its digest to be the same.
+"""`repair`: restore damaged chunks in place from any source whose bytes match the chunk's digest.
 
-    fault ─▶ chunk (slab, digest) ─▶ candidates: --from copies, the float32 master rounded ─▶ digest equal? ─▶ write
+The sources are the copies given with --from and, for weights, the rounded float32 master copy. A chunk is rewritten
+only with bytes that match the digest in the manifest, so a repair cannot make anything worse. Missing and truncated
+files are restored the same way. MANIFEST and COMMIT cannot be rebuilt and are taken from a copy as they are. The
+command ends with a full verification.
 
-A chunk is rewritten only with bytes whose digest is the one in the manifest, so a repair cannot make anything
-worse; files that are missing or cut are put back the same way. Cannot rebuild MANIFEST or COMMIT: they come from
-a copy, whole. Ends with a full verification. Needs digests: ours, or adopted with --digest.
+The checkpoint must have digests: it is either in Holdfast's format or was adopted with --digest.
 """
 
 from __future__ import annotations
@@ -40,44 +41,46 @@ EXAMPLES: Final = """\
 
 
 REST_BYTES_MAX: Final = 256 << 20
-"""Headers and metadata are below this."""
+"""Upper bound on the size of a file's headers and metadata."""
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("path", help="a checkpoint of our format, or an adopted one")
+    parser.add_argument("path", help="a checkpoint in Holdfast's format, or an adopted one")
     parser.add_argument(
         "--from",
         action="append",
         default=[],
         metavar="COPY",
         dest="copies",
-        help="a copy, of any format; again for more",
+        help="a copy to restore from, in any supported format; can be repeated",
     )
-    parser.add_argument("--dry-run", action="store_true", help="say what could be rebuilt, and from what")
+    parser.add_argument("--dry-run", action="store_true", help="show what could be rebuilt, and write nothing")
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    path, ours = resolve(arguments.path)
-    if not ours:
-        raise UsageError("no digests to repair by: adopt it with --digest while it is whole", path=str(path))
+    path, is_holdfast = resolve(arguments.path)
+    if not is_holdfast:
+        raise UsageError(
+            "cannot repair without digests: adopt checkpoints with --digest while they are intact", path=str(path)
+        )
     with ExitStack() as stack:
         copies = [stack.enter_context(Reader(open_path(copy))) for copy in arguments.copies]
-        made = _small_files(path, copies, dry_run=arguments.dry_run)
+        made = _restore_manifest(path, copies, dry_run=arguments.dry_run)
         checkpoint = load(path, lambda error: None)
         with closing(Files(checkpoint.root, links=checkpoint.home is not None)) as files:
             damages = [chunk for chunk in chunks_of(checkpoint) if chunk.fault(files)]
-        mine = stack.enter_context(Reader(checkpoint))
+        damaged = stack.enter_context(Reader(checkpoint))
         rebuilt, lost = 0, []
         for damage in damages:
-            data = candidate(damage, mine, copies)
+            data = candidate(damage, damaged, copies)
             if data is None:
                 lost.append(damage)
                 continue
             if not arguments.dry_run:
-                _fill(checkpoint.root / damage.slab.span.file, [damage.in_file], data)
+                _write_ranges(checkpoint.root / damage.slab.span.file, [damage.in_file], data)
             rebuilt += 1
         if not arguments.dry_run:
-            made += _rests(checkpoint, copies)
+            made += _restore_headers(checkpoint, copies)
     left = [] if arguments.dry_run else verify(path, "full", jobs=arguments.jobs)
     value = {
         "path": str(path),
@@ -103,27 +106,27 @@ def _lines(
     dry_run: bool,
 ) -> list[str]:
     word = "could be rebuilt" if dry_run else "rebuilt"
-    lines = [f"{name}: put back from a copy" for name in made]
+    lines = [f"{name}: restored from a copy" for name in made]
     for damage in lost:
         low, high = damage.in_file
         where = f"{damage.tensor.name}:{damage.tensor.state}, {damage.slab.span.file} bytes {low}-{high}"
-        lines.append(f"lost: {where}: no copy has it; next: --from another one")
+        lines.append(f"lost: {where}: no copy has these bytes; next: pass another copy with --from")
     lines += [describe(finding) for finding in left]
-    state = "" if dry_run else "; now whole" if not left else f"; {len(left)} faults left"
+    state = "" if dry_run else "; now intact" if not left else f"; {len(left)} faults left"
     return [*lines, f"{path}: {len(damages)} damaged chunks, {rebuilt} {word}{state}"]
 
 
-# ---- finding and filling ------------------------------------------------------------------------------------
+# ---- chunks -------------------------------------------------------------------------------------------------
 
 
-def candidate(damage: DigestedChunk, mine: Reader, copies: list[Reader]) -> bytes | None:
-    """Bytes with the digest of the chunk: from a copy, or by rounding the master copy."""
+def candidate(damage: DigestedChunk, damaged: Reader, copies: list[Reader]) -> bytes | None:
+    """Return bytes that match the chunk's digest, taken from a copy or rounded from the master copy, or None."""
     tensor = damage.tensor
     for reader in copies:
         found = _from_file(damage, reader) or _from_tensor(damage, reader, tensor.state, "")
         if found is not None:
             return found
-    for reader in (mine, *copies):
+    for reader in (damaged, *copies):
         found = _from_tensor(damage, reader, "fp32", tensor.dtype) if tensor.state == "weight" else None
         if found is not None:
             return found
@@ -131,13 +134,13 @@ def candidate(damage: DigestedChunk, mine: Reader, copies: list[Reader]) -> byte
 
 
 def _from_file(damage: DigestedChunk, reader: Reader) -> bytes | None:
-    """The same place of the same file, if the copy has one."""
-    data = _at(reader.checkpoint.root / damage.slab.span.file, [damage.in_file])
+    """Read the chunk from the same offset of the same file in the copy. Return None unless the digest matches."""
+    data = _read_ranges(reader.checkpoint.root / damage.slab.span.file, [damage.in_file])
     return data if digest(data) == damage.digest else None
 
 
 def _from_tensor(damage: DigestedChunk, reader: Reader, state: str, dtype: str) -> bytes | None:
-    """The same elements of the same tensor, however the copy stores them."""
+    """Read the chunk's elements from the copy, in whatever layout it uses. Return None unless the digest matches."""
     slab, tensor = damage.slab, damage.tensor
     if slab.codec != "raw" or slab.strides is not None:
         return None
@@ -148,13 +151,13 @@ def _from_tensor(damage: DigestedChunk, reader: Reader, state: str, dtype: str) 
         item = ITEM_BYTES[tensor.dtype]
         wanted = regions(slab, damage.low // item, damage.high // item)
         data = b"".join(reader.read(*other.key, part, dtype=dtype) for part in wanted)
-    except CheckpointError:  # the copy is damaged here, too, or its dtype is not converted
+    except CheckpointError:  # the copy is damaged here too, or its dtype cannot be converted
         return None
     return data if digest(data) == damage.digest else None
 
 
 def regions(slab: Slab, low: int, high: int) -> Iterator[Region]:
-    """Elements [low, high) of a slab as regions of its tensor, in order."""
+    """Yield elements [low, high) of a slab as regions of its tensor, in order."""
     if slab.flat is not None:
         yield slab.flat[0] + low, slab.flat[0] + high
         return
@@ -163,11 +166,11 @@ def regions(slab: Slab, low: int, high: int) -> Iterator[Region]:
         yield tuple((start + a, start + b) for (start, _), (a, b) in zip(slab.box, box, strict=True))
 
 
-# ---- what is not in chunks ----------------------------------------------------------------------------------
+# ---- data outside chunks ------------------------------------------------------------------------------------
 
 
-def _small_files(path: Path, copies: list[Reader], *, dry_run: bool) -> list[str]:
-    """MANIFEST and COMMIT from a copy of the same save, if ours cannot be read."""
+def _restore_manifest(path: Path, copies: list[Reader], *, dry_run: bool) -> list[str]:
+    """Restore MANIFEST and COMMIT from a copy of the same save if they cannot be read. Return the restored names."""
     try:
         load(path, lambda error: None)
         return []
@@ -186,13 +189,13 @@ def _small_files(path: Path, copies: list[Reader], *, dry_run: bool) -> list[str
 
 
 def _same_save(path: Path, other: Path) -> bool:
-    """One of the two files is whole and equal: the copies are of one save."""
+    """Return whether two folders come from the same save: their MANIFEST or their COMMIT files are identical."""
     pairs = [(path / name, other / name) for name in (MANIFEST, COMMIT)]
     return any(a.is_file() and b.is_file() and a.read_bytes() == b.read_bytes() for a, b in pairs)
 
 
-def _rests(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
-    """Headers and metadata files: the bytes outside of all slabs, from a copy that has the listed digest."""
+def _restore_headers(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
+    """Restore the bytes outside all slabs (headers and metadata) from a copy that matches the recorded digest."""
     made = []
     own = checkpoint.home is not None
     listed = [(checkpoint.root, name, facts) for name, facts in checkpoint.files.items()]
@@ -203,20 +206,20 @@ def _rests(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
         ranges = gaps(held, facts.nbytes)
         if not facts.rest or sum(high - low for low, high in ranges) > REST_BYTES_MAX:
             continue
-        if _sized(base / name, facts.nbytes) and digest(_at(base / name, ranges)) == facts.rest:
+        if _sized(base / name, facts.nbytes) and digest(_read_ranges(base / name, ranges)) == facts.rest:
             continue
         for reader in copies:
-            theirs = reader.checkpoint.root if not own or base == checkpoint.root else reader.checkpoint.home
-            data = _at(theirs / name, ranges) if theirs is not None else b""
+            copy_root = reader.checkpoint.root if not own or base == checkpoint.root else reader.checkpoint.home
+            data = _read_ranges(copy_root / name, ranges) if copy_root is not None else b""
             if data and digest(data) == facts.rest:
-                _fill(base / name, ranges, data, facts.nbytes)
+                _write_ranges(base / name, ranges, data, facts.nbytes)
                 made.append(name)
                 break
     return made
 
 
 def _sized(path: Path, nbytes: int) -> bool:
-    """Whether a file is there and not shorter; what is behind its end is cut off."""
+    """Return whether the file exists and has at least `nbytes`. A longer file is truncated to that size."""
     if not path.is_file() or path.stat().st_size < nbytes:
         return False
     if path.stat().st_size > nbytes:
@@ -225,8 +228,8 @@ def _sized(path: Path, nbytes: int) -> bool:
     return True
 
 
-def _at(path: Path, ranges: list[tuple[int, int]]) -> bytes:
-    """The bytes of some ranges of a file, as far as it has them."""
+def _read_ranges(path: Path, ranges: list[tuple[int, int]]) -> bytes:
+    """Read byte ranges of a file. The result is short if the file is, and empty if the file cannot be read."""
     try:
         with open(path, "rb") as file:
             parts = []
@@ -238,8 +241,8 @@ def _at(path: Path, ranges: list[tuple[int, int]]) -> bytes:
         return b""
 
 
-def _fill(path: Path, ranges: list[tuple[int, int]], data: bytes, nbytes: int = -1) -> None:
-    """Write `data` over these ranges of a file; `nbytes`: the size that the file gets."""
+def _write_ranges(path: Path, ranges: list[tuple[int, int]], data: bytes, nbytes: int = -1) -> None:
+    """Write `data` over the given ranges of a file. If `nbytes` is given, resize the file to it first."""
     disk = Disk()
     with explained(path, "repairing a checkpoint"):
         disk.mkdir(path.parent)

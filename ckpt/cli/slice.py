@@ -1,9 +1,10 @@
-"""`slice`: what one rank of a number of ranks holds, as a safetensors file or stream; nothing else is read.
+"""`slice`: write one rank's shard of every tensor as a safetensors file or stream, reading only that shard.
 
-    rank 1 of 4 along dim 0:   w [13, 8]  ──▶  rows [4, 8)      rows by ceil(13 / 4), as DTensor's Shard(0) cuts
+Tensors are split like DTensor's Shard(dim): with shape [13, 8] and 4 ranks, each rank gets up to ceil(13 / 4) rows, so
+rank 1 gets rows [4, 8). Every rank gets the scalars.
 
-The file's header has each shard's place under DCP_SHARDING_INFO, so that all ranks' files in one folder are a
-Hugging Face folder of shards. States other than values are named NAME::STATE. Scalars go to every rank.
+The header records each shard's offset under DCP_SHARDING_INFO, so the files of all ranks together form a sharded
+Hugging Face folder. States other than weights and buffers are named NAME::STATE.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from ..dtypes import ITEM_BYTES
-from ..formats.source import box_stream
+from ..formats.streams import box_stream
 from ..universal.accounting import is_private
 from ..universal.disk import explained
 from ..universal.errors import UsageError
@@ -41,7 +42,7 @@ VALUES: Final = ("weight", "buffer")
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """What a rank holds of a tensor."""
+    """One rank's part of a tensor."""
 
     tensor: TensorState
     name: str
@@ -53,23 +54,33 @@ class Shard:
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("source", help="checkpoint of any format, or a run's folder")
-    parser.add_argument("--rank", type=int, required=True, help="from 0")
+    parser.add_argument("source", help="checkpoint in any supported format, or a run folder")
+    parser.add_argument("--rank", type=int, required=True, help="rank whose shard to write, counted from 0")
     parser.add_argument("--world", type=int, required=True, help="number of ranks")
-    parser.add_argument("--dim", type=int, default=0, help="dimension that is cut (0)")
-    parser.add_argument("--states", default="values", metavar="S,T", help="values, optimizer, all, or names of states")
-    parser.add_argument("--out", required=True, metavar="FILE", help="- is stdout")
-    parser.add_argument("--dry-run", action="store_true", help="say what would be written")
-    parser.add_argument("--no-verify", action="store_true", help="do not check the digests of what is read")
+    parser.add_argument("--dim", type=int, default=0, help="dimension along which tensors are sharded (default: 0)")
+    parser.add_argument(
+        "--states",
+        default="values",
+        metavar="S,T",
+        help="states to include: values (default), optimizer, all, or state names",
+    )
+    parser.add_argument("--out", required=True, metavar="FILE", help="output file, or - for stdout")
+    parser.add_argument("--dry-run", action="store_true", help="show what would be written, and write nothing")
+    parser.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
     add_layout(parser)
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     rank, world = arguments.rank, arguments.world
     if world < 1 or not 0 <= rank < world or arguments.dim < 0:
-        raise UsageError("a rank is from 0 on and below the world", rank=rank, world=world, dim=arguments.dim)
+        raise UsageError(
+            "--rank must be from 0 to --world - 1, and --dim must not be negative",
+            rank=rank,
+            world=world,
+            dim=arguments.dim,
+        )
     if arguments.out == "-" and arguments.json:
-        raise UsageError("with --out - the bytes are on stdout: leave out --json")
+        raise UsageError("--json cannot be combined with --out -, which writes the data to stdout")
     with open_reader(arguments, arguments.source) as reader:
         shards = shards_of(reader.checkpoint, arguments.states, rank, world, arguments.dim)
         total = sum(shard.nbytes for shard in shards)
@@ -90,7 +101,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def shards_of(checkpoint: Checkpoint, wanted: str, rank: int, world: int, dim: int) -> list[Shard]:
-    """The rank's part of every tensor that is wanted, aligned tensors first."""
+    """Return the rank's shard of each selected tensor, widest dtype first so that all are aligned."""
     states = wanted.split(",")
     known = {tensor.state for tensor in checkpoint.states.values()} | {"values", "optimizer", "all"}
     for state in states:
@@ -104,12 +115,12 @@ def shards_of(checkpoint: Checkpoint, wanted: str, rank: int, world: int, dim: i
         name = tensor.name if tensor.state in VALUES else f"{tensor.name}::{tensor.state}"
         found.append(Shard(tensor, name, share(tensor.shape, dim, rank, world)))
     if not found:
-        raise UsageError("nothing of that is in the checkpoint", states=wanted)
+        raise UsageError("the checkpoint has no tensors with the requested states", states=wanted)
     return sorted(found, key=lambda shard: -ITEM_BYTES[shard.tensor.dtype])
 
 
 def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
-    """A safetensors file: its header, and its tensors in pieces of a few MiB."""
+    """Yield a safetensors file: the header, then the tensor data in blocks of a few MiB."""
     rows = [(shard.name, shard.tensor.dtype, lengths_of(shard.box), shard.nbytes) for shard in shards]
     places = {shard.name: {"saved_offsets": [low for low, _ in shard.box]} for shard in shards}
     yield build_header(rows, {"format": "pt", "DCP_VERSION": "1.0", "DCP_SHARDING_INFO": json.dumps(places)})
@@ -118,7 +129,7 @@ def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
 
 
 def write(target: Path, pieces: Iterator[bytes | memoryview]) -> None:
-    """A file that appears whole, durable, or not at all."""
+    """Write a file atomically and durably."""
     folder = Folder(target, single="slice")
     with folder, explained(target, "writing a slice"), folder.disk.writing(folder.path / "slice") as fd:
         at = 0

@@ -1,8 +1,7 @@
-"""Opening what the user names: a checkpoint of any format, a run's folder with `latest`, or an adopted one.
+"""Opens the path that the user gives: a checkpoint in any format, an adopted one, or a run folder with `latest`.
 
-    PATH ─▶ ours? adopted? latest? ─▶ a reader of some format ─▶ Reader ─▶ (--layout) Mapped
-
-The readers of foreign formats are imported only if the path is not ours. Opens headers; reads no tensor.
+Only headers are read. The readers for other frameworks' formats are imported only if the checkpoint is not in
+Holdfast's format.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ if TYPE_CHECKING:
 
 CACHE_BYTES: Final = 256 << 20
 CACHE_BYTES_MIN: Final = 16 << 20
-"""Blocks that a mapping keeps: permuted reads come back to them."""
+"""Bounds on a mapping's block cache. Permuted reads return to the same blocks repeatedly."""
 
 
 def resolve(text: str | Path, *, adopted: bool = True) -> tuple[Path, bool]:
-    """The path that is meant, and whether it is a folder of our format: a run's folder stands for its `latest`.
+    """Return the path to open, and whether it is in Holdfast's format. A run folder resolves to its `latest`.
 
-    `adopted`: prefer the manifest beside foreign files, whose digests it has.
+    With `adopted`, the manifest next to another framework's files is preferred, because it holds their digests.
     """
     path = Path(text)
     if not path.exists():
@@ -51,9 +50,9 @@ def resolve(text: str | Path, *, adopted: bool = True) -> tuple[Path, bool]:
 
 
 def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
-    """The checkpoint at a path, whatever its format."""
-    path, ours = resolve(text, adopted=adopted)
-    if ours:
+    """Open the checkpoint at a path, in any supported format."""
+    path, is_holdfast = resolve(text, adopted=adopted)
+    if is_holdfast:
         return open_checkpoint(path)
     from ..formats.registry import open_any
 
@@ -61,13 +60,13 @@ def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
 
 
 def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
-    """Add the files under `path` that no reader lists: those put there after a manifest, or beside a pointer."""
+    """Add the files under `path` that no reader lists: those added after the manifest, or stored next to a pointer."""
     if not path.is_dir():
         return checkpoint
     if checkpoint.home is not None:
-        # An adopted file has its folder as root, but the other files there are no part of it.
-        whole = checkpoint.root.resolve().is_relative_to(path.resolve())
-        if not (whole or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
+        # The root of an adopted single file is its folder, but the other files there do not belong to it.
+        is_folder = checkpoint.root.resolve().is_relative_to(path.resolve())
+        if not (is_folder or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
             return checkpoint
         checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint)))
     elif not checkpoint.foreign:
@@ -78,7 +77,7 @@ def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
 
 
 def _parsed_by_reader(adopted: Checkpoint) -> tuple[str, ...]:
-    """The indexes and configs of an adopted folder, whose content is in its manifest."""
+    """Return the index and config files of an adopted folder whose content is already in its manifest."""
     with contextlib.suppress(CheckpointError):
         fresh = open_path(adopted.root, adopted=False)
         # An older release may have adopted the folder without the files that it did not understand.
@@ -93,7 +92,7 @@ def _described(checkpoint: Checkpoint) -> Checkpoint:
     from ..formats.frameworks.progress import trainer_progress
 
     def value_of(name: str, key: str) -> dict[str, object]:
-        with contextlib.suppress(CheckpointError):  # a file of that name with another meaning is only copied
+        with contextlib.suppress(CheckpointError):  # a file with this name but other content is only copied
             value = read_json(checkpoint.root, checkpoint.opaque[name].file) if name in checkpoint.opaque else None
             return value if isinstance(value, dict) and key in value else {}
         return {}
@@ -110,7 +109,7 @@ def _described(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def _pointed_to(folder: Path) -> Path | None:
-    """What a folder's `latest` names: a checkpoint of ours, or one of DeepSpeed's tags; or Megatron's newest."""
+    """Return the Holdfast checkpoint or DeepSpeed tag that `latest` names, or else Megatron's newest iteration."""
     pointer = folder / POINTER
     if not pointer.is_file():
         if not (folder / ITERATION).is_file():
@@ -123,9 +122,9 @@ def _pointed_to(folder: Path) -> Path | None:
 
 
 def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool = False) -> Reader:
-    """A reader of the checkpoint at `path`, seen through each --layout in turn. The caller closes it.
+    """Open a reader for the checkpoint at `path`, applying each --layout in order. The caller must close it.
 
-    `model_names`: a checkpoint of `Trainer(model=...)` is read under the model's own tensor names.
+    With `model_names`, a checkpoint of `Trainer(model=...)` is read under the model's own tensor names.
     """
     from ..universal.read import Reader
 
@@ -151,14 +150,14 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
 
 
 def mapped(reader: Reader, layouts: list[str], given: dict[str, int], cache: int) -> Reader:
-    """The checkpoint under the names and shapes of mapping files; "NAME:reverse" is one backwards."""
+    """Wrap `reader` in each mapping in turn. "NAME:reverse" applies a mapping backwards."""
     from ..universal.mapping import Mapped, load_layout
 
     steps = [load_layout(text.removesuffix(":reverse")) for text in layouts]
     unknown = sorted(given.keys() - {name for layout in steps for name in layout.variables})
     if unknown:
         known = sorted({name for layout in steps for name in layout.variables})
-        raise UsageError("a variable that no mapping has", variable=unknown[0], known=known)
+        raise UsageError("--set names a variable that no mapping has", variable=unknown[0], known=known)
     for text, layout in zip(layouts, steps, strict=True):
         values = {name: value for name, value in given.items() if name in layout.variables}
         reader = Mapped(reader, layout, values, reverse=text.endswith(":reverse"), cache=cache)

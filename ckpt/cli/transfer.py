@@ -1,9 +1,9 @@
-"""From a reader to a checkpoint on disk, of our format or any other: the end of convert, merge and prune.
+"""Writes a reader's checkpoint to disk in any format: the last stage of the verbs that produce a checkpoint.
 
-    Reader or View ──▶ estimate, refuse ──▶ our Writer (streaming, --resume) or a format's writer ──▶ whole target
+The cost and losses are estimated and checked first. The data is then streamed, using a few blocks of memory per job.
 
-Memory is a few blocks per job. Invariant: whatever happens, the target's name is a whole checkpoint or nothing; with
---no-sync, whatever happens but a loss of power or a failing disk right after it.
+Invariant: after any failure, the target path holds either a complete checkpoint or nothing. With --no-sync this does
+not cover a power loss or disk failure right after the write.
 """
 
 from __future__ import annotations
@@ -43,34 +43,34 @@ from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
 
-OURS = "holdfast"
+HOLDFAST = "holdfast"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
     target: Path
-    spec: str = OURS
-    """As "deepspeed:zero3,dp=6"; "holdfast" is ours."""
+    spec: str = HOLDFAST
+    """The target format, such as "deepspeed:zero3,dp=6" or "holdfast"."""
     more: Mapping[str, Any] = field(default_factory=dict)
-    """Options for a format's writer, besides those in `spec`."""
+    """Options for the format's writer in addition to those in `spec`."""
     wanted: Wanted = field(default_factory=Wanted)
     parents: tuple[str, ...] = ()
     bytes_read: int = -1
 
 
 def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: Console) -> int:
-    """Do it, or with --dry-run say what would be done."""
+    """Write the target, or with --dry-run report what would be written. Return the exit code."""
     kind = job.spec.partition(":")[0].partition(",")[0]
-    told = _told(kind, job, arguments)
+    options = _writer_options(kind, job, arguments)
     if kind in ("hf", "peft"):
-        reader = _as_adapter(reader, kind, told, console)
+        reader = _as_adapter(reader, kind, options, console)
     native = job.spec.partition(",")[0]
-    # Other targets keep the masters, too.
-    dtype = float_dtype(told["dtype"]) if kind in ("hf", "peft") and told.get("dtype") else ""
+    # Only these targets get a dtype here, because the others also keep the master copies.
+    dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""
     layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
-    wanted = replace(job.wanted, kind=layout, masters=told.get("masters"), dtype=dtype)
+    wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
     wanted = replace(wanted, losses=tuple(dict.fromkeys(_losses(reader))))
-    for jobs in range(arguments.jobs, 0, -1):  # as many as fit into memory; at least one
+    for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
         found = estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
         found = _with_files(found, reader, wanted)
         if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
@@ -88,9 +88,9 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     written = {}
     disk = Unsynced() if arguments.no_sync else Disk()
     with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read):
-        if kind == OURS:
+        if kind == HOLDFAST:
             agree(reader, allow_lossy=arguments.allow_lossy)
-            written["bytes_written"] = write_ours(reader, job, arguments, jobs, disk)
+            written["bytes_written"] = write_holdfast(reader, job, arguments, jobs, disk)
         else:
             write_as(job.spec, reader, job.target, allow_lossy=arguments.allow_lossy, disk=disk, **job.more)
     value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written, "copied": files}
@@ -106,31 +106,31 @@ def _refuse_damaged(checkpoint: Checkpoint) -> None:
     damaged = source.get("damaged") if isinstance(source, dict) else None
     for file in damaged if isinstance(damaged, dict) else ():
         raise CorruptError(
-            "a file of the training state is damaged", file=file, next="restore it, or --allow-lossy leaves it out"
+            "a file of the training state is damaged", file=file, next="restore it, or pass --allow-lossy to omit it"
         )
 
 
-def _as_adapter(reader: Reader, kind: str, told: Mapping[str, Any], console: Console) -> Reader:
-    """For "peft", the adapter alone. Raises UsageError if PEFT could not load the result."""
+def _as_adapter(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
+    """For "peft", return a view of only the adapter. Raises UsageError if PEFT could not load the result."""
     checkpoint = reader.checkpoint
-    config, whole = adapter_config(checkpoint), is_peft_model(checkpoint)
+    config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
     missing = "the checkpoint does not record adapter_config.json (rank, alpha, target modules)"
     advice = "load the weights of `--to hf` into the PeftModel with load_state_dict(), then call save_pretrained()"
-    if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in told:
-        raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="leave it out")
+    if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in options:
+        raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="remove the option")
     if kind == "peft" and config is None and not is_adapter(checkpoint):
-        raise UsageError(f"cannot write a PEFT adapter: {missing}", **({"next": advice} if whole else {}))
-    if kind == "peft" and whole:
+        raise UsageError(f"cannot write a PEFT adapter: {missing}", **({"next": advice} if peft_model else {}))
+    if kind == "peft" and peft_model:
         from ..formats.frameworks.adapters import AdapterView
 
         return AdapterView(reader)
-    if whole and config is None:
-        console.note(f"the output is the whole PeftModel and no adapter folder, because {missing}; {advice}")
+    if peft_model and config is None:
+        console.note(f"the output is the complete PeftModel, not an adapter folder, because {missing}; {advice}")
     return reader
 
 
 def _with_files(found: Estimate, reader: Reader, wanted: Wanted) -> Estimate:
-    """The estimate with the source's other files: the bytes of those that are copied, a line for the rest."""
+    """Extend the estimate with the source's other files: add the bytes of those copied, and list those omitted."""
     checkpoint, keeps = reader.checkpoint, keeps_of(wanted.kind, wanted.masters)
     nbytes = sum(checkpoint.opaque[name].nbytes for name in copied(checkpoint, keeps))
     base = getattr(reader, "unasked", ())
@@ -144,7 +144,7 @@ def _with_files(found: Estimate, reader: Reader, wanted: Wanted) -> Estimate:
 
 
 def _resume_notes(checkpoint: Checkpoint, kind: str) -> list[str]:
-    """What to know before a framework resumes from an optimizer that it did not save."""
+    """Return warnings for a framework that will resume from optimizer state that it did not save."""
     framework = keeps_of(kind).framework
     if not framework or framework == framework_of(checkpoint) or checkpoint.completeness.get("optimizer") == "absent":
         return []
@@ -155,20 +155,20 @@ def _resume_notes(checkpoint: Checkpoint, kind: str) -> list[str]:
 
 
 def _losses(reader: Reader) -> list[str]:
-    """Of all mappings on the way."""
+    """Return the losses of all mappings between `reader` and the files."""
     before = [loss for source in reader.sources for loss in _losses(source)] if isinstance(reader, View) else []
     return [*before, *getattr(reader, "losses", ())]
 
 
-def _told(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, Any]:
-    """The options of a format's writer. UsageError for what it does not take."""
-    if kind == OURS:
-        if job.spec != OURS:
-            raise UsageError("our own format has no options in --to", to=job.spec)
+def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the options for the format's writer. Raises UsageError for an option that the format does not take."""
+    if kind == HOLDFAST:
+        if job.spec != HOLDFAST:
+            raise UsageError("--to holdfast takes no options", to=job.spec)
         return {}
     for name in ("resume", "archive", "tile"):
         if getattr(arguments, name):
-            raise UsageError(f"--{name} is for targets of our own format; leave it out", target=kind)
+            raise UsageError(f"--{name} applies only to Holdfast's format; remove it", target=kind)
     return {**parse_target(job.spec).options, **job.more}
 
 
@@ -185,11 +185,11 @@ def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
     ]
 
 
-# ---- our own format -----------------------------------------------------------------------------------------
+# ---- Holdfast's format --------------------------------------------------------------------------------------
 
 
-def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, jobs: int, disk: Disk) -> int:
-    """Stream every tensor into a checkpoint of our format; the bytes that were not there from a write before."""
+def write_holdfast(reader: Reader, job: Transfer, arguments: argparse.Namespace, jobs: int, disk: Disk) -> int:
+    """Stream all tensors into a Holdfast checkpoint. Return the bytes written, excluding those of a resumed write."""
     how = {name: getattr(arguments, name) for name in ("archive", "tile", "resume")}
     options = WriteOptions(direct=True, jobs=jobs, **how)
     source = reader.checkpoint
@@ -204,9 +204,9 @@ def write_ours(reader: Reader, job: Transfer, arguments: argparse.Namespace, job
 
 
 def details_of(checkpoint: Checkpoint, parents: tuple[str, ...]) -> Details:
-    """All that is no tensor. Topics that cannot be file names go together under one that can."""
+    """Collect everything except the tensors. Topics that are not valid file names are grouped under "other"."""
     topics = {key: value for key, value in checkpoint.metadata.items() if TOPIC.match(key)}
-    if isinstance(topics.get("source"), dict):  # what was left there is gone, and was agreed to
+    if isinstance(topics.get("source"), dict):  # the user has accepted that unread and damaged data is dropped
         topics["source"] = {key: value for key, value in topics["source"].items() if key not in (UNREAD, "damaged")}
     odd = {key: value for key, value in checkpoint.metadata.items() if not TOPIC.match(key)}
     if odd:
@@ -222,7 +222,7 @@ def details_of(checkpoint: Checkpoint, parents: tuple[str, ...]) -> Details:
 
 
 def _copy_all(reader: Reader, writer: Writer, tensors: Iterable[TensorState], jobs: int) -> None:
-    """Several tensors at a time: one is read while another is digested and written. The first error ends all."""
+    """Copy several tensors at once, so that reading overlaps checksumming and writing. The first error is raised."""
     local = threading.local()
 
     def copy(tensor: TensorState) -> None:

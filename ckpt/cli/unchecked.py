@@ -1,4 +1,4 @@
-"""How `verify`, `diff` and `adopt` report the files that they did not cover: a mapping from file to reason."""
+"""Formats the files that `verify`, `diff` and `adopt` did not cover, given as a mapping from file to reason."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def as_json(unchecked: Mapping[str, str]) -> list[dict[str, str]]:
 
 
 def as_lines(unchecked: Mapping[str, str], label: str = "not checked") -> list[str]:
-    """One line for each reason."""
+    """Return one line per reason."""
     lines = []
     for reason in sorted(set(unchecked.values())):
         names = sorted(file for file, its in unchecked.items() if its == reason)

@@ -1,11 +1,9 @@
-"""`verify`: every fault of a checkpoint, by file, tensor and byte range; an exit code by what kind they are.
+"""`verify`: list every fault of a checkpoint by file, tensor and byte range. Nothing is repaired.
 
-    --quick    structure, sizes, completeness; no payload          0  nothing found
-    --sample p quick, and about that share of the chunks           1  bytes or structure are wrong
-    --full     every byte against its digest                       3  only: something is missing
+The exit code is 0 if there are no faults, 3 if the only faults are missing data, and 1 otherwise.
 
-Repairs nothing. Invariant: with digests, --full finds every changed byte; without them it says so. Every
-file that was not checked is named.
+Invariants: if the checkpoint has digests, --full detects every changed byte, and if it has none, the output says so.
+The output lists every file that was not checked.
 """
 
 from __future__ import annotations
@@ -42,18 +40,28 @@ EXAMPLES: Final = """\
 
 
 def add(parser: Parser) -> None:
-    parser.add_argument("path", help="checkpoint of any format, or a run's folder")
+    parser.add_argument("path", help="checkpoint in any supported format, or a run folder")
     how = parser.add_mutually_exclusive_group()
-    how.add_argument("--quick", action="store_true", help="structure, sizes and completeness: reads no payload")
-    how.add_argument("--full", action="store_true", help="every byte (the default)")
-    how.add_argument("--sample", type=share, default=0.0, metavar="P", help="quick, and about this share of chunks")
-    parser.add_argument("--seed", type=int, default=0, help="which chunks --sample takes")
+    how.add_argument(
+        "--quick", action="store_true", help="check structure, sizes and completeness without reading tensor data"
+    )
+    how.add_argument("--full", action="store_true", help="check every byte against its digest (default)")
+    how.add_argument(
+        "--sample",
+        type=share,
+        default=0.0,
+        metavar="P",
+        help="like --quick, and also check about this fraction of the chunks",
+    )
+    parser.add_argument(
+        "--seed", type=int, default=0, help="random seed that selects the chunks for --sample (default: 0)"
+    )
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    path, ours = resolve(arguments.path)
+    path, is_holdfast = resolve(arguments.path)
     mode = "quick" if arguments.quick else "sample" if arguments.sample else "full"
-    target: Checkpoint | Path = path if ours else _with_all_files(arguments)
+    target: Checkpoint | Path = path if is_holdfast else _with_all_files(arguments)
     found, read, proven = _verify(target, mode, arguments, console)
     root = target.root if isinstance(target, Checkpoint) else target
     for file in dict.fromkeys(fault.file for fault in found if fault.kind != "unexpected"):
@@ -88,17 +96,17 @@ def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
 def _unchecked(target: Checkpoint | Path, arguments: argparse.Namespace) -> dict[str, str]:
     try:
         return unchecked_files(target if isinstance(target, Checkpoint) else _with_all_files(arguments))
-    except CheckpointError:  # a checkpoint that does not open has findings
+    except CheckpointError:  # the reason why it does not open is already among the faults
         return {}
 
 
 def _verify(
     target: Checkpoint | Path, mode: str, arguments: argparse.Namespace, console: Console
 ) -> tuple[list[FileFault], int, bool]:
-    """Findings, payload bytes that were checked, and whether all tensors have digests."""
+    """Return the faults, the number of tensor bytes checked, and whether all tensors have digests."""
     try:
         checkpoint = open_checkpoint(target) if isinstance(target, Path) else target
-    except CheckpointError:  # verify() says what is wrong, as a finding
+    except CheckpointError:  # verify() reports the error as a fault
         return verify_checkpoint(target, "quick" if mode != "full" else "full", jobs=arguments.jobs), 0, False
     total = stored_bytes(checkpoint)
     reached = 0
@@ -116,7 +124,7 @@ def _verify(
 
 
 def sample(checkpoint: Checkpoint, part: float, seed: int) -> tuple[list[FileFault], int]:
-    """Check about `part` of all chunks, chosen by the seed alone; the faults, and the bytes that were read."""
+    """Check about the fraction `part` of the chunks, selected only by `seed`. Return the faults and bytes read."""
     chance = random.Random(seed)
     found = []
     with contextlib.closing(Files(checkpoint.root, links=checkpoint.foreign)) as files:
@@ -136,14 +144,14 @@ class DigestedChunk:
     digest: str
     low: int
     high: int
-    """Bytes of the span."""
+    """Byte range within the slab's span."""
 
     @property
     def in_file(self) -> tuple[int, int]:
         return self.slab.span.offset + self.low, self.slab.span.offset + self.high
 
     def fault(self, files: Files) -> tuple[str, str] | None:
-        """What is wrong with its bytes, if anything is: a kind of FileFault, and a message."""
+        """Return the FileFault kind and message if the chunk is missing or corrupt, otherwise None."""
         data = bytearray(self.high - self.low)
         try:
             files.read_into(self.slab.span.file, self.slab.span.offset + self.low, data)
@@ -153,7 +161,7 @@ class DigestedChunk:
 
 
 def chunks_of(checkpoint: Checkpoint) -> Iterator[DigestedChunk]:
-    """All of them, tensor by tensor."""
+    """Yield all chunks that have a digest, tensor by tensor."""
     for _, tensor in sorted(checkpoint.states.items()):
         for slab in tensor.slabs:
             offsets = stored_offsets(slab) if slab.digests else [0]
@@ -162,7 +170,7 @@ def chunks_of(checkpoint: Checkpoint) -> Iterator[DigestedChunk]:
 
 
 def code_of(found: list[FileFault]) -> int:
-    """0, or 3 if all that is wrong is that something is missing, else 1."""
+    """Return the exit code: 0 without faults, 3 if all faults are missing data, otherwise 1."""
     if not found:
         return 0
     return 3 if all(finding.kind == "missing" for finding in found) else 1
@@ -180,7 +188,7 @@ def _as_json(finding: FileFault) -> dict[str, Any]:
 
 
 def describe(finding: FileFault) -> str:
-    """One fault, one line."""
+    """Format a fault as one line."""
     where = f" bytes {finding.start}-{finding.stop}" if finding.stop else ""
     whose = f" of {finding.name}:{finding.state}" if finding.name else ""
     return f"{finding.kind}: {finding.file or 'checkpoint'}{where}{whose}: {finding.message}"

@@ -42,7 +42,7 @@ ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "runtime.script.batches": _moved("runtime.protect.data.loader", "END", "Batches"),
 }
-"""Old module -> old name -> where the object is now. All paths are relative to `holdfast`."""
+"""Old module -> old name -> current location. All paths are relative to `holdfast`."""
 
 
 def install_aliases(namespace: dict[str, Any]) -> None:

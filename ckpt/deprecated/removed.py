@@ -12,7 +12,7 @@ from ..parity.placement.redundancy import Placement
 from ..universal.model import Slab, TensorState
 
 CONTROL_BYTES_MAX: Final = LIMITS.header_bytes
-"""The largest control message of a protector."""
+"""The maximum size of a control message of the parity service."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,13 @@
-"""Other people's checkpoint formats: told apart, read without their framework, written as they write them.
+"""Other frameworks' checkpoint formats: detection, and reading and writing without the framework installed.
 
-    open_any(path)                               ──▶ Checkpoint over the original bytes
-    write_as("deepspeed:zero3,dp=6", reader, path)   ──▶ files that DeepSpeed's ordinary loader takes
+    open_any(path)                                   returns a Checkpoint that refers to the original files
+    write_as("deepspeed:zero3,dp=6", reader, path)   writes files that DeepSpeed's usual loader reads
 
-What a pickle names is never run, and no framework is needed; see unpickle.py. One module is one format:
-detect(path), open(path), write(reader, target, ...). Formats are imported when asked for. Invariants:
+No code that a pickle names is ever run; see pickles/unpickle.py. Each format provides detect(path), open(path) and
+write(reader, target, ...), and is imported on first use. Invariants:
 
-* a path is opened by the first format that knows it, in the order of FORMATS, or refused with their list;
-* a writer's target appears whole, or not at all, and never replaces anything.
+* a path is opened by the first format in FORMATS that recognizes it; if none does, the error lists the formats;
+* a writer's target appears complete or not at all, and never replaces an existing path.
 """
 
 from __future__ import annotations

@@ -15,16 +15,16 @@ from ..universal.model import Checkpoint
 MODEL_CONFIG: Final = "config.json"
 ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_NAME: Final = "adapter_name"
-"""Added to the adapter's config by a job that saves a whole PeftModel, whose tensor names contain it."""
+"""Key added to the adapter's config by a job that saves a complete PeftModel, whose tensor names contain it."""
 JSON_BYTES_MAX: Final = 256 << 20
 _DTYPE_KEYS: Final = ("dtype", "torch_dtype")
 
 
 def read_json(root: Path, name: str) -> Any:
-    """The value of a JSON file that a framework or a user wrote."""
+    """Parse a JSON file that a framework or a user wrote."""
     with explained(root / name, "reading a JSON file"):
         if (root / name).stat().st_size > JSON_BYTES_MAX:
-            raise CorruptError(f"a JSON file larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
+            raise CorruptError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
         return parse_saved((root / name).read_bytes(), name)
 
 
@@ -51,7 +51,7 @@ def adapter_name(checkpoint: Checkpoint) -> str:
 
 
 def is_peft_model(checkpoint: Checkpoint) -> bool:
-    """Whether the tensors have the names of a whole PeftModel, which include the adapter's name."""
+    """Whether the tensors are named as in a complete PeftModel, that is, with the adapter's name."""
     adapter = adapter_name(checkpoint)
     if framework_of(checkpoint) and checkpoint.metadata[FRAMEWORK].get("adapter"):
         return False
@@ -66,7 +66,7 @@ def is_adapter(checkpoint: Checkpoint) -> bool:
 
 
 def with_dtype(config: Any, dtype: str, *, add: bool = False) -> Any:
-    """The config, and those of its submodels, naming `dtype` as the type of the weights. `add` supplies the key."""
+    """Return the config with the weights' dtype set, also in submodels. With `add`, a missing key is added."""
     if not isinstance(config, dict):
         return config
     found = {key: with_dtype(item, dtype) if _is_submodel(key, item) else item for key, item in config.items()}

@@ -1,11 +1,13 @@
-"""Which format a path is of, and what a target's spelling means.
+"""Detects the format of a path, and parses target specifications.
 
     "deepspeed:zero3,dp=6"  ──▶ Target("deepspeed", "zero3", {"dp": 6})  ──▶ deepspeed.write.write(...)
     kind : variant , option=value ...
 
-Detection looks at names and first bytes, never at data. A format's module is imported when it is asked or written:
-importing all of them takes longer than to adopt a checkpoint of one. Invariants: an unknown kind, variant or option
-is a UsageError that lists the known ones, before anything is opened for writing.
+Detection looks only at file names and leading bytes. A format's module is imported on first use, because importing all
+of them takes longer than adopting a checkpoint.
+
+Invariant: an unknown kind, variant or option raises a UsageError that lists the known ones, before anything is opened
+for writing.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ Open = Callable[..., Checkpoint]
 
 
 def _late(module: str, name: str) -> Callable[..., Any]:
-    """The function `name` of a sibling module, which is imported at the first call."""
+    """Return a proxy for the function `name` of a sibling module, which is imported at the first call."""
 
     def call(*args: Any, **options: Any) -> Any:
         return getattr(importlib.import_module(f"{__package__}.{module}"), name)(*args, **options)
@@ -52,22 +54,41 @@ FORMATS: Final[tuple[tuple[str, Detect, Open], ...]] = (
     ("framework folder", _late("frameworks.folders", "detect"), _late("frameworks.folders", "open")),
     ("safetensors", _late("safetensors", "detect"), _late("safetensors", "open")),
 )
-"""In the order in which they are asked. Ours first: a folder of ours holds safetensors too."""
+"""The formats in detection order. Holdfast's comes first, because its folders also contain safetensors files."""
 
 
 def detect(path: Path | str) -> str | None:
-    """The name of the format, or None."""
+    """Detect the format of a checkpoint.
+
+    Args:
+        path: A checkpoint file or folder.
+
+    Returns:
+        The format's name in `FORMATS`, or None if no format recognizes the path.
+    """
     return next((name for name, knows, _ in FORMATS if knows(local_path(path))), None)
 
 
 @uncollected()
 def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
-    """The checkpoint at `path`, whatever its format; of a folder in which a job of ours saved, the latest.
+    """Open a checkpoint in any supported format by reading its headers.
 
-    Files of a framework's folder that its reader does not use are listed in `opaque` or `skipped`.
+    Files in a framework's folder that its reader does not use are listed in the result's `opaque` or `skipped`.
 
-    `wanted` says which parts of which tensors will be read. Where that saves time (DCP, whose parts are archives each)
-    others are left out of their tensors: to read one is an IncompleteError then.
+    Args:
+        path: A checkpoint file or folder. For a Holdfast run folder, its latest checkpoint is opened.
+        wanted: Selects the parts of tensors that will be read. Where it saves time (in DCP, each chunk is a separate
+            archive), other parts are omitted, and reading one raises IncompleteError.
+
+    Returns:
+        A description of the checkpoint that refers to the original files.
+
+    Raises:
+        UsageError: The path does not exist or is not in a supported format.
+        IncompleteError: Files or tensors are missing.
+        CorruptError: A file is malformed, or the files contradict each other.
+        UnsafeError: A pickle refers to code.
+        MappingError: The checkpoint's layout is not supported.
     """
     path = local_path(path)
     with naming_causes([path]):
@@ -82,21 +103,30 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
             try:
                 found = opens(path, wanted) if name == "dcp" else opens(path)
             except (TypeError, AttributeError, LookupError, ValueError, OverflowError) as error:
-                # A list where all writers put a dictionary: readers check what they count on, this is for the rest.
+                # Readers check the structure that they rely on. This catches the rest, such as a list in place of a
+                # dict.
                 raise CorruptError(
-                    f"a structure that no writer of {name} leaves: {type(error).__name__}: {error}", path=str(path)
+                    f"unexpected structure in a {name} checkpoint: {type(error).__name__}: {error}", path=str(path)
                 ) from error
             if name == "holdfast" or not path.is_dir():
                 return found
             found = with_files(found)
             return with_neighbours(found, path, copy=False) if found.root.parent == path != found.root else found
-    if (path / POINTER).is_file():  # where a job of ours saved; last, since other formats have such a file too
+    if (path / POINTER).is_file():  # a Holdfast run folder; checked last because other formats also have this file
         return open_any(read_latest(path), wanted)
-    raise UsageError("not a checkpoint of a format known here", path=str(path), known=[name for name, *_ in FORMATS])
+    raise UsageError("not a checkpoint in a supported format", path=str(path), known=[name for name, *_ in FORMATS])
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
+    """A parsed target specification, such as "deepspeed:zero3,dp=6".
+
+    Attributes:
+        kind: The format, a key of `TARGETS`.
+        variant: The format's variant, such as "zero3", or "" if it has none.
+        options: Options for the format's writer, such as `{"dp": 6}`.
+    """
+
     kind: str
     variant: str = ""
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -104,7 +134,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of target: how it is written, and what it may be told."""
+    """One kind of target: its writer, and the variants and options that it accepts."""
 
     write: Callable[..., None]
     variants: tuple[str, ...] = ("",)
@@ -141,22 +171,32 @@ TARGETS: Final[Mapping[str, Kind]] = {
 
 
 def native_target(checkpoint: Checkpoint) -> str:
-    """The target that the checkpoint's own framework loads; "holdfast" if it has none of these frameworks."""
+    """Return the target that the checkpoint's own framework loads, or "holdfast" if no target matches it."""
     name = framework_of(checkpoint)
     return name if name in TARGETS else "holdfast"
 
 
 def kind_for(kind: str, checkpoint: Checkpoint) -> str:
-    """The kind that is written: a torch file keeps the structure of its source, also if that is Lightning's."""
+    """Return the kind to write. A torch file keeps its source's structure, so a Lightning source stays Lightning."""
     return "lightning" if kind == "torch" and framework_of(checkpoint) == "lightning" else kind
 
 
 def parse_target(text: str) -> Target:
-    """A target from its spelling: kind[:variant][,option=value ...]; the colon may also introduce options."""
+    """Parse a target specification.
+
+    Args:
+        text: `kind[:variant][,option=value ...]`, or `kind:option=value,...` for a format without variants.
+
+    Returns:
+        The parsed target.
+
+    Raises:
+        UsageError: The kind, variant or an option is unknown, or an option's value has the wrong type.
+    """
     kind, _, rest = text.partition(":")
     known = TARGETS.get(kind)
     if known is None:
-        raise UsageError("an unknown target", target=kind, known=sorted([*TARGETS, "holdfast"]))
+        raise UsageError("unknown target format", target=kind, known=sorted([*TARGETS, "holdfast"]))
     variant, options = "", {}
     for word in filter(None, rest.split(",")):
         name, equals, value = word.partition("=")
@@ -165,9 +205,9 @@ def parse_target(text: str) -> Target:
         elif name in known.options and equals:
             options[name] = _value(name, value, known.options[name])
         else:
-            raise UsageError("an unknown option of the target", option=word, known=sorted(known.options))
+            raise UsageError("unknown option for this target", option=word, known=sorted(known.options))
     if variant not in known.variants:
-        raise UsageError("an unknown variant of the target", variant=variant, known=list(known.variants))
+        raise UsageError("unknown variant for this target", variant=variant, known=list(known.variants))
     return Target(kind, variant, options)
 
 
@@ -178,18 +218,28 @@ def _value(name: str, text: str, kind: type) -> Any:
         return text == "true"
     if kind is int and text.isascii() and text.isdigit() and len(text) < 16:
         return int(text)
-    raise UsageError("an option of the wrong kind", option=name, value=text, wanted=kind.__name__)
+    raise UsageError("the target option's value has the wrong type", option=name, value=text, wanted=kind.__name__)
 
 
 def write_as(target: str | Target, reader: Reader, path: Path | str, *, allow_lossy: bool = False, **more: Any) -> None:
-    """Write what `reader` reads to `path`, natively. Nothing is at `path` unless all of it is.
+    """Write a checkpoint in another framework's native format.
 
-    `more` goes to the format's writer (such as `disk`). Our own format has its own Writer, in ckpt/universal.
-    Raises LossyError if the source has copies that differ, or parameters of a group steps or states that differ and the
-    target has no room for that, but for `allow_lossy`.
+    For Holdfast's own format, use the `Writer` in `holdfast.ckpt.universal`.
+
+    Args:
+        target: The format to write, such as "deepspeed:zero3,dp=6".
+        reader: The checkpoint to read.
+        path: The output path. It appears complete or not at all.
+        allow_lossy: Write even in the cases that raise LossyError below.
+        **more: Further options for the format's writer, such as `disk`.
+
+    Raises:
+        UsageError: The target is invalid, or cannot be written from this checkpoint.
+        LossyError: The source has copies of a tensor that differ, or the parameters of one group differ in their steps
+            or states and the target cannot represent that.
     """
     from ..universal.duplicate_check import agree
-    from .source import Presented
+    from .streams import Presented
 
     agree(reader, allow_lossy=allow_lossy)
     wanted = parse_target(target) if isinstance(target, str) else target

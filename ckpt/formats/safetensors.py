@@ -1,16 +1,15 @@
-"""Safetensors files and Hugging Face folders: a file, or an index and its files. Weights and buffers only.
+"""Reads and writes safetensors files and Hugging Face folders, which contain only weights and buffers.
 
     model.safetensors                                      one file
-    model.safetensors.index.json + model-0000X-of-0000Y    weight_map says which tensor lies where
-    shard-0000R-model-0000X-of-0000Y.safetensors           saved by several ranks: boxes of tensors, in metadata
+    model.safetensors.index.json + model-0000X-of-0000Y    weight_map gives the file of each tensor
+    shard-0000R-model-0000X-of-0000Y.safetensors           saved by several ranks; offsets are in the metadata
 
-A header says everything, so reading opens no data. Written files are what transformers, vLLM and others load as
-they are. Invariants:
+Opening a checkpoint reads only the headers. transformers, vLLM and others load the written files directly. Invariants:
 
-* an index that names a missing file, or a file that lacks a tensor of the index, is refused; what a file has beyond the
-  index is read, too. An index that omits a shard of its own series is refused;
-* of shards of several ranks none may be missing: their number is in their names;
-* a tied parameter is written once, under the name that owns it, as Hugging Face does it; others are in the header.
+* an index is rejected if it names a missing file or tensor, or omits a shard of its own series;
+* tensors that are in a file but not in the index are read too;
+* no shard of a multi-rank save may be missing; the file names give their number;
+* a tied parameter is written once under its owner's name, as Hugging Face does; its aliases go into the header.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ from ..universal.read import Reader
 from ..universal.safetensors_header import Header, HeaderEntry, build_header, read_header
 from ..universal.write.direct import DirectFile
 from ..universal.write.output import Folder
-from .building import Builder
+from .builder import Builder
 from .configs import ADAPTER_CONFIG, MODEL_CONFIG, adapter_config, is_adapter, model_config, read_json, with_dtype
-from .source import copy_files, master_of, parameters, stream, value_of
+from .streams import copy_files, master_of, parameters, stream, value_of
 
 INDEX: Final = "model.safetensors.index.json"
 SINGLE: Final = "model.safetensors"
@@ -48,12 +47,12 @@ SHARD: Final = re.compile(r"shard-(\d{5})-model-(\d{5})-of-(\d{5})\.safetensors"
 NUMBERED: Final = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.(safetensors|bin)")
 SHARDING: Final = "DCP_SHARDING_INFO"
 ABOUT_FILES: Final = ("format", "DCP_VERSION")
-"""What headers say of themselves, besides."""
+"""Header metadata keys that describe the file itself."""
 FILE_BYTES_MAX: Final = 5_000_000_000
 
 
 def detect(path: Path) -> bool:
-    """A .safetensors file, or a folder with an index or with such files."""
+    """Whether the path is a .safetensors file or a folder that contains one."""
     if path.is_file():
         return path.suffix == ".safetensors"
     return path.is_dir() and bool(_files(path))
@@ -65,7 +64,7 @@ def _files(folder: Path) -> list[str]:
 
 
 def open(path: Path) -> Checkpoint:
-    """Tensors by their names, as state "weight"."""
+    """Open a file or folder. Every tensor gets the state "weight"."""
     root, names = (path.parent, [path.name]) if path.is_file() else (path, _files(path))
     builder = Builder()
     if path.is_dir() and os.path.lexists(root / INDEX):
@@ -95,19 +94,19 @@ Headers = dict[str, Header]
 
 
 def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> dict[str, str]:
-    """Add one model of a framework's folder, from a file or from INDEX. Returns the texts in its headers."""
+    """Add one model of a framework's folder, from a file or from INDEX. Return its headers' user metadata."""
     if file == INDEX:
         headers = _indexed(builder, root)
     else:
         headers = {file: read_header(root / file)}
         for entry in headers[file].entries:
-            _whole(builder, file, replace(entry, name=prefix + entry.name))
+            _add_entry(builder, file, replace(entry, name=prefix + entry.name))
     builder.parsed += headers
     return _texts(builder, headers, prefix)
 
 
 def _texts(builder: Builder, headers: Headers, prefix: str = "") -> dict[str, str]:
-    """What people put into the headers; a tied name and its tensor's, as safetensors' save_model does, is a tie."""
+    """Return the headers' user metadata. An alias -> tensor entry, as save_model writes it, is recorded as a tie."""
     client: dict[str, str] = {}
     names = {name for name, _ in builder.facts}
     for file, header in headers.items():
@@ -120,7 +119,7 @@ def _texts(builder: Builder, headers: Headers, prefix: str = "") -> dict[str, st
 
 
 def _every(builder: Builder, root: Path, names: list[str]) -> Headers:
-    """All files of a folder without an index; not those that hold the same model once more, in another precision."""
+    """Add all files of a folder without an index, skipping those that repeat the model in another precision."""
     headers: Headers = {}
     for name in sorted(names, key=lambda name: (name != SINGLE, name)):
         header = read_header(root / name)
@@ -129,28 +128,28 @@ def _every(builder: Builder, root: Path, names: list[str]) -> Headers:
             continue
         if again:
             raise UsageError(
-                "several files with one tensor: several models, or one in several precisions",
+                "several files contain the same tensor: the folder has several models or precisions",
                 tensor=again[0].name,
                 file=name,
-                next="name the file that you mean",
+                next="pass the path of the file to use",
             )
         headers[name] = header
         for entry in header.entries:
-            _whole(builder, name, entry)
+            _add_entry(builder, name, entry)
     return headers
 
 
-def _whole(builder: Builder, file: str, entry: HeaderEntry) -> None:
+def _add_entry(builder: Builder, file: str, entry: HeaderEntry) -> None:
     slab = Slab(Span(file, entry.offset, entry.nbytes), entry.dtype, box=full_box(entry.shape))
     builder.add(entry.name, "weight", entry.dtype, entry.shape, slab)
 
 
 def read_index(root: Path, index: str) -> dict[str, str]:
-    """The file of each tensor according to an index. Raises IncompleteError if the files are not all there."""
+    """Return the file of each tensor according to an index. Raises IncompleteError if a file is missing."""
     value = read_json(root, index)
     places = value.get("weight_map") if isinstance(value, dict) else None
     if not isinstance(places, dict) or not all(isinstance(f, str) and safe_path(f) for f in places.values()):
-        raise CorruptError("an index without a weight_map of files beside it", file=index)
+        raise CorruptError("the index has no weight_map of files in its folder", file=index)
     files = sorted(set(places.values()))
     missing = [file for file in files if not (root / file).is_file()]
     if missing:
@@ -166,7 +165,7 @@ def read_index(root: Path, index: str) -> dict[str, str]:
 
 
 def _indexed(builder: Builder, root: Path) -> Headers:
-    """All tensors of the files that the index names, as transformers takes them; of two it says which one counts."""
+    """Add all tensors in the indexed files, as transformers does. If two files have a tensor, the index decides."""
     places = read_index(root, INDEX)
     builder.parsed.append(INDEX)
     headers = {file: read_header(root / file) for file in sorted(set(places.values()))}
@@ -175,13 +174,13 @@ def _indexed(builder: Builder, root: Path) -> Headers:
         entries = {entry.name: entry for entry in header.entries}
         for name in (name for name, place in found.items() if place == file):
             if name not in entries:
-                raise IncompleteError("a tensor that the index promises is not in its file", tensor=name, file=file)
-            _whole(builder, file, entries[name])
+                raise IncompleteError("a tensor listed in the index is missing from its file", tensor=name, file=file)
+            _add_entry(builder, file, entries[name])
     return headers
 
 
 def _check_numbered(names: list[str], present: Collection[str]) -> set[str]:
-    """All files of each "X-of-Y" series among `names`. Raises IncompleteError unless they are `present`."""
+    """Return all files of each "X-of-Y" series in `names`. Raises IncompleteError unless they are `present`."""
     found: set[str] = set()
     for name in names:
         if name not in found and (match := NUMBERED.fullmatch(name)):
@@ -196,7 +195,7 @@ def _check_numbered(names: list[str], present: Collection[str]) -> set[str]:
 
 
 def _sharded(builder: Builder, root: Path, names: list[str]) -> Headers:
-    """Files of PyTorch's distributed Hugging Face writer: each rank's boxes, with their offsets in the metadata."""
+    """Add the files of PyTorch's distributed Hugging Face writer, whose metadata has each shard's offsets."""
     headers = {name: read_header(root / name) for name in names}
     found: list[tuple[str, HeaderEntry, tuple[int, ...]]] = []
     for name, header in headers.items():
@@ -206,9 +205,9 @@ def _sharded(builder: Builder, root: Path, names: list[str]) -> Headers:
             offsets = facts.get("saved_offsets") if isinstance(facts, dict) else None
             offsets = [0] * len(entry.shape) if offsets is None else offsets
             if not isinstance(offsets, list) or len(offsets) != len(entry.shape):
-                raise CorruptError("a shard without its place", file=name, tensor=entry.name)
+                raise CorruptError("a shard does not have one offset per dimension", file=name, tensor=entry.name)
             if not all(type(offset) is int and offset >= 0 for offset in offsets):
-                raise CorruptError("a shard at an impossible place", file=name, tensor=entry.name)
+                raise CorruptError("a shard has invalid offsets", file=name, tensor=entry.name)
             found.append((name, entry, tuple(offsets)))
     shapes: dict[str, tuple[int, ...]] = {}
     for _, entry, offsets in found:
@@ -233,13 +232,13 @@ def write(
     masters: bool = False,
     disk: Disk | None = None,
 ) -> None:
-    """A Hugging Face folder: model.safetensors, several files and their index, or a PEFT adapter.
+    """Write a Hugging Face folder: model.safetensors, several files with an index, or a PEFT adapter.
 
-    `dtype` converts floating-point parameters (not buffers) to it; the CLI asks before that loses something.
-    `masters`: fp32 copies as the weights.
+    `dtype` converts floating-point parameters, but not buffers; the CLI requires --allow-lossy if that loses precision.
+    With `masters`, the fp32 master copies are written as the weights.
     """
     if not parameters(reader.checkpoint):
-        raise UsageError("a checkpoint without weights", format=reader.checkpoint.format)
+        raise UsageError("the checkpoint has no weights", format=reader.checkpoint.format)
     with Folder(target, disk=disk) as folder:
         write_model(reader, folder, dtype=float_dtype(dtype) if dtype else "", file_bytes=file_bytes, masters=masters)
 
@@ -249,7 +248,7 @@ def write_model(
 ) -> None:
     """Write the weights, their config and the copied files into `folder`.
 
-    The further models of an Accelerate checkpoint go to model_1.safetensors and so on. Without `adapter_files`, an
+    The additional models of an Accelerate checkpoint go to model_1.safetensors and so on. Without `adapter_files`, an
     adapter is written as model.safetensors.
     """
     checkpoint = reader.checkpoint
@@ -288,7 +287,7 @@ def _model_of(name: str, prefixes: list[str]) -> str:
 
 
 def _config_for(checkpoint: Checkpoint, tensors: list[TensorState], asked: str) -> Any:
-    """The model's config, naming the type of the weights that are written if they have only one."""
+    """Return the model's config, with its dtype updated if all written weights have the same one."""
     config = model_config(checkpoint)
     dtypes = {tensor.dtype for tensor in tensors if tensor.dtype in FLOATS and tensor.role != "buffer"}
     quantized = isinstance(config, dict) and "quantization_config" in config
@@ -311,7 +310,7 @@ def _write_shards(reader: Reader, folder: Folder, parts: list[list[TensorState]]
 def write_file(
     reader: Reader, path: Path, tensors: list[TensorState], about: Mapping[str, str], disk: Disk, *, prefix: str = ""
 ) -> None:
-    """One safetensors file, durable on return. `tensors` are written in their dtypes, and without `prefix`."""
+    """Write one safetensors file durably. `tensors` are written in their dtypes, with `prefix` removed from names."""
     header = build_header([(t.name.removeprefix(prefix), t.dtype, t.shape, t.nbytes) for t in tensors], about)
     with explained(path, "writing weights"), disk.writing(path) as fd:
         disk.allocate(fd, len(header) + sum(tensor.nbytes for tensor in tensors))

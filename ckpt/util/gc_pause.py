@@ -1,8 +1,8 @@
-"""When Python looks for garbage.
+"""Pauses garbage collection while a checkpoint is opened.
 
-Opening a checkpoint makes values by the thousand and throws none away. Every few hundred make Python look through all
-there are, and now and then through everything that torch has made too: a quarter of a second, once in some loads
-(measured). Nothing else of the process waits for it: what is garbage meanwhile is found a little later.
+Opening a checkpoint allocates thousands of objects and frees none. Every few hundred allocations trigger a collection,
+and an occasional full collection also scans all of torch's objects, which was measured at a quarter of a second.
+Pausing blocks nothing else in the process: garbage is only collected a little later.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """No collection until the end, unless another thread wants them. Also a decorator."""
+    """Disable garbage collection for the block, unless another thread re-enables it. Also works as a decorator."""
     was = gc.isenabled()
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""Threads, from a library that is imported when they are wanted: it takes a tenth of the time of a short command."""
+"""Thread pools with a lazy import, because importing concurrent.futures takes a tenth of a short command's time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def threads(count: int, name: str) -> ThreadPoolExecutor:
-    """A pool of so many, which `py-spy` and tracebacks show by this name."""
+    """Create a pool of `count` threads, which `py-spy` and tracebacks show under `name`."""
     from concurrent.futures import ThreadPoolExecutor
 
     return ThreadPoolExecutor(count, thread_name_prefix=name)

@@ -1,1 +1,1 @@
-"""PyTorch distributed checkpoints, those of Megatron among them."""
+"""PyTorch distributed checkpoints (DCP), including Megatron's."""

@@ -1,11 +1,12 @@
-"""What Megatron-core makes of a distributed checkpoint: its names, its flat blocks, its folder's pointer.
+"""Megatron-core's conventions on top of DCP: key names, flattened optimizer state, and the run folder's pointer file.
 
     runs/latest_checkpointed_iteration.txt  "2"  ──▶  runs/iter_0000002/{.metadata, metadata.json, __0_0.distcp}
 
-    w [4, 3] cut into blocks [2, 3]  ──▶  optimizer.state.exp_avg.w [2, 1, 6]      before 0.14, with the distributed
-                                                                                   optimizer: each block is one row
+Before version 0.14, the distributed optimizer stores each block of a parameter as one flat row:
 
-Invariant: a state that is given to a parameter has its shape, element for element.
+    w [4, 3] split into blocks [2, 3]  ──▶  optimizer.state.exp_avg.w [2, 1, 6]
+
+Invariant: a state that is assigned to a parameter has the parameter's shape and element order.
 """
 
 from __future__ import annotations
@@ -22,32 +23,34 @@ from ...universal.geometry import boxes_of_flat, row_major
 from ...universal.model import Box
 from ...universal.retention import ITERATION, read_pointer
 from ..torch_files.read import number, read_torch
-from .paths import Meaning, client, state_of, unique
+from .keys import Meaning, client, state_of, unique
 
 BUCKETS: Final = (
     "Megatron's dp_reshardable optimizer format, which has buckets in place of parameters, is kept as values; "
-    "to have its states, save with --dist-ckpt-optim-fully-reshardable"
+    "to convert its states, save with --dist-ckpt-optim-fully-reshardable"
 )
 Shape = tuple[int, ...]
 
 
 def pointed_to(folder: Path) -> Path | None:
-    """The newest checkpoint of a run's folder, as Megatron finds it; None if the folder has no such pointer."""
+    """Return a run folder's newest checkpoint as Megatron finds it, or None if there is no pointer file."""
     pointer = folder / ITERATION
     if not pointer.is_file():
         return None
     with explained(pointer, "reading which checkpoint is the newest"):
         text = read_pointer(pointer)[:64]
     if text != "release" and not (text.isascii() and text.isdigit()):
-        raise IncompleteError("a pointer that names no iteration", file=ITERATION, text=repr(text))
+        raise IncompleteError("the pointer file does not contain an iteration number", file=ITERATION, text=repr(text))
     found = folder / ("release" if text == "release" else f"iter_{int(text):07d}")
     if not found.is_dir():
-        raise IncompleteError("the newest checkpoint of the folder is not there", file=ITERATION, missing=found.name)
+        raise IncompleteError(
+            "the checkpoint that the pointer file names is missing", file=ITERATION, missing=found.name
+        )
     return found
 
 
-def where(names: Iterable[str]) -> dict[str, Meaning]:
-    """The meaning of each name: optimizer.state.exp_avg.NAME; what belongs to ranks has /shard_ in it."""
+def classify_keys(names: Iterable[str]) -> dict[str, Meaning]:
+    """Classify Megatron's keys. States are named optimizer.state.STATE.NAME, and per-rank values contain /shard_."""
     return unique({name: _meaning(name) for name in names})
 
 
@@ -63,17 +66,17 @@ def _meaning(name: str) -> Meaning:
 
 
 def is_bucket(name: str) -> bool:
-    """Whether a key belongs to a layout of the optimizer that has no parameters."""
+    """Whether a key belongs to an optimizer layout that stores buckets instead of parameters."""
     parts = name.split(".")
     return "optimizer" in parts[:2] and "distributed" in parts[:3]
 
 
 COMMON: Final = "common.pt"
-"""What is no tensor; in the distributed files themselves since 2026, as common_state/shard_0_1."""
+"""The file of non-tensor values. Since 2026 they are in the distributed files, as common_state/shard_0_1."""
 
 
 def common_of(root: Path, values: dict[str, Any]) -> dict[str, Any]:
-    """The job's values that all ranks share: arguments, scheduler, the optimizer's groups."""
+    """Return the values that all ranks share: arguments, scheduler and the optimizer's groups."""
     value = read_torch(root, COMMON) if (root / COMMON).is_file() else values.get("common_state/shard_0_1")
     while isinstance(value, (list, tuple)) and len(value) == 1:
         value = value[0]
@@ -81,7 +84,7 @@ def common_of(root: Path, values: dict[str, Any]) -> dict[str, Any]:
 
 
 def steps_in(root: Path, value: Any) -> set[float]:
-    """Steps that an optimizer keeps for all of its parameters: in its groups, or beside its states."""
+    """Return the step counts that an optimizer stores for all its parameters, in its groups or next to its states."""
     if isinstance(value, (list, tuple)):
         return {step for item in value for step in steps_in(root, item)}
     if not isinstance(value, dict):
@@ -94,7 +97,7 @@ def steps_in(root: Path, value: Any) -> set[float]:
 
 
 def block_of(shape: Shape, stored: Shape) -> Shape | None:
-    """The block that each row of a flat state is, if that is what `stored` is of a parameter of `shape`."""
+    """Return the block shape if `stored` is the flattened form of a parameter of `shape`, otherwise None."""
     cuts = stored[:-1]
     if len(cuts) != len(shape) or any(not n or length % n for length, n in zip(shape, cuts, strict=True)):
         return None
@@ -103,9 +106,9 @@ def block_of(shape: Shape, stored: Shape) -> Shape | None:
 
 
 def unflattened(block: Shape, offsets: Shape, sizes: Shape, strides: Shape) -> Iterator[tuple[Box, int, Shape]]:
-    """A part of a flat state as boxes of the parameter: (box, its first element in the part, steps of its dims).
+    """Map a chunk of a flat state to boxes of the parameter. Yield (box, first element in the chunk, strides).
 
-    `offsets`, `sizes`: of the part, in the state's stored shape. `strides`: of the part in memory, in elements.
+    `offsets` and `sizes` locate the chunk in the state's stored shape. `strides` are the chunk's, in elements.
     """
     low, high = offsets[-1], offsets[-1] + sizes[-1]
     steps = tuple(step * strides[-1] for step in row_major(block))

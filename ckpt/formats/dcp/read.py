@@ -1,15 +1,15 @@
-"""PyTorch distributed checkpoints (DCP, FSDP2, torchtitan, Megatron's torch_dist), read where they lie.
+"""Reads PyTorch distributed checkpoints (DCP, FSDP2, torchtitan, Megatron's torch_dist) in place.
 
     .metadata  {"model.w": chunks [(0, 0)+(7, 10), (7, 0)+(6, 10)]} + {(fqn, offset): __1_0.distcp @ 1577, 1833 bytes}
-               └─▶ each chunk is a torch.save archive of its own inside of that file ─▶ a box-shaped slab
+               └─▶ each chunk is a separate torch.save archive inside that file ─▶ a box-shaped slab
 
-.metadata is read by plan.py. What is a parameter and what an optimizer's state is told by the keys' paths
-(paths.py), or as Megatron has it (megatron.py). Invariants:
+metadata.py parses .metadata. Keys are classified as parameters or optimizer state by their paths (keys.py) or by
+Megatron's conventions (megatron.py). Invariants:
 
-* a chunk's archive, where it is opened, holds one tensor of exactly the chunk's size and dtype, inside of its part of
-  the file; of one that is not opened nothing can be read;
-* everything is checked to be there (files, sizes, chunks that cover their tensor) before a Checkpoint is returned;
-* what is not understood is kept among the job's values, and does not bar the rest.
+* an opened chunk holds one tensor of exactly its size and dtype, within its part of the file;
+* a chunk that was not opened cannot be read;
+* files, their sizes and the chunks' coverage of each tensor are checked before a Checkpoint is returned;
+* anything unrecognized is kept among the job's own values and does not prevent reading the rest.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
 from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
-from ..building import CLIENT, Builder, small_in
+from ..builder import CLIENT, Builder, small_in
 from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
 from ..torch_files.read import Stored, opened, read_region
 from . import megatron
-from .paths import Meaning, client, groups_of, names_in, nested, settled, where
-from .plan import METADATA, DcpMetadata, read_plan
+from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested
+from .metadata import METADATA, DcpMetadata, read_metadata
 
 BOXES: Final = frozenset([("_io", "BytesIO")])
-"""What TransformerEngine's modules put their extra state into."""
+"""The classes in which TransformerEngine's modules store their extra state."""
 
 
 @dataclass(slots=True)
@@ -47,21 +47,21 @@ class DcpContents:
     plan: DcpMetadata
     meanings: dict[str, Meaning]
     values: dict[str, Any] = field(default_factory=dict)
-    """What is no tensor; and steps and hyper-parameters that are, as Small."""
+    """Non-tensor values, plus steps and hyperparameters that are tensors (as Small)."""
     blocks: dict[str, tuple[tuple[int, ...], tuple[int, ...]]] = field(default_factory=dict)
     """States in Megatron's flat blocks: the parameter's shape, and the block's."""
     notes: list[str] = field(default_factory=list)
-    """What is not understood."""
+    """Notes on what could not be interpreted."""
     builder: Builder = field(default_factory=Builder)
 
     def demote(self, keys: Iterable[str], why: str) -> None:
-        """Make values of the job of what is not understood."""
+        """Treat keys that cannot be interpreted as the job's own values, and note why."""
         self.meanings.update({key: client(key) for key in keys})
         self.notes.append(f"{why}; kept as values")
 
 
 def detect(path: Path) -> bool:
-    """A folder with .metadata in it; or one of a Megatron run, whose newest checkpoint has it."""
+    """Whether the path is a folder with .metadata, or a Megatron run folder whose newest checkpoint has it."""
     return path.is_dir() and os.path.lexists(_newest(path) / METADATA)
 
 
@@ -70,25 +70,25 @@ def _newest(path: Path) -> Path:
 
 
 def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
-    """The checkpoint, as box-shaped slabs over the .distcp files; without those that `wanted` says no to.
+    """Open the checkpoint as box-shaped slabs over the .distcp files, omitting chunks that `wanted` rejects.
 
-    Those, too, must be there and cover their tensor; only their archives are not opened. Steps and plain values, which
-    are archives as well, are always read.
+    Omitted chunks must still exist and cover their tensor, but their archives are not opened. Steps and plain values,
+    which are also archives, are always read.
     """
     path = _newest(path)
-    plan = read_plan(path)
-    theirs = (path / "metadata.json").is_file()
+    plan = read_metadata(path)
+    is_megatron = (path / "metadata.json").is_file()
     names = [*plan.tensors, *plan.values]
-    found = DcpContents(path, plan, megatron.where(names) if theirs else where(plan.paths, names))
+    found = DcpContents(path, plan, megatron.classify_keys(names) if is_megatron else classify_keys(plan.paths, names))
     found.builder.parsed += [METADATA, *sorted({place.file for place in plan.places.values()})]
     # A rank that had nothing to save leaves an empty file.
     found.builder.parsed += [file.name for file in path.glob("*.distcp") if file.is_file() and not file.stat().st_size]
     _read_values(found)
     _groups(found)
-    _shapes(found, theirs)
+    _shapes(found, is_megatron)
     if found.notes and not any(meaning.kind == "value" for meaning in found.meanings.values()):
         raise MappingError(found.notes[0], path=str(path))
-    if theirs:
+    if is_megatron:
         _common(found)
     unopened = _add_tensors(found, wanted)
     job = _client(found)
@@ -99,10 +99,10 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
         "rng": "exact" if any("rng" in key for key in job) else "absent",
         "data": "exact" if any("data" in key for key in job) else "absent",
     }
-    source: dict[str, Any] = {"framework": "megatron" if theirs else "torch.distributed.checkpoint"}
+    source: dict[str, Any] = {"framework": "megatron" if is_megatron else "torch.distributed.checkpoint"}
     source |= {"version": plan.version, "mesh": {}, **({"notes": found.notes} if found.notes else {})}
     metadata = {"client": found.builder.split_client(nested(plan.paths, job), tuples=True), "source": source}
-    form = "megatron:torch_dist" if theirs else "dcp"
+    form = "megatron:torch_dist" if is_megatron else "dcp"
     checkpoint = found.builder.checkpoint(path, form, metadata=metadata, completeness=kept)
     states = dict(checkpoint.states)
     for key, boxes in unopened.items():
@@ -110,11 +110,11 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     return replace(checkpoint, states=states) if unopened else checkpoint
 
 
-# ---- what the keys mean, once values are known -------------------------------------------------------------------
+# ---- classification that needs the values -----------------------------------------------------------------------
 
 
 def _read_values(found: DcpContents) -> None:
-    """All that is no tensor, and the steps and hyper-parameters that are."""
+    """Read all non-tensor values, and the steps and hyperparameters that are stored as tensors."""
     plan = found.plan
     anywhere = {name: place for (name, _), place in plan.places.items()}
     small = [name for name in plan.tensors if _is_small(found, name)]
@@ -122,7 +122,7 @@ def _read_values(found: DcpContents) -> None:
     for name in (*plan.values, *small):
         place = plan.places.get((name, None)) or anywhere.get(name)
         if place is None:
-            raise IncompleteError("a value that is nowhere", name=name)
+            raise IncompleteError("the metadata has no storage location for a value", name=name)
         wanted.append((place, name))
     for file, members in groupby(sorted(wanted, key=lambda one: (one[0].file, one[0].offset)), lambda one: one[0].file):
         with opened(found.root / file) as fd:
@@ -132,7 +132,7 @@ def _read_values(found: DcpContents) -> None:
 
 
 def _taken(fd: int, value: Any, *, tensors: bool) -> Any:
-    """A value with what is in its boxes; with `tensors` also what is in its tensors."""
+    """Replace BytesIO stand-ins in a value by their bytes. With `tensors`, also read its tensors."""
     if isinstance(value, Stored):
         return small_in(fd, value) if tensors else value
     if isinstance(value, Instance) and (value.cls.module, value.cls.name) in BOXES:
@@ -145,7 +145,7 @@ def _taken(fd: int, value: Any, *, tensors: bool) -> Any:
 
 
 def _is_small(found: DcpContents, name: str) -> bool:
-    """Whether it is a step or a hyper-parameter that can be read at once."""
+    """Whether the tensor is a step or hyperparameter that is stored in a single chunk."""
     kind, (_, shape, chunks) = found.meanings[name].kind, found.plan.tensors[name]
     return (
         len(chunks) == 1 and chunks[0][1] == shape and (kind == "group" or (kind == "step" and math.prod(shape) == 1))
@@ -153,19 +153,19 @@ def _is_small(found: DcpContents, name: str) -> bool:
 
 
 def _groups(found: DcpContents) -> None:
-    """Give the builder the optimizers' groups, and tell buffers from parameters by them."""
+    """Add the optimizers' groups to the builder, and use them to distinguish buffers from parameters."""
     odd = [key for key, meaning in found.meanings.items() if meaning.kind == "group" and key not in found.values]
     if odd:
-        found.demote(odd, f"{odd[0]}: a hyper-parameter in several parts")
+        found.demote(odd, f"{odd[0]}: the hyper-parameter is stored in several chunks")
     known = names_in({meaning.name for meaning in found.meanings.values() if meaning.kind == "value"})
     trained: set[str] = set()
     for owner, groups in groups_of(found.meanings, found.values).items():
         if not all(isinstance(name, str) for _, params in groups for name in params):
             names = _numbered(found, owner, groups)
             if names is None:
-                whole = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
+                keys = [key for key, meaning in found.meanings.items() if meaning.owner == owner]
                 place = ".".join(map(str, owner)) or "state"
-                found.demote(whole, f"{place}: an optimizer whose states fit no parameters for sure")
+                found.demote(keys, f"{place}: the optimizer's states cannot be matched to parameters reliably")
                 continue
             groups = [(hyper, [names[number] for number in params]) for hyper, params in groups]
         for hyper, params in groups:
@@ -173,82 +173,84 @@ def _groups(found: DcpContents) -> None:
             found.builder.group(len(found.builder.hyper), hyper, own)
             trained.update(own)
     chunks = {key: len(chunks) for key, (_, _, chunks) in found.plan.tensors.items()}
-    found.meanings = settled(found.meanings, trained, chunks)
+    found.meanings = assign_roles(found.meanings, trained, chunks)
 
 
 def _numbered(
     found: DcpContents, owner: tuple[Any, ...], groups: list[tuple[dict[str, Any], list[Any]]]
 ) -> dict[Any, str] | None:
-    """Names for the numbers of torch's own optimizer.state_dict(), whose states get them; None if they do not fit."""
-    mine = [m for m in found.meanings.values() if m.owner == owner and m.kind in ("optim", "step")]
-    if not all(meant.name.isdigit() for meant in mine):
+    """Assign names to the numbered states of a plain optimizer.state_dict(). Return None if they do not fit."""
+    own_items = [m for m in found.meanings.values() if m.owner == owner and m.kind in ("optim", "step")]
+    if not all(meaning.name.isdigit() for meaning in own_items):
         return None
     model: dict[str, tuple[str, tuple[int, ...]]] = {}
     states: dict[int, dict[str, Stored]] = {}
     for key, (dtype, shape, _) in found.plan.tensors.items():
-        meant = found.meanings[key]
-        if meant.kind == "value":
-            model[meant.name] = dtype, shape
-        elif meant.owner == owner and meant.kind in ("optim", "step"):
+        meaning = found.meanings[key]
+        if meaning.kind == "value":
+            model[meaning.name] = dtype, shape
+        elif meaning.owner == owner and meaning.kind in ("optim", "step"):
             stored = Stored("", 0, dtype, shape, row_major(shape))
-            states.setdefault(int(meant.name), {})[meant.state] = stored
-    told = owners_of([{**hyper, "params": params} for hyper, params in groups], states, model, {})
-    if told is None or not states.keys() <= told[0].keys():
+            states.setdefault(int(meaning.name), {})[meaning.state] = stored
+    match = owners_of([{**hyper, "params": params} for hyper, params in groups], states, model, {})
+    if match is None or not states.keys() <= match[0].keys():
         return None
-    names, guessed = told
+    names, guessed = match
     for hyper, _ in groups:
         hyper.pop("param_names", None)
     if guessed:
         found.notes.append(GUESSED)
-    for key, meant in found.meanings.items():
-        if meant.owner == owner and meant.kind in ("optim", "step"):
-            found.meanings[key] = replace(meant, name=names[int(meant.name)])
+    for key, meaning in found.meanings.items():
+        if meaning.owner == owner and meaning.kind in ("optim", "step"):
+            found.meanings[key] = replace(meaning, name=names[int(meaning.name)])
     return names
 
 
-def _shapes(found: DcpContents, theirs: bool) -> None:
-    """States have the shape of their parameter, are Megatron's flat blocks of it, or are not given to it.
+def _shapes(found: DcpContents, is_megatron: bool) -> None:
+    """Check each state's shape. A state that is neither like its parameter nor in Megatron's flat blocks is demoted.
 
-    What optimizers keep in other shapes by themselves (factors, scalars) stays as it is.
+    States that optimizers normally keep in other shapes, such as factors and scalars, are left as they are.
     """
     plan = found.plan
     shapes = {
         m.name: plan.tensors[key][1] for key, m in found.meanings.items() if m.kind == "value" and key in plan.tensors
     }
     for key, (_, stored, _) in plan.tensors.items():
-        meant = found.meanings[key]
-        own = plan.wholes.get(key, shapes.get(meant.name, stored))
-        if meant.kind != "optim" or own == stored:
+        meaning = found.meanings[key]
+        own = plan.original_shapes.get(key, shapes.get(meaning.name, stored))
+        if meaning.kind != "optim" or own == stored:
             continue
-        block = megatron.block_of(own, stored) if theirs else None
+        block = megatron.block_of(own, stored) if is_megatron else None
         if block is not None:
             found.blocks[key] = own, block
-        elif meant.role == "param" or (theirs and stored):
-            found.demote([key], f"{key}: a state of shape {list(stored)}, where its parameter has {list(own)}")
-    if theirs and any(map(megatron.is_bucket, (*plan.tensors, *plan.values))):
+        elif meaning.role == "param" or (is_megatron and stored):
+            found.demote([key], f"{key}: the state has shape {list(stored)}, but its parameter has {list(own)}")
+    if is_megatron and any(map(megatron.is_bucket, (*plan.tensors, *plan.values))):
         found.notes.append(megatron.BUCKETS)
 
 
 def _common(found: DcpContents) -> None:
-    """Megatron's values for all ranks, and the step that its optimizers keep in their groups."""
+    """Read Megatron's shared values, and the step that its optimizers store in their groups."""
     common = megatron.common_of(found.root, found.values)
     if common and (found.root / megatron.COMMON).is_file():
         found.values[megatron.COMMON] = common
         found.meanings[megatron.COMMON] = client(megatron.COMMON)
     steps = megatron.steps_in(found.root, common.get("optimizer"))
-    for name in {meant.name for meant in found.meanings.values() if meant.kind == "optim"} if len(steps) == 1 else ():
+    for name in (
+        {meaning.name for meaning in found.meanings.values() if meaning.kind == "optim"} if len(steps) == 1 else ()
+    ):
         found.builder.step(name, min(steps))
 
 
 def _client(found: DcpContents) -> dict[str, Any]:
-    """The job's own values by key; steps go to their parameters."""
+    """Return the job's own values by key, and record the steps of the parameters in the builder."""
     kept: dict[str, Any] = {}
     for name, value in found.values.items():
-        meant = found.meanings[name]
+        meaning = found.meanings[name]
         step = numbers(value) if isinstance(value, Small) else value
-        if meant.kind == "step" and type(step) in (int, float):
-            found.builder.step(meant.name, step)
-        elif meant.kind != "group" and name not in found.plan.tensors:
+        if meaning.kind == "step" and type(step) in (int, float):
+            found.builder.step(meaning.name, step)
+        elif meaning.kind != "group" and name not in found.plan.tensors:
             kept[name] = value
     tensors = (name for name in found.plan.tensors if found.meanings[name].kind == "client")
     return kept | {name: {"$tensor": CLIENT + name} for name in tensors}
@@ -259,29 +261,29 @@ def _client(found: DcpContents) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class StoredChunk:
-    """A part of a tensor in a file."""
+    """One chunk of a tensor in a file."""
 
     name: str
-    meant: Meaning
+    meaning: Meaning
     dtype: str
     shape: tuple[int, ...]
-    """Of the parameter."""
+    """The shape of the complete parameter."""
     place: Span
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     block: tuple[int, ...] | None = None
-    """Of a state in flat blocks."""
+    """The block shape, for a state in Megatron's flat blocks."""
 
     def parts(self, strides: tuple[int, ...]) -> Iterable[tuple[Box, int, tuple[int, ...]]]:
-        """Its boxes of the parameter, each with the place of its first element, and the steps of its dims."""
+        """Return the chunk's boxes in the parameter, each with the index of its first element and its strides."""
         if self.block is None:
             return [(box_of(self.offsets, self.sizes), 0, strides)]
         return megatron.unflattened(self.block, self.offsets, self.sizes, strides)
 
     def slabs(self, offset: int, strides: tuple[int, ...]) -> Iterator[Slab]:
-        """Its elements, which lie from `offset` of the file on."""
+        """Yield the chunk's slabs, given that its data starts at `offset` in the file."""
         item = ITEM_BYTES[self.dtype]
-        if self.block is None and strides == row_major(self.sizes):  # nearly all are
+        if self.block is None and strides == row_major(self.sizes):  # the common case
             nbytes = math.prod(self.sizes) * item
             yield Slab(Span(self.place.file, offset, nbytes), self.dtype, box=box_of(self.offsets, self.sizes))
             return
@@ -290,18 +292,18 @@ class StoredChunk:
 
     def add(self, builder: Builder, offset: int, strides: tuple[int, ...]) -> None:
         for slab in self.slabs(offset, strides):
-            builder.add(self.meant.name, self.meant.state, self.dtype, self.shape, slab, role=self.meant.role)
+            builder.add(self.meaning.name, self.meaning.state, self.dtype, self.shape, slab, role=self.meaning.role)
 
 
 def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str, str], set[Box | None]]:
-    """A slab for each chunk, file by file.
+    """Add a slab for each chunk, file by file. Return the boxes of the chunks that `choose` rejected.
 
-    Of a chunk that is not chosen the slab only says that it is there, not where its bytes begin. Gives those.
+    The slab of a rejected chunk only records that the chunk exists; its offset is not that of the data.
     """
     unopened: dict[tuple[str, str], set[Box | None]] = {}
     wanted: list[StoredChunk] = []
     for chunk in _chunks(found):
-        key, strides = (chunk.meant.name, chunk.meant.state), row_major(chunk.sizes)
+        key, strides = (chunk.meaning.name, chunk.meaning.state), row_major(chunk.sizes)
         if choose is None or any(choose(*key, chunk.shape, box) for box, _, _ in chunk.parts(strides)):
             wanted.append(chunk)
         else:
@@ -317,23 +319,25 @@ def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str
 
 
 def _chunks(found: DcpContents) -> Iterator[StoredChunk]:
-    """Every chunk that has elements, checked to be somewhere."""
+    """Yield every non-empty chunk, checking that each has a storage location."""
     for name, (dtype, shape, chunks) in found.plan.tensors.items():
-        meant = found.meanings[name]
-        if meant.kind == "group" or (meant.kind == "step" and name in found.values):
+        meaning = found.meanings[name]
+        if meaning.kind == "group" or (meaning.kind == "step" and name in found.values):
             continue
         if not chunks and 0 not in shape:
-            raise IncompleteError("a tensor without chunks", name=name)
-        if meant.kind == "client":
-            meant = replace(meant, name=CLIENT + name)
-        whole, block = found.blocks.get(name, (shape, None))
-        found.builder.add(meant.name, meant.state, dtype, whole, None, role=meant.role)
+            raise IncompleteError("a tensor has no chunks", name=name)
+        if meaning.kind == "client":
+            meaning = replace(meaning, name=CLIENT + name)
+        full_shape, block = found.blocks.get(name, (shape, None))
+        found.builder.add(meaning.name, meaning.state, dtype, full_shape, None, role=meaning.role)
         for offsets, sizes in chunks:
             place = found.plan.places.get((name, offsets))
             if place is None:
-                raise IncompleteError("a chunk that is nowhere", name=name, offsets=list(offsets))
+                raise IncompleteError(
+                    "the metadata has no storage location for a chunk", name=name, offsets=list(offsets)
+                )
             if 0 not in sizes:
-                yield StoredChunk(name, meant, dtype, whole, place, offsets, sizes, block)
+                yield StoredChunk(name, meaning, dtype, full_shape, place, offsets, sizes, block)
 
 
 def _stored(fd: int, chunk: StoredChunk) -> Stored:
@@ -341,6 +345,9 @@ def _stored(fd: int, chunk: StoredChunk) -> Stored:
     tensor = read_region(fd, place.file, (place.offset, place.stop))
     if not isinstance(tensor, Stored) or (tensor.shape, tensor.dtype) != (chunk.sizes, chunk.dtype):
         raise CorruptError(
-            "a chunk that is not what the metadata says", file=place.file, name=chunk.name, at=place.offset
+            "a chunk does not match the shape and dtype in the metadata",
+            file=place.file,
+            name=chunk.name,
+            at=place.offset,
         )
     return tensor

@@ -1,12 +1,13 @@
-"""Distributed checkpoints of PyTorch for any number of ranks, as dcp.load and FSDP2 take them.
+"""Writes PyTorch distributed checkpoints for any number of ranks, for dcp.load and FSDP2.
 
     "fsdp2:dp=4"  ──▶  target/.metadata, target/__0_0.distcp ... __3_0.distcp
 
-Parameters are cut along a dimension as torch.chunk does it for Shard(dim), one file for each rank; buffers and
-scalars lie in the first. What is loaded is {"model": {name: T}, "optim": {"state": {name: {"exp_avg": T, ...}},
-"param_groups": [...]}} plus the job's own values, the form of get_state_dict(). Parameters are the master
-copies, which FSDP2 shards and steps on, or weights where there are none. Streams.
-Invariant: .metadata names every byte that was written, and is written last into a folder that appears whole.
+Parameters are split along one dimension as torch.chunk does for Shard(dim), with one file per rank. Buffers and scalars
+go into the first file. The layout is that of get_state_dict(): {"model": {name: T}, "optim": {"state": {name:
+{"exp_avg": T, ...}}, "param_groups": [...]}}, plus the job's own values. The master copies are written as the
+parameters where they exist, because FSDP2 shards and updates those. Data is streamed.
+
+Invariant: .metadata covers every byte written and is written last, and the folder appears atomically.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct, dumps, size
-from ..source import box_stream, copy_files, master_of, parameters, value_of
-from ..torch_files.objects import beside, unplain
+from ..streams import box_stream, copy_files, master_of, parameters, value_of
+from ..torch_files.objects import client_values, from_json
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Tensor, archive_into, scalar
-from .plan import META, METADATA
+from .metadata import META, METADATA
 
 FILESYSTEM: Final = "torch.distributed.checkpoint.filesystem"
 
@@ -45,7 +46,7 @@ class Item:
     rank: int
     value: Any
     shape: tuple[int, ...] | None = None
-    """Of the whole tensor; None for a value."""
+    """The shape of the complete tensor, or None for a non-tensor value."""
     box: Box = ()
 
     @property
@@ -66,17 +67,18 @@ def write(
     fsdp2: bool = False,
     disk: Disk | None = None,
 ) -> None:
-    """Files for `dp` ranks, parameters cut along `dim`. `flat`: optimizer keys as flatten_optimizer_state_dict.
+    """Write files for `dp` ranks, with parameters sharded along `dim`.
 
-    `model` and `optim` are the keys of the job's state dict; an empty `model` puts parameters at the top.
+    `model` and `optim` are the keys in the job's state dict; an empty `model` puts the parameters at the top level.
+    With `flat`, optimizer keys are flattened as with flatten_optimizer_state_dict.
     """
     if dp < 1 or dim < 0:
-        raise UsageError("at least one rank, and a dimension from 0 on", dp=dp, dim=dim)
+        raise UsageError("dp must be at least 1, and dim must not be negative", dp=dp, dim=dim)
     if fsdp2 and not masters:
-        raise UsageError("FSDP2 shards and steps on the master copies")
+        raise UsageError("fsdp2 does not allow masters=false: FSDP2 shards and updates the master copies")
     items = list(_items(reader, dp, dim, model, optim, flat=flat, masters=masters))
     taken = {item.key for item in items}
-    for item in _leaves((), beside(reader)):
+    for item in _leaves((), client_values(reader)):
         items.append(replace(item, path=("client", *item.path)) if item.key in taken else item)
     with Folder(target, disk=disk) as folder:
         stored = [place for rank in range(dp) for place in _write_rank(folder, rank, items)]
@@ -108,11 +110,11 @@ def _items(reader: Reader, dp: int, dim: int, model: str, optim: str, *, flat: b
         else:
             yield from _leaves((optim, "param_groups", index), {**hyper, "params": list(group.params)})
     if checkpoint.metadata.get("scheduler") is not None:
-        yield from _leaves(("lr_scheduler",), unplain(checkpoint.metadata["scheduler"], reader))
+        yield from _leaves(("lr_scheduler",), from_json(checkpoint.metadata["scheduler"], reader))
 
 
 def _leaves(path: Path_, value: Any) -> Iterator[Item]:
-    """A value as DCP takes it apart: dictionaries always, lists that hold tensors or dictionaries, tuples never."""
+    """Flatten a value as DCP does: always dictionaries, lists only if they hold tensors or dicts, never tuples."""
     if isinstance(value, Tensor):
         yield Item(path, 0, value, value.shape, full_box(value.shape))
     elif path and (_is_leaf(value) or value == {}):
@@ -133,7 +135,7 @@ def _state(optim: str, name: str, state: str, flat: bool) -> Path_:
 
 
 def _chunks(reader: Reader, path: Path_, tensor: TensorState, dp: int, dim: int) -> Iterator[Item]:
-    """The tensor as torch.chunk cuts it: equal parts but for the last, and none for ranks that nothing is left for."""
+    """Split a tensor like torch.chunk: equal chunks except the last, and none for ranks left without data."""
     shape = tensor.shape
     ranks = range(dp) if shape and tensor.elements else range(1)
     for rank in ranks:
@@ -144,18 +146,18 @@ def _chunks(reader: Reader, path: Path_, tensor: TensorState, dp: int, dim: int)
 
 
 def _write_rank(folder: Folder, rank: int, items: list[Item]) -> list[tuple[Item, str, int, int]]:
-    """One rank's file; where each of its items lies."""
+    """Write one rank's file. Return the location of each of its items."""
     file = f"__{rank}_0.distcp"
-    mine = [item for item in items if item.rank == rank]
-    if not mine:
+    own_items = [item for item in items if item.rank == rank]
+    if not own_items:
         return []
     found, at = [], 0
     path = folder.path / file
     with explained(path, "writing a checkpoint"), folder.disk.writing(path) as fd:
-        for item in mine:
+        for item in own_items:
             length = archive_into(folder.disk, fd, path, at, item.value)
             found.append((item, file, at, length))
-            # The next archive begins at a multiple of 64 bytes, so that its data does.
+            # Start the next archive at a multiple of 64 bytes, so that its data is aligned too.
             at += -(-length // 64) * 64
     return found
 
@@ -202,7 +204,7 @@ def _metadata(items: list[Item], stored: list[tuple[Item, str, int, int]]) -> by
 
 
 def _properties(dtype: str) -> Construct:
-    """dtype, strided, no gradient, contiguous, not pinned: TensorProperties pickles as this tuple."""
+    """Build TensorProperties, which pickles as (dtype, layout, requires_grad, memory format, pin_memory)."""
     layout = Construct(Global("torch.serialization", "_get_layout"), ("torch.strided",))
     contiguous = Construct(Global(META, "_MEM_FORMAT_ENCODING"), (0,))
     return _object("TensorProperties", (Global("torch", TORCH_NAMES[dtype]), layout, False, contiguous, False))

@@ -1,1 +1,1 @@
-"""DeepSpeed's checkpoints: native ones of every ZeRO stage, and universal folders."""
+"""DeepSpeed checkpoints: the native files of every ZeRO stage, and universal checkpoints."""

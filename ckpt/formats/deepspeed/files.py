@@ -1,4 +1,4 @@
-"""Which files a DeepSpeed checkpoint consists of, and whether they are all there, told from their names.
+"""Classifies the files of a DeepSpeed checkpoint by name, and checks that none is missing.
 
     global_step3/  mp_rank_00_model_states.pt                          model, one per model-parallel rank
                    zero_pp_rank_1_mp_rank_00_model_states.pt           model, ZeRO-3: one per rank
@@ -6,8 +6,8 @@
                    layer_03-model_states.pt                            pipeline: one per layer
                    layer_0_expert_2_mp_rank_00_model_states.pt         mixture of experts: one per expert
 
-Opens nothing but `latest` and the folder. Invariant: what this lets pass is a full grid of ranks; a missing
-file is reported with the whole grid, before anything large is read.
+Only `latest` and the folder listing are read. Invariant: an accepted checkpoint has a complete grid of ranks. Missing
+files are reported with a picture of the grid, before anything large is read.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ RANKS_MAX: Final = 1 << 20
 
 @dataclass(slots=True)
 class DeepSpeedFiles:
-    """File names by what they hold. Keys of the two-dimensional ones: (data-parallel rank, model-parallel rank)."""
+    """File names by content. The keys of `model3` and `optim` are (data-parallel rank, model-parallel rank)."""
 
     model: dict[int, str] = field(default_factory=dict)
     model3: dict[tuple[int, int], str] = field(default_factory=dict)
@@ -50,7 +50,7 @@ class DeepSpeedFiles:
 
     @property
     def layers_tp(self) -> int:
-        """Tensor-parallel ranks that pipeline layers have files of."""
+        """The number of tensor-parallel ranks that have pipeline layer files."""
         return max((tp for _, tp in self.layers), default=-1) + 1
 
     @property
@@ -58,27 +58,27 @@ class DeepSpeedFiles:
         return max((dp for dp, _ in [*self.model3, *self.optim]), default=-1) + 1
 
     def first(self) -> str:
-        """The file that says how many of the others there should be."""
+        """Return the model file that records how many other files there should be."""
         found = self.model.get(min(self.model, default=0)) or self.model3.get(min(self.model3, default=(0, 0)))
         if found is None:
-            raise IncompleteError("no model_states file at all", missing="mp_rank_00_model_states.pt")
+            raise IncompleteError("the checkpoint has no model_states file", missing="mp_rank_00_model_states.pt")
         return found
 
 
 def folder_of(path: Path, pointer: str = "latest") -> Path:
-    """The tag's folder: `path` itself, or where its `latest` leads."""
+    """Return the tag's folder: the one that `latest` names, or `path` itself."""
     latest = path / pointer
     if not latest.is_file():
         return path
     with explained(latest, "reading which tag is the latest"):
         tag = read_pointer(latest)
     if not safe_path(tag):
-        raise UsageError(f"`{pointer}` names no folder beside it", file=str(latest), tag=tag[:100])
+        raise UsageError(f"`{pointer}` does not name a folder next to it", file=str(latest), tag=tag[:100])
     return path / tag
 
 
 def classify(names: Iterable[str]) -> DeepSpeedFiles:
-    """Sort file names into what they hold; what is none of ours is left out."""
+    """Sort file names by content, ignoring names that DeepSpeed does not use."""
     files = DeepSpeedFiles()
     for name in names:
         if match := re.fullmatch(MODEL, name):
@@ -102,10 +102,10 @@ def listed(folder: Path) -> list[str]:
 
 
 def check_grid(files: DeepSpeedFiles, *, dp: int, mp: int, stage: int) -> None:
-    """Raise IncompleteError, showing who is there and who is not, unless the grid is full."""
+    """Raise IncompleteError, showing the present and missing ranks, unless the grid is complete."""
     dp, mp = max(dp, files.dp), max(mp, files.mp)
     if dp * mp > RANKS_MAX:
-        raise UsageError("more ranks than any job has", dp=dp, mp=mp)
+        raise UsageError("the checkpoint claims an implausible number of ranks", dp=dp, mp=mp)
     ranks = [(d, m) for m in range(mp) for d in range(dp)]
     wanted: list[tuple[str, set[tuple[int, int]], list[tuple[int, int]]]] = []
     if stage == 3:
@@ -124,7 +124,7 @@ def check_grid(files: DeepSpeedFiles, *, dp: int, mp: int, stage: int) -> None:
 
 
 def grid(have: set[tuple[int, int]], ranks: list[tuple[int, int]]) -> str:
-    """One line per model-parallel rank, one letter per data-parallel rank: "+" is there, "-" is not."""
+    """Draw one line per model-parallel rank and one character per data-parallel rank: "+" present, "-" missing."""
     lines = []
     for mp in sorted({m for _, m in ranks})[:32]:
         row = [(d, m) for d, m in ranks if m == mp][:128]
@@ -133,9 +133,9 @@ def grid(have: set[tuple[int, int]], ranks: list[tuple[int, int]]) -> str:
 
 
 def check_layers(files: DeepSpeedFiles, layers: set[int], experts: dict[int, int], tp: int = 0) -> None:
-    """Raise IncompleteError unless every pipeline layer and expert that the parameters speak of has its file.
+    """Raise IncompleteError unless every pipeline layer and expert that the parameters refer to has its file.
 
-    Of layers: tensor-parallel rank `tp`'s.
+    Layer files are checked for tensor-parallel rank `tp`.
     """
     have = {layer for layer, rank in files.layers if rank == tp}
     rank = f"-model_{tp:02d}" if files.layers_tp > 1 else ""

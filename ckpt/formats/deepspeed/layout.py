@@ -1,13 +1,13 @@
-"""Where every element goes in DeepSpeed's partitions, for a target world. Pure but for the streams it hands out.
+"""Computes where each element goes in DeepSpeed's partitions for a target world size. Only its streams do I/O.
 
-    TargetWorld ── local(group, stage, rank) ──▶ the names that a rank's group has, in their order
-                └─ flat_group(...)  ZeRO-1, 2: one run, padded to 2 x dp, cut in dp parts
-                └─ shard_group(...) ZeRO-3: each parameter cut in dp parts, padded by itself
+    TargetWorld ── local(group, stage, rank) ──▶ the names in a rank's group, in order
+                └─ flat_group(...)  ZeRO-1, 2: one flat buffer, padded to a multiple of 2 x dp and split dp ways
+                └─ shard_group(...) ZeRO-3: each parameter padded and split dp ways separately
 
-The same rules as in zero.py, the other way round. Invariants:
+This is the inverse of the rules in zero.py. Invariants:
 
-* parts of all ranks hold each element of each parameter once;
-* a rank's local names of experts count from 0, as DeepSpeed's do.
+* the partitions of all ranks together hold each element of each parameter once;
+* a rank's local expert names count from 0, as DeepSpeed's do.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...universal.errors import UsageError
 from ...universal.geometry import share
 from ...universal.model import Checkpoint, ParamGroup
 from ...universal.read import Reader
-from ..source import stream, value_of, zeros
+from ..streams import stream, value_of, zeros
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Bytes, Tensor
 from .experts import LOCAL
@@ -29,7 +29,7 @@ from .experts import LOCAL
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Elements [start, stop) of the name at `index`, then `pad` zeros."""
+    """Elements [start, stop) of the parameter at `index`, followed by `pad` zeros."""
 
     index: int
     start: int
@@ -43,16 +43,16 @@ class FlatTensor:
 
     runs: tuple[Run, ...]
     tail: int
-    """Zeros at the end."""
+    """The number of zeros at the end."""
     fragments: tuple[tuple[str, int, int], ...] = ()
-    """(name, elements, where in the part), for param_slice_mappings."""
+    """(name, elements, offset in the partition), for param_slice_mappings."""
 
     @property
     def elements(self) -> int:
         return sum(run.stop - run.start + run.pad for run in self.runs)
 
     def tensor(self, reader: Reader, names: Sequence[str], state: str, *, padded: bool = True) -> Tensor:
-        """The part as a flat tensor of one state, which has one dtype; `padded` with the zeros at its end."""
+        """Return the partition of one state, which has a single dtype. `padded` includes the trailing zeros."""
         tail = self.tail if padded else 0
         dtype = reader.checkpoint.tensor(names[0], state).dtype if names else "F32"
         item = ITEM_BYTES[dtype]
@@ -67,7 +67,7 @@ class FlatTensor:
 
 
 def flat_group(names: Sequence[str], sizes: Sequence[int], world: int, rank: int) -> FlatTensor:
-    """ZeRO-1 and 2."""
+    """Return a rank's partition of a ZeRO-1 or ZeRO-2 group."""
     total = sum(sizes)
     size = -(-total // (2 * world)) * 2 * world // world
     low, high = rank * size, (rank + 1) * size
@@ -83,7 +83,7 @@ def flat_group(names: Sequence[str], sizes: Sequence[int], world: int, rank: int
 
 
 def shard_group(sizes: Sequence[int], world: int, rank: int) -> FlatTensor:
-    """ZeRO-3."""
+    """Return a rank's partition of a ZeRO-3 group."""
     runs = []
     for index, count in enumerate(sizes):
         ((start, stop),) = share((count,), 0, rank, world)
@@ -104,13 +104,13 @@ class TargetWorld:
     stages: tuple[frozenset[str], ...] = ()
     layers: Mapping[str, str] = field(default_factory=dict)
     experts: Mapping[str, Mapping[int, list[str]]] = field(default_factory=dict)
-    """Prefix of a layer of experts -> expert -> its parameters."""
+    """Name prefix of an expert layer -> expert -> its parameters."""
 
     @classmethod
     def of(cls, checkpoint: Checkpoint, *, dp: int, ep: int, sub_group: int) -> TargetWorld:
-        """For the checkpoint's groups, as many pipeline stages as the source had."""
+        """Build the layout for the checkpoint's groups, with as many pipeline stages as the source had."""
         if dp < 1:
-            raise UsageError("at least one data-parallel rank", dp=dp)
+            raise UsageError("dp must be at least 1", dp=dp)
         source = checkpoint.metadata.get("source") or {}
         stages = tuple(frozenset(names) for names in source.get("stages") or ())
         names = [name for group in checkpoint.groups for name in group.params]
@@ -122,11 +122,11 @@ class TargetWorld:
         counts = {len(found) for found in experts.values()}
         ep = ep or (_source_ep(checkpoint) if dp % max(_source_ep(checkpoint), 1) == 0 else 1)
         if experts and (dp % ep or any(count % ep for count in counts)):
-            raise UsageError("experts and ranks do not divide by ep", ep=ep, dp=dp, experts=sorted(counts))
+            raise UsageError("ep must divide both dp and the number of experts", ep=ep, dp=dp, experts=sorted(counts))
         sizes = {name: value_of(checkpoint, name).elements for name in names}
         layers = dict(source.get("layers") or {})
         if stages and not layers:
-            raise UsageError("a pipeline whose layer files are not in the source: which layer is tied cannot be told")
+            raise UsageError("cannot identify the pipeline's tied layers: the source has no layer files")
         return cls(dp, max(len(stages), 1), ep, checkpoint.groups, sizes, sub_group, stages, layers, experts)
 
     @property
@@ -137,28 +137,28 @@ class TargetWorld:
         return any(LOCAL.fullmatch(name) for name in group.params)
 
     def place(self, group: ParamGroup, rank: int) -> tuple[int, int]:
-        """How many ranks share the group, and which of them this one is."""
+        """Return the number of ranks that share the group, and this rank's index among them."""
         return (self.dp // self.ep, rank // self.ep) if self.is_experts(group) else (self.dp, rank)
 
     def local(self, group: ParamGroup, stage: int, rank: int) -> list[str]:
-        """Names of the group on a rank, in DeepSpeed's order: of its stage, tied modules first; of its experts."""
+        """Return a rank's names in a group, in DeepSpeed's order: its stage's (tied modules first), or its experts'."""
         names = list(group.params)
         if self.stages:
             names = [name for name in names if name in self.stages[stage]]
             return sorted(names, key=lambda name: not name.startswith("tied_modules."))
         if not self.is_experts(group):
             return names
-        first, mine = rank % self.ep, set(names)
+        first, members = rank % self.ep, set(names)
         found = []
         for prefix, experts in self.experts.items():
             each = len(experts) // self.ep
             for expert in list(experts)[first * each : (first + 1) * each]:
                 local = f"{prefix}.{expert - first * each}."
-                found += [n.replace(f"{prefix}.{expert}.", local, 1) for n in experts[expert] if n in mine]
+                found += [n.replace(f"{prefix}.{expert}.", local, 1) for n in experts[expert] if n in members]
         return found
 
     def model_name(self, name: str, rank: int = 0) -> str:
-        """The model's name of a rank's local name."""
+        """Map a rank's local name to the model's name."""
         match = LOCAL.fullmatch(name)
         if match is None or match[1] not in self.experts:
             return name
@@ -166,7 +166,7 @@ class TargetWorld:
         return f"{match[1]}.{int(match[2]) + (rank % self.ep) * each}.{match[3]}"
 
     def hyper(self, group: ParamGroup) -> dict[str, Any]:
-        """The group's hyper-parameters; a group of experts is named after ep."""
+        """Return the group's hyperparameters. An expert group is renamed after `ep`."""
         hyper = hyper_of(group.hyper)
         if self.is_experts(group) and str(hyper.get("name", "")).startswith("ep_size_"):
             hyper["name"] = f"ep_size_{self.ep}"
@@ -177,7 +177,7 @@ class TargetWorld:
         return [(i, part) for i, group in enumerate(self.groups) for part in self.sub_groups(group)]
 
     def sub_groups(self, group: ParamGroup) -> list[list[str]]:
-        """ZeRO-3: a group cut where sub_group_size elements of a rank are reached, as DeepSpeed does."""
+        """Split a ZeRO-3 group each time a rank's share reaches sub_group_size elements, as DeepSpeed does."""
         found: list[list[str]] = []
         now: list[str] = []
         reached = 0

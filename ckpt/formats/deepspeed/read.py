@@ -1,14 +1,15 @@
-"""DeepSpeed's checkpoints, ZeRO-0 to 3, read where they lie: plain, pipeline, tied, frozen, mixture of experts.
+"""Reads DeepSpeed checkpoints in place: ZeRO-0 to 3, with pipelines, tied and frozen parameters, and experts.
 
     folder/latest ──▶ folder/global_step3/*.pt ──▶ open() ──▶ Checkpoint over the original bytes
 
-Neither torch nor deepspeed is needed, and no pickle runs. What is read is one small pickle for each file.
-Model-parallel rank mp is tensor-parallel rank mp % tp of pipeline stage mp // tp; parts of parameters become pieces of
-the wholes where universal_checkpoint_info says how (tp.py), else the checkpoint is refused. Invariants:
+Neither torch nor deepspeed is needed. One small pickle per file is parsed, and none is executed.
 
-* files that are missing are told from their names, with a grid, before any of them is opened;
-* files of different saves (another step count) are refused;
-* states are per parameter, steps and hyper-parameters per parameter and group, as they were.
+Model-parallel rank mp is tensor-parallel rank mp % tp of pipeline stage mp // tp. Tensor-parallel shards are joined as
+universal_checkpoint_info describes (tp.py); without it, the checkpoint is rejected. Invariants:
+
+* missing files are detected by name and reported as a grid, before any of the ranks' files is opened;
+* files from different saves (with different step counts) are rejected;
+* states and steps stay per parameter, and hyperparameters per group.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any, Final
 from ...universal.accounting import UNREAD, some
 from ...universal.errors import CorruptError, MappingError
 from ...universal.model import Checkpoint, Kept
-from ..building import Builder
+from ..builder import Builder
 from ..pickles.inert import Instance
 from ..torch_files.read import plain, read_torch
 from .experts import Experts
@@ -44,7 +45,7 @@ STATE: Final = "optimizer_state_dict"
 
 @dataclass(slots=True)
 class Opened:
-    """A checkpoint in the middle of being understood."""
+    """The state of a checkpoint that is being opened."""
 
     root: Path
     files: DeepSpeedFiles
@@ -52,37 +53,39 @@ class Opened:
     models: dict[int, Mapping[str, Any]] = field(default_factory=dict)
     builder: Builder = field(default_factory=Builder)
     layers: dict[str, str] = field(default_factory=dict)
-    """Pipeline: number of a layer -> prefix of its parameters' names."""
+    """For a pipeline: layer number -> name prefix of its parameters."""
     tp: int = 1
     builders: list[Builder] = field(default_factory=list)
-    """Of each model-parallel rank; all fill `builder`."""
+    """One per model-parallel rank. All of them add to `builder`."""
     splits: Any = None
-    """With several tensor-parallel ranks: tp.Splits."""
-    apart: set[str] = field(default_factory=set)
-    """Values of the job that are others on other ranks."""
+    """A tp.Splits if there are several tensor-parallel ranks."""
+    differing: set[str] = field(default_factory=set)
+    """Keys of the job's own values that differ between ranks."""
     odd: set[str] = field(default_factory=set)
-    """States of the optimizer that are not understood."""
+    """Optimizer states that could not be interpreted."""
 
     @property
     def stages(self) -> list[list[str]]:
-        """Pipeline: names of each stage's trainable parameters."""
+        """The names of each pipeline stage's trainable parameters."""
         first = [model for mp, model in self.models.items() if mp % self.tp == 0]
         return [[name for group in shapes_of(m, "") for name in group] for m in first]
 
-    def understand(self) -> None:
-        """Once all models are there: who adds for which tensor-parallel rank."""
+    def create_builders(self) -> None:
+        """Determine the tensor-parallel size and create each rank's builder. Call it after reading all model files."""
         dims = self.main.get("checkpoint_parallel_dimensions")
         dims = dims if isinstance(dims, dict) else {}
-        told, pp = dims.get("tp_degree"), dims.get("pp_degree")
-        # Before 0.19 it is not told: several ranks with a module each, or a layer's file for each of them.
+        recorded, pp = dims.get("tp_degree"), dims.get("pp_degree")
+        # Before 0.19 the size is not recorded. Infer it from the ranks that have a module, or from the layer files.
         guessed = self.mp if self.main.get("module") is not None else max(self.files.layers_tp, 1)
-        self.tp = told if type(told) is int and told > 0 else guessed
+        self.tp = recorded if type(recorded) is int and recorded > 0 else guessed
         fits = self.mp % self.tp == 0 and (type(pp) is not int or pp * self.tp == self.mp)
         if not fits or self.files.layers_tp > self.tp:
-            raise CorruptError("not as many ranks as it says", ranks=self.mp, tp=self.tp, pp=pp)
+            raise CorruptError(
+                "the number of ranks does not match the recorded parallel sizes", ranks=self.mp, tp=self.tp, pp=pp
+            )
         self.builders = [self.builder] * self.mp
         if self.mp > 1:
-            from .tp import Sharded, splits_of  # the rarer case, and one more module to import
+            from .tp import Sharded, splits_of  # imported lazily, because this case is rare
 
             self.splits = splits_of(self.main, self.models, self.tp) if self.tp > 1 else None
             by_name = self.splits.by_name if self.splits is not None else {}
@@ -92,18 +95,20 @@ class Opened:
             ]
 
     def earlier(self) -> Iterator[set[str]]:
-        """For each pipeline stage, the names of its parameters that a stage before has too; only tied ones may be."""
+        """Yield each pipeline stage's parameters that an earlier stage also has. They must be tied."""
         seen: set[str] = set()
         for stage in self.stages:
             again = seen.intersection(stage)
             untied = next((name for name in sorted(again) if not name.startswith("tied_modules.")), None)
             if untied is not None:
-                raise CorruptError("one parameter on two pipeline stages", name=untied, stages=self.mp // self.tp)
+                raise CorruptError(
+                    "an untied parameter is on two pipeline stages", name=untied, stages=self.mp // self.tp
+                )
             yield again
             seen.update(stage)
 
-    def whole(self, name: str, shape: tuple[int, ...]) -> tuple[int, ...]:
-        """The parameter's own shape, of which the model lists a part."""
+    def full_shape(self, name: str, shape: tuple[int, ...]) -> tuple[int, ...]:
+        """Return a parameter's complete shape, given the shape of the shard that the model file lists."""
         split = self.splits.by_name.get(name) if self.splits is not None else None
         return shape if split is None else tuple(split.shape)
 
@@ -116,9 +121,9 @@ class Opened:
         return max(self.files.mp, 1)
 
     def compare(self, model: Mapping[str, Any]) -> None:
-        """See which values of the job another rank has differently."""
+        """Record which of the job's own values differ on another rank."""
         one, other = job_of(self.main), job_of(model)
-        self.apart |= {key for key in one.keys() | other.keys() if plain(one.get(key)) != plain(other.get(key))}
+        self.differing |= {key for key in one.keys() | other.keys() if plain(one.get(key)) != plain(other.get(key))}
 
     def read(self, file: str) -> Mapping[str, Any]:
         value = read_torch(self.root, file, names=NAMES)
@@ -128,7 +133,7 @@ class Opened:
 
 
 def detect(path: Path) -> bool:
-    """Whether the folder (or the tag that its `latest` names) holds files named as DeepSpeed names them."""
+    """Whether the folder, or the tag that its `latest` names, contains files with DeepSpeed's names."""
     folder = folder_of(path) if path.is_dir() else path
     if not folder.is_dir() or (folder / "zero").is_dir():
         return False
@@ -137,7 +142,7 @@ def detect(path: Path) -> bool:
 
 
 def open(path: Path) -> Checkpoint:
-    """The checkpoint, as slabs over the original files."""
+    """Open the checkpoint as slabs over the original files."""
     root = folder_of(path)
     files = classify(listed(root))
     first = files.first()
@@ -152,31 +157,31 @@ def open(path: Path) -> Checkpoint:
         opened.models[rank] = opened.main if file == first else opened.read(file)
         same_save(opened.main, opened.models[rank], file)
     if stage == 0 and opened.mp > 1:
-        raise MappingError("no optimizer files, and several model-parallel ranks: not understood", ranks=opened.mp)
-    opened.understand()
+        raise MappingError("a model-parallel checkpoint without optimizer files is not supported", ranks=opened.mp)
+    opened.create_builders()
     if stage == 3:
         found = _zero3(opened)
     elif stage:
         found = _zero12(opened)
     else:
-        from .zero0 import zero0  # the rare case, and one more module to import
+        from .zero0 import zero0  # imported lazily, because this case is rare
 
         found = OptimizerFacts(0, optimizer=zero0(opened.builder, opened.root, opened.main, first, opened.odd))
     return finished(opened, found)
 
 
 def same_save(one: Mapping[str, Any], other: Mapping[str, Any], file: str) -> None:
-    """Refuse a file of another save: step counts differ."""
+    """Reject a file from a different save, which shows in its step count or world size."""
     for key in ("global_steps", "dp_world_size", "mp_world_size"):
         if one.get(key) != other.get(key):
             raise CorruptError(
-                "files of different saves", file=file, differs=key, one=one.get(key), other=other.get(key)
+                "the files come from different saves", file=file, differs=key, one=one.get(key), other=other.get(key)
             )
 
 
 @dataclass(slots=True)
 class OptimizerFacts:
-    """What only optimizer files say."""
+    """Information that only the optimizer files contain."""
 
     stage: int
     optimizer: Kept = "exact"
@@ -188,12 +193,12 @@ def _inner(opened: Opened, dp: int, mp: int) -> Mapping[str, Any]:
     file = opened.files.optim[dp, mp]
     inner = opened.read(file).get(STATE)
     if not isinstance(inner, dict):
-        raise CorruptError("an optim_states file without its states", file=file)
+        raise CorruptError("the optim_states file has no optimizer state", file=file)
     return inner
 
 
 def _zero12(opened: Opened) -> OptimizerFacts:
-    """Every model-parallel rank has its own groups; within one, partitions are joined over the data-parallel ranks."""
+    """Read ZeRO-1 or 2. Each model-parallel rank has its own groups, joined across its data-parallel ranks."""
     files = opened.files
     experts = Experts.of(opened.models.values(), files)
     found = OptimizerFacts(1)
@@ -214,7 +219,7 @@ def _zero12(opened: Opened) -> OptimizerFacts:
 
 
 def layers_of(opened: Opened) -> dict[str, str]:
-    """Weights of all pipeline layers, of each tensor-parallel rank by its own shapes; the prefix of each layer."""
+    """Add the weights of all pipeline layers for each tensor-parallel rank. Return each layer's name prefix."""
     found: dict[str, str] = {}
     for tp in range(opened.tp):
         stages = [shapes_of(model, "") for mp, model in opened.models.items() if mp % opened.tp == tp]
@@ -238,7 +243,7 @@ def _group12(
     index: int,
     shapes: Mapping[str, tuple[int, ...]],
 ) -> None:
-    """One group over all data-parallel ranks; a group of experts falls into one part for each expert-parallel rank."""
+    """Add one group across all data-parallel ranks. An expert group has one part per expert-parallel rank."""
     everywhere: list[str] = []
     shuffled, aligned = _layout(opened.main, inners[0], index)
     for ranks, rename in experts.parts(shapes, opened.dp):
@@ -258,9 +263,9 @@ def _group12(
 
 
 def _layout(main: Mapping[str, Any], inner: Mapping[str, Any], index: int) -> tuple[bool, bool]:
-    """Whether the group was reordered round-robin, and whether its parameters are padded one by one.
+    """Return whether the group was reordered round-robin, and whether its parameters are padded individually.
 
-    Reordered groups have wrong mappings (see zero.py), but not if they are padded too.
+    A reordered group has wrong slice mappings (see zero.py), unless it is also padded.
     """
     zero = (main.get("ds_config") or {}).get("zero_optimization")
     padded = inner.get("param_alignment_paddings")
@@ -272,7 +277,7 @@ def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str) -> Z
     fp32 = inner.get("single_partition_of_fp32_groups")
     base = inner.get("base_optimizer_state")
     if not isinstance(fp32, list) or index >= len(fp32):
-        raise CorruptError("an optim_states file with fewer groups than the model", file=file, group=index)
+        raise CorruptError("the optim_states file has fewer groups than the model", file=file, group=index)
     if isinstance(base, dict):
         state = base["state"].get(base["param_groups"][index]["params"][0], {})
     else:
@@ -282,9 +287,9 @@ def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str) -> Z
 
 
 def _zero3(opened: Opened) -> OptimizerFacts:
-    """Every rank has a slice of every parameter, frozen ones included; buffers are whole in each model file."""
+    """Read ZeRO-3. Every rank has a slice of every parameter, including frozen ones, and a full copy of each buffer."""
     if opened.mp != opened.tp:
-        raise MappingError("ZeRO-3 with a pipeline is not understood", ranks=opened.mp, tp=opened.tp)
+        raise MappingError("ZeRO-3 with a pipeline is not supported", ranks=opened.mp, tp=opened.tp)
     found = OptimizerFacts(3)
     for mp, builder in enumerate(opened.builders):
         first = opened.files.model3[0, mp]
@@ -298,7 +303,7 @@ def _zero3(opened: Opened) -> OptimizerFacts:
 
 
 def _rank3(opened: Opened, builder: Builder, rank: int, mp: int) -> Mapping[str, Any]:
-    """What one rank has of every parameter; its optimizer's states, for what else they say."""
+    """Add one rank's slice of every parameter. Return its optimizer state dict, which has further metadata."""
     files = opened.files
     model = opened.models[mp] if rank == 0 else opened.read(files.model3[rank, mp])
     same_save(opened.main, model, files.model3[rank, mp])
@@ -309,13 +314,17 @@ def _rank3(opened: Opened, builder: Builder, rank: int, mp: int) -> Mapping[str,
     inner = _inner(opened, rank, mp)
     flats, base = inner.get("fp32_flat_groups"), inner.get(STATE)
     if not isinstance(flats, list) or not isinstance(base, dict):
-        raise CorruptError("an optim_states file without its flat groups", file=file)
+        raise CorruptError("the optim_states file has no flat groups", file=file)
     if inner.get("partition_count", opened.dp) != opened.dp:
-        raise CorruptError("a rank file of another world size", file=file, ranks=inner["partition_count"])
+        raise CorruptError(
+            "the rank's file was saved with a different world size", file=file, ranks=inner["partition_count"]
+        )
     owners = _owners(base["param_groups"], len(shapes), file)
     numbers = [number for group in base["param_groups"] for number in group["params"]]
     if len(numbers) != len(flats):
-        raise CorruptError("as many flat groups as states expected", file=file, flat=len(flats), states=len(numbers))
+        raise CorruptError(
+            "the numbers of flat groups and optimizer states differ", file=file, flat=len(flats), states=len(numbers)
+        )
     parts = [
         partition(opened.root, file, flat, base["state"].get(number, {}), None)
         for flat, number in zip(flats, numbers, strict=True)
@@ -330,34 +339,32 @@ def _rank3(opened: Opened, builder: Builder, rank: int, mp: int) -> Mapping[str,
 
 
 def _owners(groups: Any, shapes: int, file: str) -> list[int]:
-    """For each entry of param_shapes the optimizer's group: one entry a sub-group (sub_group_size), or one a group."""
+    """Return the optimizer group of each param_shapes entry. There is one entry per group or per sub-group."""
     if not isinstance(groups, list) or not all(
         isinstance(g, dict) and isinstance(g.get("params"), list) for g in groups
     ):
-        raise CorruptError("an optim_states file without param_groups", file=file)
+        raise CorruptError("the optim_states file has no param_groups", file=file)
     if sum(len(group["params"]) for group in groups) == shapes:
         return [index for index, group in enumerate(groups) for _ in group["params"]]
     if len(groups) == shapes:
         return list(range(shapes))
-    raise CorruptError(
-        "groups of the optimizer and of the model do not agree", file=file, groups=len(groups), shapes=shapes
-    )
+    raise CorruptError("the optimizer's groups do not match the model's", file=file, groups=len(groups), shapes=shapes)
 
 
 def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoint:
-    """Metadata, aliases, and the checkpoint itself."""
+    """Add the metadata and aliases, and build the checkpoint."""
     main, builder = opened.main, opened.builder
     client = job_of(main)
-    if found.stage == 0 and found.optimizer != "absent":  # its states and master copies are understood
+    if found.stage == 0 and found.optimizer != "absent":  # its states and master copies have already been added
         more = {key: value for key, value in client.pop("optimizer").items() if key not in ("fp32_groups", STATE)}
         client.update({"optimizer": more} if more else {})
     scheduler = main.get("lr_scheduler")
     for model in opened.models.values():
         builder.aliases.update(shared_of(model, ""))
         opened.compare(model)
-    apart = sorted(opened.apart - {INFO})
-    unread = [f"other ranks' values that differ: {some(apart)}"] if apart else []
-    unread += [f"optimizer states that are not understood: {some(sorted(opened.odd))}"] if opened.odd else []
+    differing = sorted(opened.differing - {INFO})
+    unread = [f"values that differ between ranks: {some(differing)}"] if differing else []
+    unread += [f"unrecognized optimizer states: {some(sorted(opened.odd))}"] if opened.odd else []
     mesh = {"dp": opened.dp, "pp": opened.mp // opened.tp, "tp": opened.tp}
     trainer = {key: plain(main.get(key)) for key in ("global_steps", "global_samples", "skipped_steps")}
     metadata = {
@@ -381,7 +388,7 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
     completeness: dict[str, Kept] = {
         "optimizer": found.optimizer,
         "scheduler": "absent" if scheduler is None else "exact",
-        # DeepSpeed saves neither; a job that keeps them in its client state knows where.
+        # DeepSpeed saves neither. A job may keep them in its client state, under keys that only it knows.
         "rng": "absent",
         "data": "absent",
     }

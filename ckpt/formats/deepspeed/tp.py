@@ -1,10 +1,10 @@
-"""Tensor-parallel parts of parameters in DeepSpeed's files, as pieces of the wholes; and wholes as the parts of a rank.
+"""Converts between DeepSpeed's tensor-parallel shards and complete tensors.
 
-    read    Sharded(builder, rank, splits).add(part) ──▶ builder.add(whole, piece), ...      nothing is copied
-    write   RankView(reader, splits, rank)           ──▶ a Reader of what this rank is to have
+    read    Sharded(builder, rank, splits).add(shard) ──▶ builder.add(complete, piece), ...     nothing is copied
+    write   RankView(reader, splits, rank)            ──▶ a Reader of this rank's shards
 
-Which element goes where: tp_rules.py. Invariants: what a rank is given, in pieces of any size, is what it
-has of the wholes; a slab never leaves the tensor that was saved.
+tp_rules.py decides which element goes where. Invariants: a rank's view returns exactly its shard of each tensor,
+however the reads are divided; a slab stays within the saved tensor.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from ...universal.model import Checkpoint, Region, Role, Slab, TensorState
 from ...universal.read import Reader
 from ...universal.strided import copy as strided_copy
 from ...universal.view import View
-from ..building import Builder
-from ..torch_files.objects import unplain
+from ..builder import Builder
+from ..torch_files.objects import from_json
 from ..torch_files.read import Stored
 from .experts import LOCAL
 from .modules import buffers_of, frozen_shapes, shapes_of, shared_of
@@ -31,23 +31,23 @@ from .tp_split import INFO, PlacedBox, Shape, Split, within
 
 @dataclass(slots=True)
 class Sharded(Builder):
-    """What one tensor-parallel rank adds to a builder: its parts, as pieces of the wholes."""
+    """The builder of one tensor-parallel rank, which adds its shards as pieces of the complete tensors."""
 
     rank: int = 0
     splits: Mapping[str, Split] = field(default_factory=dict)
     given: frozenset[str] = frozenset()
-    """Parameters that an earlier pipeline stage has given already: tied ones. Theirs are copies, to be compared."""
+    """Tied parameters that an earlier pipeline stage has added. This stage's tensors are copies, to be compared."""
 
     @classmethod
     def of(cls, builder: Builder, rank: int, splits: Mapping[str, Split], given: frozenset[str]) -> Sharded:
-        """Adds to `builder` itself."""
+        """Create a rank's builder that shares its contents with `builder`."""
         made = cls(rank=rank, splits=splits, given=given)
         for shared in fields(Builder):
             setattr(made, shared.name, getattr(builder, shared.name))
         return made
 
     def add(self, name: str, state: str, dtype: str, shape: Shape, slab: Slab | None, *, role: Role = "param") -> None:
-        """As Builder.add; what no split names (a buffer) should be the same on every rank."""
+        """Like Builder.add. A tensor without a split, such as a buffer, should be the same on every rank."""
         split = self.splits.get(name)
         if split is None:
             again = self.rank > 0 or name in self.given
@@ -56,7 +56,9 @@ class Sharded(Builder):
                 self.repeated.setdefault((name, state), []).extend(boxed(slab, shape))
             return
         if shape != split.locals[self.rank]:
-            raise CorruptError("a part of another shape than the model lists", name=name, state=state, shape=shape)
+            raise CorruptError(
+                "a shard's shape differs from the one that the model lists", name=name, state=state, shape=shape
+            )
         Builder.add(self, name, state, dtype, split.shape, None, role=role)
         if slab is None:
             return
@@ -71,34 +73,34 @@ class Sharded(Builder):
 
 
 def boxed(slab: Slab, shape: Shape) -> Iterable[Slab]:
-    """A slab of a whole, as boxes of it."""
+    """Return a slab of an unsharded tensor as box-shaped slabs."""
     return _moved(slab, shape, PlacedBox(full_box(shape), full_box(shape)))
 
 
 def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
-    """What a slab of a rank's part holds of a piece, as slabs of the whole."""
+    """Yield the overlap of a shard's slab with `piece`, as slabs of the complete tensor."""
     item = ITEM_BYTES[slab.dtype]
     for tile in slab_tiles(slab, shape):
         if intersect(tile.box, piece.local) is None:
             continue
         shared = within(piece, tile.box, piece.local)
         offset = slab.span.offset + tile.at(shared.local) * item
-        yield Stored(slab.span.file, offset, slab.dtype, lengths_of(shared.local), tile.strides).slab(shared.whole)
+        yield Stored(slab.span.file, offset, slab.dtype, lengths_of(shared.local), tile.strides).slab(shared.full)
 
 
 @dataclass(frozen=True, slots=True)
 class Splits:
     by_name: Mapping[str, Split]
     kept: Mapping[str, str]
-    """Parameters whose split is not to be had for other ranks, and why."""
+    """Parameters whose split cannot be reproduced for another tensor-parallel size -> the reason."""
 
 
 def splits_of(main: Mapping[str, Any], models: Mapping[int, Mapping[str, Any]], tp: int) -> Splits:
-    """Of every parameter, over `tp` ranks. `models`: model-parallel rank -> its model_states."""
+    """Determine how every parameter is split over `tp` ranks. `models` maps model-parallel rank to model_states."""
     info = main.get(INFO)
     if not isinstance(info, Mapping) or not info:
         raise MappingError(
-            f"tensor-parallel, but how parameters are split is not in the files: no {INFO} "
+            f"the files do not record how tensor-parallel parameters are split: no {INFO} "
             "(DeepSpeed's AutoTP and Megatron-DeepSpeed write it)",
             tp=tp,
         )
@@ -107,18 +109,18 @@ def splits_of(main: Mapping[str, Any], models: Mapping[int, Mapping[str, Any]], 
         for name, shape in _shapes(model):
             parts.setdefault(name, {})[mp % tp] = shape
     if info.get("expert_parameter_patterns") or any(map(LOCAL.fullmatch, parts)):
-        raise MappingError("experts on tensor-parallel ranks are not understood", tp=tp)
+        raise MappingError("experts with tensor parallelism are not supported", tp=tp)
     rules = Rules(info)
     missing = next((name for name, found in parts.items() if len(found) != tp), None)
     if missing is not None:
-        raise IncompleteError("a parameter that not all tensor-parallel ranks list", name=missing, tp=tp)
+        raise IncompleteError("a parameter is missing from some tensor-parallel ranks", name=missing, tp=tp)
     splits = {name: rules.split(name, [found[rank] for rank in range(tp)]) for name, found in parts.items()}
     rules.check_used()
     return Splits(splits, rules.kept)
 
 
 def _shapes(model: Mapping[str, Any]) -> Iterable[tuple[str, Shape]]:
-    """Of all parameters; ZeRO-1 lists frozen ones nowhere, but has them in the module."""
+    """Yield the shapes of all parameters. ZeRO-1 does not list frozen ones, but has them in the module."""
     for group in shapes_of(model, ""):
         yield from group.items()
     yield from frozen_shapes(model, "").items()
@@ -133,7 +135,7 @@ def _shapes(model: Mapping[str, Any]) -> Iterable[tuple[str, Shape]]:
 
 
 def divided(checkpoint: Checkpoint, tp: int) -> dict[str, Split]:
-    """Every parameter of a checkpoint, to be split over `tp` ranks as the job that saved it says."""
+    """Plan how to split every parameter over `tp` ranks, following the rules that the source job saved."""
     rules = Rules(info_of(checkpoint))
     kept = (checkpoint.metadata.get("source") or {}).get("kept") or {}
     found: dict[str, Split] = {}
@@ -150,16 +152,16 @@ def divided(checkpoint: Checkpoint, tp: int) -> dict[str, Split]:
 
 
 def info_of(checkpoint: Checkpoint) -> Mapping[str, Any]:
-    """How parameters are split. Raises MappingError if the source does not say."""
+    """Return the source's splitting rules. Raises MappingError if it has none."""
     info = (checkpoint.metadata.get("client") or {}).get(INFO)
     if not isinstance(info, Mapping) or not info:
-        raise MappingError(f"how parameters are to be split over tensor-parallel ranks is not in the source: no {INFO}")
-    found: dict[str, Any] = unplain(info)
+        raise MappingError(f"the source does not record how to split parameters over tensor-parallel ranks: no {INFO}")
+    found: dict[str, Any] = from_json(info)
     return found
 
 
 class RankView(View):
-    """What one tensor-parallel rank is to have of a checkpoint, as if that were all."""
+    """A view of a checkpoint that contains only one tensor-parallel rank's shards."""
 
     def __init__(self, reader: Reader, splits: Mapping[str, Split], rank: int) -> None:
         self._splits = splits
@@ -173,12 +175,12 @@ class RankView(View):
             return tensor
         if tensor.shape != split.shape:
             raise MappingError(
-                "a state of another shape than its parameter cannot be split", name=tensor.name, state=tensor.state
+                "cannot split a state whose shape differs from its parameter's", name=tensor.name, state=tensor.state
             )
         return replace(tensor, shape=split.locals[self._rank], slabs=())
 
     def close(self) -> None:
-        """The reader is shared by all ranks' parts, and not closed."""
+        """Do nothing, because the views of all ranks share the reader."""
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
 
@@ -192,6 +194,6 @@ class RankView(View):
                 if intersect(tile.box, piece.local) is None:
                     continue
                 shared = within(piece, tile.box, piece.local)
-                data = reader.read(tensor.name, tensor.state, shared.whole)
+                data = reader.read(tensor.name, tensor.state, shared.full)
                 for part in copies(region_tiles(shared.local, tensor.shape)[0], [tile]):
                     strided_copy(data, part.source, out, part.target, part.dims, item)

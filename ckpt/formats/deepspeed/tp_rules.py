@@ -1,13 +1,13 @@
-"""Which parameter DeepSpeed's tensor-parallel ranks share in which way: from its universal_checkpoint_info. Pure.
+"""Derives how each parameter is split over tensor-parallel ranks from DeepSpeed's universal_checkpoint_info. No I/O.
 
-    category     cut along dim 0 (the default), along dim 1 (rows), not at all (replicated), part by part (fused)
-    affine map   the pieces of every rank, by themselves                                       (0.19 and later)
+    category     split along dim 0 (default), along dim 1 (row parallel), not at all (replicated), or per part (fused)
+    affine map   lists every rank's pieces explicitly (0.19 and later)
 
-Megatron-DeepSpeed and DeepSpeed's AutoTP write that information beside the model; without it a split cannot be
-told, and is refused. Invariants:
+Megatron-DeepSpeed and DeepSpeed's AutoTP save this information with the model. Without it the split is unknown, and the
+checkpoint is rejected. Invariants:
 
-* what does not fit together is an error that names the parameter, never a guess;
-* what is written for other ranks says nothing that holds for the source's only.
+* an inconsistency is an error that names the parameter, and is never resolved by guessing;
+* the information written for another tensor-parallel size contains nothing that holds only for the source's size.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from .tp_split import Shape, Split, affine, clipped, counts, joined, listed, map
 UNSUPPORTED: Final = "autotp_unsupported_parameter_patterns"
 AFFINE_VERSION: Final = 1
 FUSED_MAX: Final = 4096
-"""Equal parts of one parameter."""
+"""The maximum number of equal parts in a fused parameter."""
 PATTERN_MAX: Final = 512
 NAME_MAX: Final = 256
 CHOICES_MAX: Final = 3
-"""Of repeats and alternatives in one pattern: matching a name of n letters takes n to that power at most."""
+"""The maximum repeats and alternatives in a pattern. Matching a name of length n takes at most n to this power."""
 
 
 class Patterns:
-    """Regular expressions out of somebody's file, as `re.match` takes them; what could match for ever is refused.
+    """Regular expressions from an untrusted file, matched like `re.match`. Patterns that could hang are rejected.
 
-    Most are whole names, escaped: they are looked up. A few repeats and alternatives are allowed in the others, none of
-    them of a group, and names are short, so matching takes a limited time, whatever the file says.
+    Most patterns are escaped literal names and are looked up directly. The others may have a few repeats and
+    alternatives, but no repeated groups. Names are short, so matching takes bounded time for any file.
     """
 
     def __init__(self, patterns: object, what: str) -> None:
         if not isinstance(patterns, (list, tuple)) or not all(isinstance(p, str) for p in patterns):
-            raise CorruptError("patterns that are no list of texts", key=what)
+            raise CorruptError("the patterns are not a list of strings", key=what)
         self._what = what
         self._names: dict[str, str] = {}
         self._expressions: dict[str, re.Pattern[str]] = {}
@@ -53,59 +53,61 @@ class Patterns:
         self.unused = {*self._names.values(), *self._expressions}
 
     def match(self, name: str) -> str | None:
-        """The pattern that names it; None if there is none. Raises MappingError if there are several."""
+        """Return the pattern that matches `name`, or None. Raises MappingError if several do."""
         found = [self._names[name]] if name in self._names else []
         if self._expressions and len(name) > NAME_MAX:
-            raise MappingError("a name too long for patterns", key=self._what, name=name[:80])
+            raise MappingError("the name is too long to match against patterns", key=self._what, name=name[:80])
         found += [pattern for pattern, expression in self._expressions.items() if expression.match(name)]
         self.unused.difference_update(found)
         if len(found) > 1:
-            raise MappingError("two patterns for one parameter", key=self._what, name=name, patterns=found[:2])
+            raise MappingError("two patterns match one parameter", key=self._what, name=name, patterns=found[:2])
         return found[0] if found else None
 
 
 def _compiled(pattern: str, what: str) -> re.Pattern[str]:
-    """Raises MappingError for what does not compile, or might be matched for ever."""
+    """Compile a pattern. Raises MappingError if it is invalid or could take unbounded time to match."""
     plain = re.sub(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]", "x", pattern, flags=re.DOTALL)
     choices = len(re.findall(r"[*+?|]|\{", plain.replace("(?:", "(")))
     if len(pattern) > PATTERN_MAX or choices > CHOICES_MAX or re.search(r"\)\s*[*+?{]|\(\?[^:]", plain):
-        raise MappingError("a pattern that might be matched for ever", key=what, pattern=pattern[:80])
+        raise MappingError("a pattern is too complex to match in bounded time", key=what, pattern=pattern[:80])
     try:
         return re.compile(pattern)
     except (re.error, OverflowError, RecursionError) as error:
         raise MappingError(
-            "a pattern that is no regular expression", key=what, pattern=pattern[:80], why=error
+            "a pattern is not a valid regular expression", key=what, pattern=pattern[:80], why=error
         ) from None
 
 
 @dataclass(frozen=True, slots=True)
 class Fused:
-    """Parameters that consist of parts, each of which is cut by itself: query, key and value in one matrix."""
+    """A parameter made of parts that are each split separately, such as query, key and value in one matrix."""
 
     shape: tuple[Any, ...]
-    """At `dim`: lengths of the parts, or how many equal ones; elsewhere lengths, or -1."""
+    """At `dim`, the lengths of the parts or the number of equal parts. Elsewhere, the length or -1."""
     dim: int
 
-    def lengths(self, name: str, whole: int) -> list[int]:
-        """Of the parts along `dim`, of a parameter of this length there."""
+    def lengths(self, name: str, length: int) -> list[int]:
+        """Return the lengths of the parts along `dim`, given the parameter's length in that dimension."""
         given = self.shape[self.dim]
         count = given if isinstance(given, int) else 0
-        if not isinstance(given, tuple) and not 0 < count <= min(whole, FUSED_MAX):
-            raise MappingError("an impossible number of fused parts", name=name, parts=given, length=whole)
-        found = list(given) if isinstance(given, tuple) else [whole // count] * count
-        if sum(found) != whole:
-            raise MappingError("fused parts that do not add up to the parameter", name=name, parts=given, length=whole)
+        if not isinstance(given, tuple) and not 0 < count <= min(length, FUSED_MAX):
+            raise MappingError("invalid number of fused parts", name=name, parts=given, length=length)
+        found = list(given) if isinstance(given, tuple) else [length // count] * count
+        if sum(found) != length:
+            raise MappingError("the fused parts do not add up to the parameter", name=name, parts=given, length=length)
         return found
 
 
 def _check_dims(name: str, fused: Fused, shape: Shape) -> None:
     given = [*fused.shape[: fused.dim], -1, *fused.shape[fused.dim + 1 :]]
     if len(given) != len(shape) or any(n not in (-1, own) for n, own in zip(given, shape, strict=True)):
-        raise MappingError("fused parts in other dimensions than the parameter's: not supported", name=name)
+        raise MappingError(
+            "fused parts whose other dimensions differ from the parameter's are not supported", name=name
+        )
 
 
 class Rules:
-    """The information, checked. Raises CorruptError for what no DeepSpeed writes."""
+    """The validated universal_checkpoint_info. Raises CorruptError for content that DeepSpeed never writes."""
 
     def __init__(self, info: Mapping[str, Any]) -> None:
         self._replicated = Patterns(info.get("tp_replicated_parameter_patterns") or [], "replicated")
@@ -125,65 +127,74 @@ class Rules:
         maps = mapping(info.get("affine_map"))
         version = maps.get("version", AFFINE_VERSION)
         if maps and version != AFFINE_VERSION:
-            raise MappingError("affine maps of a version that is not understood", version=version, known=AFFINE_VERSION)
+            raise MappingError("this version of affine maps is not supported", version=version, known=AFFINE_VERSION)
         self._maps = mapping(maps.get("params"))
         self._affine = Patterns(list(self._maps), "affine maps")
         self._vocabulary_size = info.get("original_vocab_size")
         self.kept: dict[str, str] = {}
-        """Parameters that were split in a way that the patterns do not tell for other ranks, and why."""
+        """Parameters whose split the patterns cannot reproduce for another number of ranks -> the reason."""
 
     def split(self, name: str, parts: Sequence[Shape]) -> Split:
-        """How `name` is split, of which the ranks hold tensors of these shapes."""
+        """Return how `name` is split, given the shapes of the ranks' shards."""
         if len({len(shape) for shape in parts}) != 1:
-            raise CorruptError("tensor-parallel ranks with parts of other dimensions", name=name, shapes=list(parts))
+            raise CorruptError(
+                "the tensor-parallel shards differ in their number of dimensions", name=name, shapes=list(parts)
+            )
         self._use(name)
         pattern = self._affine.match(name)
-        if pattern is not None:  # it is the whole truth; the lists are for converters that know no maps
+        if pattern is not None:  # the map is authoritative; the lists are for converters that do not support maps
             return affine(name, parts, self._maps[pattern])
         if self._replicated.match(name):
             found = replicated(name, parts)
         elif self._averaged.match(name):
-            raise MappingError("ranks with other values of one parameter, to be averaged: not supported", name=name)
+            raise MappingError("parameters that must be averaged across ranks are not supported", name=name)
         else:
             found = joined(name, parts, *self._cut(name, parts))
         if len(set(found.locals)) > 1:
-            self.kept[name] = "ranks have parts of different lengths"
+            self.kept[name] = "the ranks' shards have different lengths"
         if self._vocabulary.match(name):
-            whole, found = found.shape, clipped(name, found, self._vocabulary_size)
-            if found.shape != whole:
-                self.kept[name] = "rows that fill up a vocabulary belong to the ranks"
+            padded, found = found.shape, clipped(name, found, self._vocabulary_size)
+            if found.shape != padded:
+                self.kept[name] = "the vocabulary padding depends on the number of ranks"
         return found
 
     def _use(self, name: str) -> None:
-        """Every list that names it has been of use, whichever decides."""
+        """Mark every pattern that matches `name` as used, whichever of them decides the split."""
         for one in self._lists:
             one.match(name)
         if self._unsupported.match(name):
-            raise MappingError("DeepSpeed itself says that it cannot tell how this was split", name=name)
+            raise MappingError("DeepSpeed marked the split of this parameter as unsupported", name=name)
 
     def check_used(self) -> None:
-        """Raise MappingError if a pattern named nothing: these parameters have other names than those it speaks of."""
+        """Raise MappingError if a pattern matched nothing, which suggests that the parameters have other names."""
         unused = sorted(pattern for one in self._lists for pattern in one.unused)
         if unused:
-            raise MappingError("patterns that name no parameter of this checkpoint", patterns=unused[:4])
+            raise MappingError("some patterns match no parameter of this checkpoint", patterns=unused[:4])
 
     def divide(self, name: str, shape: Shape, tp: int) -> Split:
-        """How a parameter of this shape is to be split over `tp` ranks: as a map says, or in equal shares."""
+        """Plan how to split a parameter over `tp` ranks: by its affine map, or in equal shares."""
         self._use(name)
         pattern = self._affine.match(name)
         if pattern is None:
             return self._by_category(name, shape, tp)
         known = affine(name, None, self._maps[pattern])
         if known.shape != shape:
-            raise MappingError("a map for a parameter of another shape", name=name, shape=shape, map=known.shape)
+            raise MappingError(
+                "the affine map is for a parameter of a different shape", name=name, shape=shape, map=known.shape
+            )
         if len(known.locals) == tp:
             return known
         if self._by_category(name, shape, len(known.locals)) != known:
-            raise MappingError("its map is for so many ranks only", name=name, tp=len(known.locals), asked=tp)
+            raise MappingError(
+                "the affine map is valid only for the original number of ranks",
+                name=name,
+                tp=len(known.locals),
+                asked=tp,
+            )
         return self._by_category(name, shape, tp)
 
     def needs_map(self, name: str) -> bool:
-        """Whether its map says something else than the patterns would."""
+        """Whether the parameter's affine map gives a different split than the patterns would."""
         pattern = self._affine.match(name)
         if pattern is None:
             return False
@@ -195,17 +206,19 @@ class Rules:
 
     def _by_category(self, name: str, shape: Shape, tp: int) -> Split:
         if self._averaged.match(name):
-            raise MappingError("a parameter that ranks have other values of, to be averaged: not supported", name=name)
+            raise MappingError("parameters that must be averaged across ranks are not supported", name=name)
         if self._replicated.match(name):
             return replicated(name, [shape] * tp)
         dim, sizes = self._sizes(name, shape)
         if dim >= len(shape) or any(size % tp for size in sizes):
-            raise MappingError("a parameter that the ranks do not divide", name=name, tp=tp, dim=dim, lengths=sizes)
+            raise MappingError(
+                "the parameter does not divide evenly over the ranks", name=name, tp=tp, dim=dim, lengths=sizes
+            )
         part = (*shape[:dim], sum(sizes) // tp, *shape[dim + 1 :])
         return joined(name, [part] * tp, dim, [[size // tp] * tp for size in sizes])
 
     def hints(self, name: str, shape: Shape) -> dict[str, Any]:
-        """What DeepSpeed's universal loader wants to be told of a parameter, beside its whole."""
+        """Return the hints that DeepSpeed's universal loader needs in addition to the complete parameter."""
         if self._replicated.match(name):
             return {}
         dim, sizes = self._sizes(name, shape)
@@ -217,10 +230,10 @@ class Rules:
         return {**found, "vocab_tensor": True} if self._vocabulary.match(name) else found
 
     def _sizes(self, name: str, shape: Shape) -> tuple[int, list[int]]:
-        """Along which dim it is cut, and the lengths of its parts there."""
+        """Return the dimension along which the parameter is split, and the lengths of its parts there."""
         if self._halves.match(name):
             if not shape or shape[0] % 2:
-                raise MappingError("two parts of an odd length", name=name, shape=shape)
+                raise MappingError("a parameter with two equal parts has an odd length", name=name, shape=shape)
             return 0, [shape[0] // 2] * 2
         if pattern := self._fused.match(name):
             fused = self._parts[pattern]
@@ -230,7 +243,7 @@ class Rules:
         return dim, [shape[dim]] if dim < len(shape) else [0]
 
     def _cut(self, name: str, parts: Sequence[Shape]) -> tuple[int, list[list[int]]]:
-        """Along which dim, and how long each rank's piece of each part is there."""
+        """Return the split dimension, and the length of each rank's piece of each part."""
         if self._halves.match(name):
             return 0, [[shape[0] // 2 if shape else 0 for shape in parts]] * 2
         if pattern := self._fused.match(name):
@@ -241,18 +254,20 @@ class Rules:
         return dim, [[shape[dim] if dim < len(shape) else 0 for shape in parts]]
 
     def _widths_of(self, name: str, parts: Sequence[Shape], fused: Fused, pattern: str) -> list[list[int]]:
-        """As recorded (since version 0.4), or equal shares."""
+        """Return the widths as recorded (since version 0.4), or else equal shares."""
         recorded = self._widths.get(pattern)
         if recorded is not None:
             widths = [counts(one) for one in listed(recorded)]
             if any(len(one) != len(parts) for one in widths):
-                raise CorruptError("widths of fused parts that do not fit the ranks", name=name)
+                raise CorruptError("the widths of the fused parts do not match the number of ranks", name=name)
             if any(len(set(one)) > 1 for one in widths):
-                self.kept[name] = "ranks have fused parts of different lengths"
+                self.kept[name] = "the ranks' fused parts have different lengths"
             return widths
         sizes = fused.lengths(name, sum(shape[fused.dim] for shape in parts))
         if any(size % len(parts) for size in sizes):
-            raise MappingError("fused parts that the ranks do not divide, and no widths", name=name, parts=sizes)
+            raise MappingError(
+                "the fused parts do not divide evenly, and no widths are recorded", name=name, parts=sizes
+            )
         return [[size // len(parts)] * len(parts) for size in sizes]
 
 
@@ -261,17 +276,18 @@ def _fused(value: Mapping[str, Any]) -> Fused:
     inner = tuple(tuple(n) if isinstance(n, (list, tuple)) else n for n in listed(shape))
     numbers = all(is_counts(n) if isinstance(n, tuple) else type(n) is int for n in inner)
     if not numbers or type(dim) is not int or not 0 <= dim < len(inner):
-        raise CorruptError("fused parameters of an impossible shape", shape=shape, dim=dim)
+        raise CorruptError("a fused parameter has an invalid shape", shape=shape, dim=dim)
     return Fused(inner, dim)
 
 
 def info_for(
     info: Mapping[str, Any], tp: int, source_tp: int, names: Iterable[str] = (), kept: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """The same for a job of `tp` ranks: without what holds for the source's ranks only, with DeepSpeed's tuples.
+    """Adapt `info` to a job with `tp` ranks: drop what holds only for the source's size, and restore DeepSpeed's
+    tuples.
 
-    Of the parameters `names`, those that only a map describes which is left out, and those that were `kept`, are listed
-    as DeepSpeed lists what it cannot describe: nobody is to split them by a pattern.
+    The parameters in `kept`, and those in `names` that only a dropped map describes, are listed as unsupported in
+    DeepSpeed's own way, so that no tool splits them by a pattern.
     """
     found = {key: value for key, value in info.items() if key != "affine_map" or tp == source_tp}
     if tp != source_tp:

@@ -1,15 +1,14 @@
-"""One parameter over tensor-parallel ranks, as boxes: cut, copied, put together part by part, or by a map. Pure.
+"""Describes one parameter's tensor-parallel split as boxes: sharded, replicated, fused, or by an affine map. No I/O.
 
-        rank 0 | q0 k0 v0 |  ──▶  Split: shape of the whole, and for each rank its pieces,
-        rank 1 | q1 k1 v1 |       a box of the rank's part that is a box of the whole
+        rank 0 | q0 k0 v0 |  ──▶  Split: the complete shape, and each rank's pieces. A piece pairs
+        rank 1 | q1 k1 v1 |       a box of the rank's shard with a box of the complete tensor.
 
 Invariants:
 
-* pieces have the same shape on both sides, lie inside of both, and fill the rank's part (but for vocabulary padding);
-* a block that several ranks hold is a piece of the first of them and a copy of the others.
+* a piece's two boxes have the same shape and are in bounds; pieces fill the shard, except for vocabulary padding;
+* a block that several ranks hold is a piece of the first rank and a copy on the others.
 
-Not here: which parameter is cut how (tp_rules.py); whether the pieces of all ranks fill the whole
-(Builder.checkpoint() validates that).
+tp_rules.py chooses the split, and Builder.checkpoint() validates that the pieces cover the complete tensor.
 """
 
 from __future__ import annotations
@@ -32,61 +31,61 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class PlacedBox:
-    """A box of a rank's part, and where it lies in the whole."""
+    """A box of a rank's shard, and the corresponding box of the complete tensor."""
 
     local: Box
-    whole: Box
+    full: Box
 
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """One parameter over the tensor-parallel ranks."""
+    """How one parameter is split over the tensor-parallel ranks."""
 
     shape: Shape
-    """Of the whole."""
+    """The shape of the complete tensor."""
     locals: tuple[Shape, ...]
-    """Of each rank's part."""
+    """The shape of each rank's shard."""
     pieces: tuple[tuple[PlacedBox, ...], ...]
-    """Of each rank."""
+    """The pieces of each rank."""
     copies: tuple[tuple[PlacedBox, ...], ...]
-    """Of each rank: blocks that a rank before it has too."""
+    """For each rank, the blocks that an earlier rank also has."""
 
 
 def listed(value: object) -> Sequence[Any]:
     if value is not None and not isinstance(value, (list, tuple)):
-        raise CorruptError("a list expected", key=INFO, found=type(value).__name__)
+        raise CorruptError("expected a list", key=INFO, found=type(value).__name__)
     return value or ()
 
 
 def counts(value: object) -> list[int]:
     found = tuple(listed(value))
     if not is_counts(found):
-        raise CorruptError("a list of counts expected", key=INFO, found=found)
+        raise CorruptError("expected a list of counts", key=INFO, found=found)
     return list(found)
 
 
 def mapping(value: object) -> Mapping[str, Any]:
     if value is not None and not isinstance(value, Mapping):
-        raise CorruptError("a dictionary expected", key=INFO, found=type(value).__name__)
+        raise CorruptError("expected a dictionary", key=INFO, found=type(value).__name__)
     return value or {}
 
 
 def replicated(name: str, parts: Sequence[Shape]) -> Split:
     if len(set(parts)) != 1:
-        raise CorruptError("copies of one parameter with different shapes", name=name, shapes=list(parts))
+        raise CorruptError("the copies of a replicated parameter have different shapes", name=name, shapes=list(parts))
     all_of_it = PlacedBox(full_box(parts[0]), full_box(parts[0]))
     others = ((),) * (len(parts) - 1)
     return Split(parts[0], tuple(parts), ((all_of_it,), *others), ((), *(((all_of_it,),) * (len(parts) - 1))))
 
 
 def joined(name: str, parts: Sequence[Shape], dim: int, widths: Sequence[Sequence[int]]) -> Split:
-    """Parts one after the other along `dim`, and within each part the ranks; widths[part][rank]."""
+    """Build a split whose parts follow each other along `dim`, each divided over the ranks by widths[part][rank]."""
     others = {(*shape[:dim], *shape[dim + 1 :]) for shape in parts}
     fits = all(
         dim < len(shape) and sum(part[rank] for part in widths) == shape[dim] for rank, shape in enumerate(parts)
     )
     if len(others) != 1 or not fits:
-        raise MappingError("parts that do not make up a parameter", name=name, shapes=list(parts), dim=dim)
+        raise MappingError("the shards do not combine into one parameter", name=name, shapes=list(parts), dim=dim)
     starts = list(accumulate((sum(part) for part in widths), initial=0))
     shape = (*parts[0][:dim], starts[-1], *parts[0][dim + 1 :])
     pieces = []
@@ -95,29 +94,29 @@ def joined(name: str, parts: Sequence[Shape], dim: int, widths: Sequence[Sequenc
         found = []
         for (low, high), part, start in zip(pairwise(edges), widths, starts, strict=False):
             at = start + sum(part[:rank])
-            local, whole = list(full_box(part_shape)), list(full_box(shape))
-            local[dim], whole[dim] = (low, high), (at, at + high - low)
+            local, full = list(full_box(part_shape)), list(full_box(shape))
+            local[dim], full[dim] = (low, high), (at, at + high - low)
             if low < high:
-                found.append(PlacedBox(tuple(local), tuple(whole)))
+                found.append(PlacedBox(tuple(local), tuple(full)))
         pieces.append(tuple(found))
     return Split(shape, tuple(parts), tuple(pieces), ((),) * len(parts))
 
 
 def clipped(name: str, split: Split, rows: object) -> Split:
-    """Without the rows that only fill up a vocabulary."""
+    """Remove the rows that only pad the vocabulary."""
     if type(rows) is not int or not split.shape or not rows > 0:
-        raise CorruptError("a vocabulary without its size", name=name, size=rows)
+        raise CorruptError("the vocabulary size is missing or invalid", name=name, size=rows)
     shape = (min(rows, split.shape[0]), *split.shape[1:])
     limit = full_box(shape)
 
     def cut(pieces: tuple[PlacedBox, ...]) -> tuple[PlacedBox, ...]:
-        return tuple(within(piece, limit, piece.whole) for piece in pieces if intersect(piece.whole, limit))
+        return tuple(within(piece, limit, piece.full) for piece in pieces if intersect(piece.full, limit))
 
     return Split(shape, split.locals, tuple(map(cut, split.pieces)), tuple(map(cut, split.copies)))
 
 
 def within(piece: PlacedBox, box: Box, side: Box) -> PlacedBox:
-    """The part of a piece of which `side`, one of its two boxes, lies in `box`."""
+    """Return the part of a piece for which `side`, one of its two boxes, is within `box`."""
     shared = intersect(side, box)
     assert shared is not None
     moved = [(low - start, high - start) for (low, high), (start, _) in zip(shared, side, strict=True)]
@@ -125,17 +124,17 @@ def within(piece: PlacedBox, box: Box, side: Box) -> PlacedBox:
     def part(of: Box) -> Box:
         return tuple((start + low, start + high) for (start, _), (low, high) in zip(of, moved, strict=True))
 
-    return PlacedBox(part(piece.local), part(piece.whole))
+    return PlacedBox(part(piece.local), part(piece.full))
 
 
 def affine(name: str, parts: Sequence[Shape] | None, value: object) -> Split:
-    """The pieces of every rank, given as views of the whole and of the part. `parts`: what the ranks have, if known."""
+    """Build a split from an affine map, which gives each piece as two views. `parts` are the shard shapes, if known."""
     entry = mapping(value)
     shape = tuple(listed(entry.get("logical_shape")))
     ranks = {str(rank): mapping(given) for rank, given in mapping(entry.get("ranks")).items()}
     count = len(ranks) if parts is None else len(parts)
     if not is_counts(shape) or ranks.keys() != {str(rank) for rank in range(count)} or not ranks:
-        raise CorruptError("an affine map that does not fit the ranks", name=name, shape=shape, ranks=sorted(ranks)[:8])
+        raise CorruptError("the affine map does not match the ranks", name=name, shape=shape, ranks=sorted(ranks)[:8])
     locals_: list[Shape] = []
     pieces: list[tuple[PlacedBox, ...]] = []
     copies: list[tuple[PlacedBox, ...]] = []
@@ -143,20 +142,20 @@ def affine(name: str, parts: Sequence[Shape] | None, value: object) -> Split:
         given = ranks[str(rank)]
         local = tuple(listed(given.get("shard_shape")))
         if not is_counts(local) or (parts is not None and local != parts[rank]):
-            raise MappingError("a part of another shape than its map says", name=name, rank=rank, shape=local)
+            raise MappingError("a shard's shape differs from its affine map", name=name, rank=rank, shape=local)
         own: dict[bool, list[PlacedBox]] = {True: [], False: []}
         for piece in listed(given.get("pieces")):
             found = mapping(piece)
             if found.get("scale", 1.0) != 1.0:
-                raise MappingError("a scaled piece: its optimizer state cannot be moved", name=name, rank=rank)
+                raise MappingError("cannot move the optimizer state of a scaled piece", name=name, rank=rank)
             holders = listed(found.get("locations")) or [rank]
             if not is_counts(tuple(holders)):
-                raise CorruptError("a piece of impossible ranks", name=name, ranks=holders)
+                raise CorruptError("a piece lists invalid ranks", name=name, ranks=holders)
             local_box = boxed_view(name, found.get("shape"), found.get("dest"), local)
             whole_box = boxed_view(name, found.get("shape"), found.get("source"), shape)
             own[min(holders) == rank].append(PlacedBox(local_box, whole_box))
         if sum(volume(piece.local) for found in own.values() for piece in found) != math.prod(local):
-            raise CorruptError("pieces that do not fill a rank's part", name=name, rank=rank)
+            raise CorruptError("the pieces do not fill the rank's shard", name=name, rank=rank)
         locals_.append(local)
         pieces.append(tuple(own[True]))
         copies.append(tuple(own[False]))
@@ -164,7 +163,7 @@ def affine(name: str, parts: Sequence[Shape] | None, value: object) -> Split:
 
 
 def boxed_view(name: str, lengths: object, view: object, shape: Shape) -> Box:
-    """The box of a dense tensor that a view [offset, [strides]] of these lengths is."""
+    """Convert a view [offset, [strides]] with the given lengths into a box of a dense tensor."""
     sizes, pair = tuple(listed(lengths)), listed(view)
     offset, steps = (pair[0], tuple(listed(pair[1]))) if len(pair) == 2 else (-1, ())
     strides = row_major(shape)
@@ -177,4 +176,4 @@ def boxed_view(name: str, lengths: object, view: object, shape: Shape) -> Box:
         walks = all(size < 2 or step == own for size, step, own in zip(sizes, steps, strides, strict=True))
         if walks and not offset and all(stop <= n for (_, stop), n in zip(box, shape, strict=True)):
             return box
-    raise MappingError("a piece that is no box of its tensor: not supported", name=name, piece=[lengths, view])
+    raise MappingError("pieces that are not boxes of their tensor are not supported", name=name, piece=[lengths, view])

@@ -1,12 +1,13 @@
-"""DeepSpeed's universal folders, read: one folder for each parameter, one file for each of its states.
+"""Reads DeepSpeed's universal checkpoints, which have one folder per parameter and one file per state.
 
     global_step3_universal/zero/embed.weight/{fp32,exp_avg,exp_avg_sq,step}.pt     ZeRO-1, 2: shaped, with hints
                                                                                    ZeRO-3: flat, no step
-                           zero/optimizer_state.pt                                 hyper-parameters
+                           zero/optimizer_state.pt                                 hyperparameters
                            *_model_states.pt                                       copied from the source
 
-Shapes, groups, buffers and frozen parameters are taken from the model files. Invariant: a parameter that the
-model lists has its fp32 state here, or the folder is refused with the names of those that have not.
+Shapes, groups, buffers and frozen parameters come from the model files.
+
+Invariant: every parameter that the model lists has an fp32 state. Otherwise the error names the missing ones.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, Final
 
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.model import Checkpoint, Slab, Span, safe_path
-from ..building import Builder
+from ..builder import Builder
 from ..torch_files.read import Stored, number, plain, read_torch
 from .files import classify, folder_of, listed
 from .modules import add_frozen_slices, add_module, shapes_of
@@ -30,12 +31,12 @@ GLOBAL_STATE: Final = "optimizer_state.pt"
 
 
 def detect(path: Path) -> bool:
-    """A folder with zero/ in it, or a parent whose latest_universal leads to one."""
+    """Whether the path is a folder with zero/ in it, or a parent whose latest_universal names one."""
     return path.is_dir() and (folder_of(path, LATEST) / ZERO / GLOBAL_STATE).is_file()
 
 
 def open(path: Path) -> Checkpoint:
-    """The checkpoint, as slabs over the files of the parameters."""
+    """Open the checkpoint as slabs over the parameters' files."""
     root = folder_of(path, LATEST)
     files = classify(listed(root))
     first = files.first()
@@ -50,7 +51,7 @@ def open(path: Path) -> Checkpoint:
         raise IncompleteError(f"model_states of {len(missing)} model-parallel ranks are missing", ranks=missing[:8])
     for rank in range(opened.mp):
         opened.models[rank] = main if models[rank] == first else opened.read(models[rank])
-    opened.understand()
+    opened.create_builders()
     for rank, model in opened.models.items():
         add_module(opened.builders[rank], model, models[rank], only_buffers=stage3)
     if stage3:
@@ -63,18 +64,18 @@ def open(path: Path) -> Checkpoint:
 
 def _states(opened: Opened, optimizer: Any) -> OptimizerFacts:
     if not isinstance(optimizer, dict):
-        raise CorruptError("not a universal folder's state", file=GLOBAL_STATE)
+        raise CorruptError("the universal checkpoint's optimizer state is not a dictionary", file=GLOBAL_STATE)
     inner: dict[str, Any] = optimizer[STATE] if isinstance(optimizer.get(STATE), dict) else {}
     groups = optimizer.get("param_groups") or inner.get("param_groups")
     if not isinstance(groups, list) or not all(isinstance(group, dict) for group in groups):
-        raise CorruptError("a universal folder without hyper-parameters", file=GLOBAL_STATE)
+        raise CorruptError("the universal checkpoint has no hyper-parameters", file=GLOBAL_STATE)
     merged: dict[str, tuple[int, ...]] = {}
     for model in opened.models.values():
         shapes = shapes_of(model, "")
         owners = _owners(groups, len(shapes))
         for owner, group in zip(owners, shapes, strict=True):
             opened.builder.group(owner, groups[owner], list(group))
-            merged.update({name: opened.whole(name, shape) for name, shape in group.items()})
+            merged.update({name: opened.full_shape(name, shape) for name, shape in group.items()})
     missing = [name for name in merged if not (opened.root / ZERO / name / "fp32.pt").is_file()]
     if missing:
         raise IncompleteError(f"{len(missing)} of {len(merged)} parameters are missing", missing=missing[:8])
@@ -92,11 +93,13 @@ def _owners(groups: list[Any], shapes: int) -> list[int]:
     counts = [len(group["params"]) if isinstance(group.get("params"), list) else 1 for group in groups]
     if sum(counts) == shapes:
         return [index for index, count in enumerate(counts) for _ in range(count)]
-    raise MappingError("hyper-parameters and parameters do not fit", groups=len(groups), shapes=shapes)
+    raise MappingError(
+        "the hyper-parameter groups do not match the parameter groups", groups=len(groups), shapes=shapes
+    )
 
 
 def _shared_steps(root: Path, inner: Mapping[str, Any]) -> float | None:
-    """ZeRO-3 folders have no step of a parameter: the one that all flat groups agree on."""
+    """Return the step on which all flat groups agree, because ZeRO-3 folders have no per-parameter step."""
     states = inner.get("state")
     steps = {number(root, s.get("step")) for s in states.values()} if isinstance(states, dict) else set()
     return steps.pop() if len(steps) == 1 else None
@@ -104,7 +107,7 @@ def _shared_steps(root: Path, inner: Mapping[str, Any]) -> float | None:
 
 def _parameter(builder: Builder, root: Path, name: str, shape: tuple[int, ...], shared: float | None) -> None:
     if not safe_path(name) or "/" in name:
-        raise CorruptError("a parameter whose name is no folder's", name=name[:100])
+        raise CorruptError("a parameter's name is not a valid folder name", name=name[:100])
     step: float | None = shared
     for file in listed(root / ZERO / name):
         state = file.removesuffix(".pt")
@@ -117,12 +120,12 @@ def _parameter(builder: Builder, root: Path, name: str, shape: tuple[int, ...], 
             continue
         tensor = value.get("param") if isinstance(value, dict) else value
         if not isinstance(tensor, Stored):
-            raise CorruptError("a state without its tensor", file=path)
+            raise CorruptError("a state file contains no tensor", file=path)
         if isinstance(value, dict) and value.get("is_expert_param"):
-            raise MappingError("experts of AutoEP in one tensor are not understood", file=path)
+            raise MappingError("AutoEP experts stored in one tensor are not supported", file=path)
         if tensor.shape not in (shape, (math.prod(shape),)) or not tensor.contiguous:
             raise MappingError(
-                "a state of another shape than its parameter", file=path, shape=shape, found=tensor.shape
+                "a state's shape differs from its parameter's", file=path, shape=shape, found=tensor.shape
             )
         slab = Slab(Span(path, tensor.offset, tensor.nbytes), tensor.dtype, flat=(0, tensor.elements))
         builder.add(name, state, tensor.dtype, shape, slab, role="param" if state == "fp32" else "optim")

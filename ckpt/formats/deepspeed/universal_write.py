@@ -1,11 +1,13 @@
-"""DeepSpeed's universal folders, written: for jobs that ask for load_universal, at any world size.
+"""Writes DeepSpeed's universal checkpoints, which jobs of any world size load with load_universal.
 
     target/latest_universal, target/global_step3_universal/zero/embed.weight/{fp32,exp_avg,exp_avg_sq,step}.pt ...
 
-Unlike ds_to_universal's, one folder serves ZeRO-1, 2 and 3: states are shaped, and both kinds of model files are
-there. DeepSpeed's own loader has limits that no file can mend (seen in 0.19.8): under ZeRO-3 it gives the first
-group's hyper-parameters to all groups and shares one step among them, and it loads neither buffers nor frozen
-parameters; native files (write.py) have none of these limits. Invariants: as in write.py.
+Unlike the output of ds_to_universal, one folder serves ZeRO-1, 2 and 3: states are shaped, and both kinds of model
+files are written.
+
+DeepSpeed's universal loader has limits that no file can work around (seen in 0.19.8). Under ZeRO-3 it applies the first
+group's hyperparameters and a single step to all groups, and it loads neither buffers nor frozen parameters. Native
+files (write.py) have none of these limits. The invariants of write.py apply here too.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct
-from ..source import MASTER, copy_files
-from ..torch_files.objects import unplain
+from ..streams import MASTER, copy_files
+from ..torch_files.objects import from_json
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import scalar, write_torch
 from .experts import LOCAL
@@ -45,18 +47,18 @@ from .write import (
 
 
 def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = None) -> None:
-    """A folder of states by parameter."""
+    """Write a universal checkpoint, with one folder of states per parameter."""
     checkpoint = reader.checkpoint
     names = [name for group in checkpoint.groups for name in group.params]
     if not names:
-        raise UsageError("no optimizer groups in the source: there is nothing that DeepSpeed would resume")
+        raise UsageError("the source has no optimizer groups, so DeepSpeed would have nothing to resume")
     if any(LOCAL.fullmatch(name) for name in names):
-        raise UsageError("DeepSpeed's universal loader knows no experts: write native files (deepspeed:zero2)")
+        raise UsageError("DeepSpeed's universal loader does not support experts: write native files (deepspeed:zero2)")
     if any(not safe_path(name) or "/" in name for name in names):
-        raise UsageError("a parameter whose name cannot be a folder's")
+        raise UsageError("a parameter's name is not a valid folder name")
     tag = tag or f"global_step{steps_done(checkpoint)}_universal"
     if not safe_path(tag) or "/" in tag:
-        raise UsageError("not a name for a tag", tag=tag)
+        raise UsageError("the tag is not a valid folder name", tag=tag)
     layout = TargetWorld.of(checkpoint, dp=1, ep=1, sub_group=SUB_GROUP)
     with Folder(target, disk=disk) as folder:
         job = DeepSpeedTarget(reader, folder.folder(tag), folder.disk, 1, layout, weights_dtype(checkpoint, ""))
@@ -89,12 +91,12 @@ SUB_PARAMS: Final = Global("deepspeed.checkpoint.universal_checkpoint", "Subpara
 
 
 def hints_of(checkpoint: Checkpoint) -> Callable[[str, tuple[int, ...]], dict[str, Any]]:
-    """What the folder says of a parameter of a name and shape, for a job that splits it over tensor-parallel ranks."""
+    """Return a function from a parameter's name and shape to the hints for splitting it over tensor-parallel ranks."""
     info = (checkpoint.metadata.get("client") or {}).get(INFO)
     mesh = (checkpoint.metadata.get("source") or {}).get("mesh") or {}
     if not isinstance(info, dict) or int(mesh.get("tp") or 1) == 1:
         return lambda name, shape: {"cat_dim": 0}
-    rules = Rules(unplain(info))
+    rules = Rules(from_json(info))
 
     def hints(name: str, shape: tuple[int, ...]) -> dict[str, Any]:
         found = rules.hints(name, shape)

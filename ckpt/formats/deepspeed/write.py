@@ -1,14 +1,17 @@
-"""DeepSpeed's own files for a world of any size: what its ordinary loader takes, without load_universal.
+"""Writes DeepSpeed's native files for any world size. DeepSpeed's usual loader reads them without load_universal.
 
     "deepspeed:zero3,dp=6" ──▶ target/latest, target/global_step100/{zero_pp_rank_0..5_mp_rank_00_*.pt}
 
-The target job must have the same parameters in the same optimizer groups and order, zero_optimization with the
-same stage, sub_group_size (ZeRO-3), and neither parameter_alignment nor round_robin_gradients. Streams: memory
-is one piece, whatever the model. What the format cannot hold is refused until it is agreed to. Invariants:
+The target job must have the same parameters in the same optimizer groups and order. Its zero_optimization must have the
+same stage and (for ZeRO-3) sub_group_size, and use neither parameter_alignment nor round_robin_gradients.
 
-* master copies, moments, weights and buffers go over bit for bit; weights are rounded from the masters where the
-  source has none, or another dtype is asked for;
-* the groups are even (account.evened): DeepSpeed keeps one tensor for each state of a group, and one step;
+Data is streamed one block at a time, whatever the model's size. State that the format cannot store is dropped only with
+the user's consent. Invariants:
+
+* master copies, optimizer states, weights and buffers are copied bit for bit, except that weights are rounded from
+  the master copies if the source has none or another dtype is requested;
+* all parameters of a group have the same states and step (accounting.evened), because DeepSpeed stores one tensor
+  per state and one step for each group;
 * the target appears with `latest` in it, or not at all.
 """
 
@@ -26,8 +29,8 @@ from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct, Ordered, size
-from ..source import MASTER, copy_files, value_of
-from ..torch_files.objects import beside, tensor_of, unplain
+from ..streams import MASTER, copy_files, value_of
+from ..torch_files.objects import client_values, from_json, tensor_of
 from ..torch_files.state_dict import hyper_of
 from ..torch_files.write import Tensor, scalar, write_torch
 from .experts import LOCAL
@@ -42,7 +45,7 @@ SCALER: Final = Global("deepspeed.runtime.fp16.loss_scaler", "LossScaler")
 SUB_GROUP: Final = 1_000_000_000
 """DeepSpeed's own default of sub_group_size."""
 WRITTEN_AS: Final = "0.19.8"
-"""The version whose files these are; loaders compare it with minimum versions."""
+"""The DeepSpeed version that the files claim. Loaders compare it with minimum versions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +56,12 @@ class DeepSpeedTarget:
     stage: int
     layout: TargetWorld
     dtype: str
-    """Of weights that are rounded from the masters."""
+    """The dtype of weights that are rounded from the master copies."""
     rounded: bool = False
-    """Whether all are."""
+    """Whether all weights are rounded from the master copies."""
     tp: int = 1
     rank: int = 0
-    """Tensor-parallel rank; `reader` is of its parts."""
+    """The tensor-parallel rank. `reader` reads its shards."""
 
     def mp(self, stage: int) -> int:
         """The model-parallel rank of a pipeline stage."""
@@ -89,13 +92,13 @@ def write(
     sub_group: int = 0,
     disk: Disk | None = None,
 ) -> None:
-    """Files for `dp` data-parallel and `tp` tensor-parallel ranks (default: as many as the source had).
+    """Write files for `dp` data-parallel and `tp` tensor-parallel ranks, by default as many as the source had.
 
-    `dtype`: of the weights.
+    `dtype` is the dtype of the weights.
     """
     checkpoint = reader.checkpoint
     if not checkpoint.groups:
-        raise UsageError("no optimizer groups in the source: load plain weights with the model's own loader instead")
+        raise UsageError("the source has no optimizer groups: load plain weights with the model's own loader instead")
     source = checkpoint.metadata.get("source") or {}
     mesh = source.get("mesh") or {}
     config = (source.get("config") or {}).get("zero_optimization") or {}
@@ -108,12 +111,12 @@ def write(
     asked, dtype = bool(dtype), weights_dtype(checkpoint, dtype)
     tag = tag or f"global_step{steps_done(checkpoint)}"
     if not safe_path(tag) or "/" in tag:
-        raise UsageError("not a name for a tag", tag=tag)
+        raise UsageError("the tag is not a valid folder name", tag=tag)
     with Folder(target, disk=disk) as folder:
         for rank, part in enumerate(parts):
             layout = TargetWorld.of(part.checkpoint, dp=dp, ep=ep, sub_group=sub_group)
             if tp > 1 and layout.experts:
-                raise UsageError("experts on tensor-parallel ranks are not written: leave tp out", tp=tp)
+                raise UsageError("cannot write experts with tensor parallelism: remove the tp option", tp=tp)
             job = DeepSpeedTarget(part, folder.folder(tag), folder.disk, stage, layout, dtype, asked, tp, rank)
             if stage == 3:
                 write_zero3(job)
@@ -124,7 +127,7 @@ def write(
 
 
 def parts_of(reader: Reader, tp: int) -> list[Reader]:
-    """What each of `tp` tensor-parallel ranks is to have."""
+    """Return a reader of each tensor-parallel rank's shards."""
     if tp == 1:
         return [reader]
     from .tp import RankView, divided
@@ -134,14 +137,14 @@ def parts_of(reader: Reader, tp: int) -> list[Reader]:
 
 
 def steps_done(checkpoint: Checkpoint) -> int:
-    """How many steps it was trained for, in DeepSpeed's word or in ours."""
+    """Return the number of training steps, from DeepSpeed's metadata key or Holdfast's."""
     trainer = checkpoint.metadata.get("trainer") or {}
     found = (trainer.get(key) for key in ("global_steps", "step"))
     return next((step for step in found if type(step) is int), 0)
 
 
 def weights_dtype(checkpoint: Checkpoint, asked: str) -> str:
-    """BF16, F16 or F32: as asked, else as the source's weights are, else as its configuration says."""
+    """Return the weights' dtype (BF16, F16 or F32): as requested, else that of the source's weights or config."""
     if asked:
         return float_dtype(asked)
     found = {t.dtype for t in checkpoint.states.values() if t.state == "weight" and t.role == "param"}
@@ -158,7 +161,7 @@ def weights_dtype(checkpoint: Checkpoint, asked: str) -> str:
 
 
 def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """Everything of a model_states file but its tensors."""
+    """Return the non-tensor contents of a model_states file."""
     metadata = job.checkpoint.metadata
     trainer = metadata.get("trainer") or {}
     frozen = [t for t in job.checkpoint.states.values() if t.role == "frozen"]
@@ -169,7 +172,7 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
         "frozen_param_shapes": Ordered({t.name: size(t.shape) for t in frozen}),
         "shared_params": dict(job.checkpoint.aliases),
         "frozen_param_fragments": Ordered(),
-        "lr_scheduler": unplain(metadata.get("scheduler"), job.reader),
+        "lr_scheduler": from_json(metadata.get("scheduler"), job.reader),
         "data_sampler": None,
         "random_ltd": None,
         "skipped_steps": trainer.get("skipped_steps") or 0,
@@ -186,9 +189,9 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
 
 
 def client_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """What the job gave to save_checkpoint; how parameters are split, for the ranks that are written."""
-    found = beside(job.reader, KNOWN - {"module"})
-    found.pop("module", None)  # lies among its tensors
+    """Return the job's client state, with the splitting rules adapted to the target's tensor-parallel size."""
+    found = client_values(job.reader, KNOWN - {"module"})
+    found.pop("module", None)  # stored with the module's tensors instead
     if isinstance(found.get(INFO), dict):
         source = job.checkpoint.metadata.get("source") or {}
         names = [tensor.name for tensor in job.checkpoint.states.values() if tensor.role in ("param", "frozen")]
@@ -198,13 +201,13 @@ def client_of(job: DeepSpeedTarget) -> dict[str, Any]:
 
 
 def config_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """The source's configuration; for people, no loader reads it."""
+    """Return the source's configuration. It is only informational; no loader reads it."""
     config = (job.checkpoint.metadata.get("source") or {}).get("config")
     return config if isinstance(config, dict) else {}
 
 
 def weight_of(job: DeepSpeedTarget, name: str) -> Tensor:
-    """A parameter as saved, or rounded from what the optimizer steps on."""
+    """Return a parameter's weight as saved, or rounded from its master copy."""
     value = value_of(job.checkpoint, name)
     if value.role != "param" or value.dtype not in FLOATS or (value.state != MASTER and not job.rounded):
         return job.tensor(name, value.state)
@@ -212,7 +215,7 @@ def weight_of(job: DeepSpeedTarget, name: str) -> Tensor:
 
 
 def module_of(job: DeepSpeedTarget) -> Ordered:
-    """The state dict of the whole model, without experts, which have files of their own."""
+    """Return the model's state dict without the experts, which have their own files."""
     names = dict.fromkeys(t.name for t in job.checkpoint.states.values() if t.role in ("param", "frozen", "buffer"))
     module = Ordered({name: weight_of(job, name) for name in names if not LOCAL.fullmatch(name)})
     for alias, owner in job.checkpoint.aliases.items():
@@ -221,13 +224,13 @@ def module_of(job: DeepSpeedTarget) -> Ordered:
 
 
 def extra_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """What the module keeps that is no tensor."""
+    """Return the module's non-tensor entries."""
     extra = (job.checkpoint.metadata.get("client") or {}).get("module")
-    return unplain(extra, job.reader) if isinstance(extra, dict) else {}
+    return from_json(extra, job.reader) if isinstance(extra, dict) else {}
 
 
 def write_models12(job: DeepSpeedTarget) -> None:
-    """mp_rank_XX_model_states.pt, and a file for each pipeline layer and each expert."""
+    """Write mp_rank_XX_model_states.pt, and a file for each pipeline layer and each expert."""
     layout = job.layout
     common = common_of(job)
     module = None if layout.pp > 1 or layout.layers else module_of(job)
@@ -269,7 +272,7 @@ def shape_of(job: DeepSpeedTarget, name: str) -> tuple[int, ...]:
 
 
 def group_states(checkpoint: Checkpoint, names: list[str]) -> tuple[list[str], float | None]:
-    """The states that each parameter of a group has, and their one step."""
+    """Return the states that each parameter of a group has, and their common step."""
     if not names:
         return [], None
     states = sorted(t.state for t in checkpoint.states.values() if t.name == names[0] and t.role == "optim")
@@ -279,13 +282,16 @@ def group_states(checkpoint: Checkpoint, names: list[str]) -> tuple[list[str], f
 def head_of(job: DeepSpeedTarget) -> dict[str, Any]:
     saved = (job.checkpoint.metadata.get("scaler") or {}).get("state")
     dynamic = bool((saved.get("state") or {}).get("dynamic")) if isinstance(saved, dict) else False
-    theirs = isinstance(saved, dict) and str(saved.get("$object", "")).startswith("deepspeed.")
-    scaler = unplain(saved) if theirs else Construct(SCALER, (), {"cur_scale": 1.0, "dynamic": False}, new=True)
+    is_deepspeed = isinstance(saved, dict) and str(saved.get("$object", "")).startswith("deepspeed.")
+    scaler = from_json(saved) if is_deepspeed else Construct(SCALER, (), {"cur_scale": 1.0, "dynamic": False}, new=True)
     return {"loss_scaler": scaler, "dynamic_loss_scale": dynamic, "overflow": False}
 
 
 def clip_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """ZeRO-3 and others do not save it; left out, the target's own configuration holds, and 0 would switch it off."""
+    """Return clip_grad if the source saved it; ZeRO-3 and others do not.
+
+    If it is omitted, the target job's own setting applies, whereas 0 would disable clipping.
+    """
     saved = (job.checkpoint.metadata.get("scaler") or {}).get("clip_grad")
     return {} if saved is None else {"clip_grad": saved}
 
@@ -325,7 +331,7 @@ def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
 
 
 def write_models3(job: DeepSpeedTarget) -> None:
-    """zero_pp_rank_D_mp_rank_MM_model_states.pt: placeholders, buffers, and slices of frozen parameters."""
+    """Write zero_pp_rank_D_mp_rank_MM_model_states.pt: placeholders, buffers, and slices of frozen parameters."""
     layout, checkpoint = job.layout, job.checkpoint
     common = common_of(job)
     module = Ordered(extra_of(job))
@@ -348,7 +354,7 @@ def write_models3(job: DeepSpeedTarget) -> None:
 
 def write_zero3(job: DeepSpeedTarget) -> None:
     if job.layout.pp > 1 or job.layout.layers:
-        raise UsageError("DeepSpeed has no pipeline under ZeRO-3: choose zero1")
+        raise UsageError("DeepSpeed does not support a pipeline under ZeRO-3: choose zero1")
     write_models3(job)
     for rank in range(job.layout.dp):
         name = f"{job.prefix}zero_pp_rank_{rank}_mp_rank_{job.mp(0):02d}_optim_states.pt"

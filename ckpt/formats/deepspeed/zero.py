@@ -1,19 +1,22 @@
-"""From the flat partitions of DeepSpeed's ZeRO to slabs of parameters; no bytes are copied.
+"""Maps the flat partitions of DeepSpeed's ZeRO to slabs of parameters, without copying data.
 
-    ZeRO-1, 2   group:  | a a a a a a a | b b b b b | pad |      one flat run of whole parameters, cut into dp parts
-                rank:   |    0     |     1    |    2     |       param_slice_mappings says who has what, and where
-    ZeRO-3      rank 0: | a a . | b b . |  rank 1: | a a . | b . . |     every parameter cut into dp parts by itself
+    ZeRO-1, 2   group:  | a a a a a a a | b b b b b | pad |      one flat buffer of parameters, split dp ways
+                rank:   |    0     |     1    |    2     |       param_slice_mappings locates each rank's slices
+    ZeRO-3      rank 0: | a a . | b b . |  rank 1: | a a . | b . . |     each parameter split dp ways separately
 
-The traps: the last rank's fp32 partition is saved without the padding that its moments have; parameters may be
-padded one by one (parameter_alignment) and reordered (round_robin_gradients), so offsets inside of a partition
-are taken from the mappings, and a parameter's own offset is what the ranks before have of it. Without mappings
-(before 0.6) the flat run is recomputed, aligned to 2 x dp; with round_robin_gradients too, because there the
-mappings are wrong: DeepSpeed (seen in 0.19.8) computes them as if the parameters had not been reordered, while
-param_shapes has them in the order in which they lie. Invariants:
+Pitfalls:
 
-* a slab never leaves the tensor that was saved, whatever a mapping says;
-* what a group's ranks hold of a parameter adds up to the parameter, or the checkpoint is refused: by
-  Builder.checkpoint(), which validates, and by `sliced` for mappings that claim too much.
+- The last rank's fp32 partition is saved without the padding that its optimizer states have.
+- Parameters may be padded individually (parameter_alignment) and reordered (round_robin_gradients). Offsets within a
+  partition therefore come from the mappings, and the offset within a parameter is the sum of the earlier ranks' slices.
+- Without mappings (before 0.6), the flat buffer is recomputed, aligned to 2 x dp.
+- With round_robin_gradients it is recomputed too, because the mappings are wrong: DeepSpeed (seen in 0.19.8) computes
+  them as if the parameters had not been reordered, while param_shapes has the stored order.
+
+Invariants:
+
+* a slab stays within the saved tensor, whatever a mapping claims;
+* the ranks' slices add up to each parameter. Builder.checkpoint() rejects gaps, and `sliced` rejects any excess.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...universal.errors import CorruptError
-from ..building import Builder
+from ..builder import Builder
 from ..pickles.inert import Instance
 from ..torch_files.read import Stored, is_counts, number
 
@@ -35,23 +38,23 @@ Rename = Callable[[str], str]
 
 @dataclass(frozen=True, slots=True)
 class ZeroPartition:
-    """One rank's part of one group: the master copy and every state of the same length, and the step."""
+    """One rank's partition of one group: the master copy, the states of the same length, and the step."""
 
     file: str
     fp32: Stored
     states: Mapping[str, Stored]
     step: float | None
     odd: tuple[str, ...] = ()
-    """States that are not like it, so that whose they are is not understood."""
+    """States of another shape, which cannot be assigned to parameters."""
 
     def tensors(self) -> list[tuple[str, Stored]]:
         return [(FP32, self.fp32), *self.states.items()]
 
 
 def partition(root: Path, file: str, fp32: Any, state: Mapping[str, Any], step: Any) -> ZeroPartition:
-    """Sort the optimizer's state of one flat tensor into tensors like it, its step, and others."""
+    """Sort a flat tensor's optimizer state into matching tensors, the step, and unrecognized entries."""
     if not isinstance(fp32, Stored):
-        raise CorruptError("a partition without its fp32 tensor", file=file)
+        raise CorruptError("a partition has no fp32 tensor", file=file)
     found, odd = {}, []
     for name, value in state.items():
         if name == "step":
@@ -64,12 +67,12 @@ def partition(root: Path, file: str, fp32: Any, state: Mapping[str, Any], step: 
 
 
 def fragment(value: Any, file: str) -> tuple[int, int]:
-    """(elements, where in the partition) of a fragment_address: numel and start, by name or in this order."""
+    """Return (numel, start) of a fragment_address, which is pickled by name or by position."""
     found: tuple[Any, ...] = ()
     if isinstance(value, Instance):
         found = (value.get("numel"), value.get("start")) if isinstance(value.state, dict) else value.args
     if len(found) != 2 or not is_counts(found):
-        raise CorruptError("a slice mapping that cannot be understood", file=file)
+        raise CorruptError("a slice mapping is malformed", file=file)
     return found[0], found[1]
 
 
@@ -79,22 +82,24 @@ def sliced(
     ranks: Sequence[tuple[ZeroPartition, Mapping[str, Any]]],
     rename: Rename,
 ) -> None:
-    """A ZeRO-1 or 2 group: partitions in the order of their ranks, each with its param_slice_mappings."""
+    """Add a ZeRO-1 or 2 group from its partitions in rank order, each with its param_slice_mappings."""
     reached = dict.fromkeys(shapes, 0)
     for part, mapping in ranks:
         for name, address in mapping.items():
             count, at = fragment(address, part.file)
             if name not in shapes:
-                raise CorruptError("a slice of a parameter that the model does not list", file=part.file, name=name)
+                raise CorruptError(
+                    "a slice belongs to a parameter that the model does not list", file=part.file, name=name
+                )
             start = reached[name]
             reached[name] = start + count
             if reached[name] > math.prod(shapes[name]):
-                raise CorruptError("ranks hold more of a parameter than there is", file=part.file, name=name)
+                raise CorruptError("the ranks' slices add up to more than the parameter", file=part.file, name=name)
             add(builder, part, rename(name), shapes[name], start, count, at)
 
 
 def original_order(names: Sequence[str], ranks: int) -> list[str]:
-    """Undo round_robin_gradients, which puts every n-th parameter first, then the ones after those."""
+    """Undo round_robin_gradients, which orders parameters as 0, n, 2n, ..., then 1, n + 1, and so on."""
     places = [place for first in range(ranks) for place in range(first, len(names), ranks)]
     return [name for _, name in sorted(zip(places, names, strict=True))]
 
@@ -102,7 +107,7 @@ def original_order(names: Sequence[str], ranks: int) -> list[str]:
 def recomputed(
     builder: Builder, shapes: Mapping[str, tuple[int, ...]], ranks: Sequence[ZeroPartition], rename: Rename
 ) -> None:
-    """A ZeRO-1 or 2 group without mappings to trust: parameters side by side, cut into equal parts."""
+    """Add a ZeRO-1 or 2 group without usable mappings: its parameters are concatenated and split equally."""
     align = 2 * len(ranks)
     total = sum(math.prod(shape) for shape in shapes.values())
     size = -(-total // align) * align // len(ranks)
@@ -120,7 +125,7 @@ def recomputed(
 def add(
     builder: Builder, part: ZeroPartition, name: str, shape: tuple[int, ...], start: int, count: int, at: int
 ) -> None:
-    """Elements [start, start + count) of a parameter lie at `at` of the partition, in every state."""
+    """Add elements [start, start + count) of a parameter, stored at `at` in the partition, for every state."""
     for state, tensor in part.tensors():
         slab = tensor.flat_slab(start, start + count, at)
         builder.add(name, state, tensor.dtype, shape, slab, role="param" if state == FP32 else "optim")
@@ -136,9 +141,9 @@ def scattered(
     parts: list[ZeroPartition],
     position: tuple[int, int],
 ) -> tuple[int, int]:
-    """One rank's parts of a ZeRO-3 group; `position` is (sub-group, offset in it), and so is what is returned.
+    """Add one rank's slices of a ZeRO-3 group. `position` and the result are (sub-group, offset within it).
 
-    A parameter never lies in two sub-groups; one is left when it has no room for the next slice.
+    A parameter never spans two sub-groups. The next sub-group starts when the current one has no room for a slice.
     """
     index, at = position
     for name, shape in group.items():
@@ -146,11 +151,13 @@ def scattered(
         share = -(-elements // world)
         while index < len(parts) and parts[index].fp32.elements < at + share:
             if at < parts[index].fp32.elements:
-                raise CorruptError("a flat group that ends inside of a parameter", file=parts[index].file, name=name)
+                raise CorruptError("a flat group ends inside a parameter", file=parts[index].file, name=name)
             index, at = index + 1, 0
         if index == len(parts):
             raise CorruptError(
-                "fewer elements than the parameters have", file=parts[-1].file if parts else "", name=name
+                "the flat groups have fewer elements than the parameters",
+                file=parts[-1].file if parts else "",
+                name=name,
             )
         start = min(rank * share, elements)
         add(builder, parts[index], name, shape, start, min(share, elements - start), at)

@@ -1,12 +1,13 @@
-"""DeepSpeed without ZeRO: everything in one file, the optimizer's states numbered and not named.
+"""Reads DeepSpeed checkpoints without ZeRO, which have a single file and number their optimizer states.
 
     module {"w": bf16} + optimizer {fp32_groups: [[fp32, ...], ...], optimizer_state_dict: {state: {0: ...}}}
 
-Which number is which parameter is nowhere written. It is told from the values: a parameter's weight is its
-master copy, rounded. Two parameters that are equal bit for bit (biases that are still zero) are taken in the
-model's order, which is the order of the groups in all but contrived jobs. Without master copies (fp32) nothing
-tells, and states are left out and said to be absent. Reads each tensor once, in pieces. Invariant: a state is
-given to a parameter only if the parameter's weight is the rounded master copy with that number.
+The file does not map numbers to parameters, so the values are used: a parameter's weight is its rounded master copy.
+Bit-identical parameters, such as biases that are still zero, are matched in the model's order, which is the groups'
+order in all but contrived jobs. Without master copies (fp32 training) no match is possible, so the states are omitted
+and reported as absent. Each tensor is read once, in blocks.
+
+Invariant: a state is assigned to a parameter only if its weight equals the rounded master copy with that number.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ...universal.dtype_conversion import convert
 from ...universal.errors import CorruptError
 from ...universal.files import Files
 from ...universal.model import Kept
-from ..building import Builder
+from ..builder import Builder
 from ..torch_files.read import Stored, number
 from .modules import add_module
 
@@ -33,9 +34,9 @@ Numbered = list[tuple[int, int, Stored]]
 
 
 def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd: set[str]) -> Kept:
-    """Weights, buffers, and the optimizer's states if they can be told apart; `odd` gets those that are no tensors."""
+    """Add weights, buffers, and the optimizer states if they can be matched. Non-tensor states are listed in `odd`."""
     if not isinstance(model.get("module"), dict):
-        raise CorruptError("a model_states file without a module", file=file)
+        raise CorruptError("the model_states file has no module", file=file)
     add_module(builder, model, file)
     optimizer = model.get("optimizer")
     masters = _masters(optimizer)
@@ -46,12 +47,12 @@ def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd
         return "absent"
     inner = optimizer["optimizer_state_dict"]
     for (_, index, master), name in zip(masters, names, strict=True):
-        builder.whole(name, "fp32", master)
+        builder.add_tensor(name, "fp32", master)
         for state, tensor in inner["state"].get(index, {}).items():
             if state == "step":
                 builder.step(name, number(root, tensor) or 0)
             elif isinstance(tensor, Stored):
-                builder.whole(name, str(state), tensor, role="optim")
+                builder.add_tensor(name, str(state), tensor, role="optim")
             elif tensor is not None:
                 odd.add(str(state))
     for group, hyper in enumerate(inner["param_groups"]):
@@ -61,7 +62,7 @@ def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd
 
 
 def _masters(optimizer: Any) -> Numbered:
-    """Master copies with the number under which the optimizer keeps their states; none if that is not there."""
+    """Return the master copies with the numbers of their optimizer states, or [] if the file lacks them."""
     if not isinstance(optimizer, dict):
         return []
     groups, inner = optimizer.get("fp32_groups"), optimizer.get("optimizer_state_dict")
@@ -82,7 +83,7 @@ def _masters(optimizer: Any) -> Numbered:
 
 
 def _names(root: Path, model: Mapping[str, Any], masters: Numbered) -> list[str] | None:
-    """For each master copy the parameter whose weight it is; None if one has none."""
+    """Return the parameter whose weight matches each master copy, or None if one has no match."""
     with contextlib.closing(Files(root, links=True)) as files:
         weights: dict[tuple[Any, ...], list[str]] = {}
         for name, tensor in model["module"].items():
@@ -101,7 +102,7 @@ def _names(root: Path, model: Mapping[str, Any], masters: Numbered) -> list[str]
 
 
 def _digest(files: Files, tensor: Stored, dtype: str) -> bytes:
-    """Of the tensor's elements as `dtype`."""
+    """Hash the tensor's elements after converting them to `dtype`."""
     state, item = xxhash.xxh3_128(), ITEM_BYTES[tensor.dtype]
     for start in range(0, tensor.elements, PIECE_ELEMENTS):
         data = bytearray(min(PIECE_ELEMENTS, tensor.elements - start) * item)

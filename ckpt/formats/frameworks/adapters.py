@@ -1,4 +1,4 @@
-"""Takes a PEFT adapter out of the checkpoint of a whole PeftModel, under the names that PEFT's own files use."""
+"""Extracts a PEFT adapter from the checkpoint of a complete PeftModel, under the names that PEFT's own files use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ...universal.view import View, is_optimizer
 from ..configs import ADAPTER_NAME, adapter_config, adapter_name
 
 EXTRACTED: Final = ("LORA", "IA3")
-"""The methods whose files hold the adapter's parameters as they are. Others compute what they save."""
+"""The PEFT methods that save the adapter's parameters unchanged. Other methods compute what they save."""
 
 
 class AdapterView(View):
@@ -28,7 +28,7 @@ class AdapterView(View):
         config, adapter = adapter_config(source) or {}, adapter_name(source)
         if config.get("peft_type") not in EXTRACTED:
             raise UsageError(
-                f"cannot write a {config.get('peft_type')} adapter from a whole model",
+                f"cannot write a {config.get('peft_type')} adapter from a complete model",
                 supported=list(EXTRACTED),
                 next="`convert --to hf` writes all weights under the PeftModel's names",
             )

@@ -11,7 +11,7 @@ from ...universal.file_kinds import kinds_of
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..safetensors import FILE_BYTES_MAX, write_model
-from ..torch_files.objects import unplain
+from ..torch_files.objects import from_json
 from ..torch_files.write import write_torch
 from .folders import TRAINER_STATE
 from .optimizers import numbered, state_dicts
@@ -34,7 +34,7 @@ def write(reader: Reader, target: Path, *, framework: str, masters: bool = False
             if not renamed.exists():
                 folder.disk.rename(folder.path / name, renamed)
         if not schedulers and checkpoint.metadata.get("scheduler") is not None:
-            scheduler = unplain(checkpoint.metadata["scheduler"], reader, data_objects=True)
+            scheduler = from_json(checkpoint.metadata["scheduler"], reader, data_objects=True)
             write_torch(folder.path / f"scheduler{suffix}", scheduler, disk=folder.disk)
         if trainer and optimizers and TRAINER_STATE not in checkpoint.opaque:
             progress = checkpoint.metadata.get("trainer") or {}

@@ -2,7 +2,7 @@
 
 Weights, optimizers and configs are converted. Scheduler, RNG and loop state are copied byte for byte, so that the
 framework gets back exactly what it saved. The first scheduler, the step and the metrics are also read into the
-metadata. The tensors of Accelerate's further models are named "model_1.NAME", "model_2.NAME", and so on.
+metadata. The tensors of Accelerate's additional models are named "model_1.NAME", "model_2.NAME", and so on.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ...universal.errors import CheckpointError, IncompleteError, UnsafeError
 from ...universal.file_kinds import kinds_of
 from ...universal.model import Checkpoint, Kept
 from .. import safetensors
-from ..building import Builder
+from ..builder import Builder
 from ..configs import ADAPTER_CONFIG, MODEL_CONFIG, read_json
 from ..torch_files.objects import unused
 from ..torch_files.optimizer import is_optimizer_state
@@ -77,7 +77,7 @@ def detect(path: Path) -> bool:
 
 
 def open(path: Path) -> Checkpoint:
-    """The checkpoint, as slabs over the original files."""
+    """Open the checkpoint as slabs over the original files."""
     names, builder = _listed(path), Builder()
     form = _format(path, names)
     files = [name for name in _FIRST_MODEL if name in names][:1]
@@ -136,7 +136,7 @@ def _series(names: Collection[str], *patterns: str, start: int = 0) -> list[str]
 
 
 def _add_models(builder: Builder, root: Path, files: list[str]) -> tuple[dict[str, str], list[str], list[Any]]:
-    """Add the weights. Returns the texts of safetensors headers, what was not read, and each model's entry."""
+    """Add the weights. Return the safetensors headers' metadata, what was not read, and each model's entry."""
     texts: dict[str, str] = {}
     unread, models = [], []
     for index, file in enumerate(files):
@@ -150,7 +150,7 @@ def _add_models(builder: Builder, root: Path, files: list[str]) -> tuple[dict[st
         builder.parsed += [file, *shards]
         for shard in shards:
             if left := add_model(builder, read_file(root / shard), prefix):
-                unread.append(f"entries of {shard} that are no tensors: {some(map(str, left))}")
+                unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")
     return texts, unread, models
 
 
@@ -165,9 +165,9 @@ def _add_optimizers(optimizers: OptimizerCollector, files: list[str], values: Ma
 
 
 def _training_state(root: Path, names: Iterable[str]) -> tuple[dict[str, Any], dict[str, str]]:
-    """The value in each file, None if it is not understood, and the reason for each file that is damaged.
+    """Return each file's value (None if it cannot be interpreted), and the reason for each damaged file.
 
-    Damage is no error here, because the weights can still be loaded.
+    Damage is not an error here, because the weights can still be loaded.
     """
     values, damaged = {}, {}
     for name in names:

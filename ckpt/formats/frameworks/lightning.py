@@ -11,10 +11,10 @@ from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Kept
 from ...universal.read import Reader
 from ...universal.write.output import Folder
-from ..building import TOPICS, Builder
-from ..source import parameters
+from ..builder import TOPICS, Builder
+from ..streams import parameters
 from ..torch_files import state_dict
-from ..torch_files.objects import unplain, unused
+from ..torch_files.objects import from_json, unused
 from ..torch_files.optimizer import is_optimizer_state
 from ..torch_files.write import write_torch
 from .optimizers import OptimizerCollector, state_dicts
@@ -23,11 +23,11 @@ from .progress import lightning_progress
 
 VERSION: Final = "pytorch-lightning_version"
 WRITTEN_VERSION: Final = "2.0.0"
-"""For a source that Lightning did not save: the oldest version with this layout, so that nothing is migrated."""
+"""The version written for a non-Lightning source: the oldest with this layout, so that nothing is migrated."""
 
 
 def open(path: Path) -> Checkpoint:
-    """Any file of torch.save. Only its content shows whether Lightning saved it."""
+    """Open any torch.save file. Only its content shows whether Lightning saved it."""
     value = state_dict.read_file(path)
     if not (isinstance(value, dict) and VERSION in value and isinstance(value.get("state_dict"), dict)):
         return state_dict.checkpoint_of(path, value)
@@ -61,19 +61,19 @@ def open(path: Path) -> Checkpoint:
 
 
 def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | None = None) -> None:
-    """A file for `load_from_checkpoint()` and, with the source's loop state, for `Trainer.fit(ckpt_path=...)`."""
+    """Write a file for `load_from_checkpoint()` and, given the source's loop state, `Trainer.fit(ckpt_path=...)`."""
     checkpoint = reader.checkpoint
     if not parameters(checkpoint):
-        raise UsageError("a checkpoint without weights", format=checkpoint.format)
+        raise UsageError("the checkpoint has no weights", format=checkpoint.format)
     client = checkpoint.metadata.get("client") or {}
     own = {key: item for key, item in client.items() if key not in optimizer_keys(checkpoint)}
-    more = unplain(own, reader, data_objects=True)
+    more = from_json(own, reader, data_objects=True)
     value: dict[str, Any] = {"state_dict": state_dict.model_of(reader, masters=masters)}
     if optimizers := state_dicts(reader):
         value["optimizer_states"] = optimizers
     scheduler = checkpoint.metadata.get("scheduler")
     if optimizers or scheduler is not None:
-        first = [] if scheduler is None else [unplain(scheduler, reader, data_objects=True)]
+        first = [] if scheduler is None else [from_json(scheduler, reader, data_objects=True)]
         value["lr_schedulers"] = [*first, *more.pop("lr_schedulers", ())]
     if left := state_dict.join(value, more):
         value[unused("client", value)] = left

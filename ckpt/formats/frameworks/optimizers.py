@@ -1,4 +1,4 @@
-"""A framework's list of optimizers as the states and groups of one checkpoint, and back.
+"""Converts between a framework's list of optimizers and the states and groups of one checkpoint.
 
 Each optimizer has an entry in the metadata topic "framework":
 
@@ -21,9 +21,18 @@ from ...universal.errors import MappingError, UsageError
 from ...universal.hyperparameters import spelt
 from ...universal.model import Checkpoint, Kept, ParamGroup
 from ...universal.read import Reader
-from ..building import Builder, small_of
-from ..torch_files.objects import unplain
-from ..torch_files.optimizer import GUESSED, Shape, Understood, give, is_trainable, owners_of, state_shape, unwrapped
+from ..builder import Builder, small_of
+from ..torch_files.objects import from_json
+from ..torch_files.optimizer import (
+    GUESSED,
+    MatchedOptimizer,
+    Shape,
+    assign_states,
+    is_trainable,
+    owners_of,
+    state_shape,
+    unwrapped,
+)
 from ..torch_files.read import plain
 from ..torch_files.state_dict import join, optimizer_of
 from .parameter_order import Compare, infer_owners
@@ -47,7 +56,7 @@ class OptimizerCollector:
     by_decay: bool = False
     entries: list[dict[str, Any]] = field(default_factory=list)
     rest: dict[str, Any] = field(default_factory=dict)
-    """By an entry's key: the part of its state dict that is no tensor of a parameter."""
+    """Entry key -> the part of its state dict that is not a parameter's tensor."""
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -82,8 +91,8 @@ class OptimizerCollector:
             entry["groups"] = list(range(len(self.builder.hyper), len(self.builder.hyper) + len(parts)))
             for index, (hyper, names) in zip(entry["groups"], parts, strict=True):
                 self.builder.group(index, hyper, names)
-        found = Understood()
-        give(self.builder, self.root, states, named, found)
+        found = MatchedOptimizer()
+        assign_states(self.builder, self.root, states, named, found)
         position = {name: index for index, name in named.items()}
         odd = {position[name]: state for name, state in found.rest.get("state", {}).items()}
         odd |= {index: state for index, state in value["state"].items() if index not in states}
@@ -98,22 +107,22 @@ class OptimizerCollector:
         ids = [index for group in groups for index in group["params"]]
         listed = [group["params"] for group in groups] if all(isinstance(index, str) for index in ids) else None
         if listed is not None or any(group.get("param_names") for group in groups):
-            told = owners_of(groups, states, model, self.builder.aliases, listed)
+            match = owners_of(groups, states, model, self.builder.aliases, listed)
         else:
             trainable = {name: shape for name, (dtype, shape) in model.items() if is_trainable(name, dtype)}
             inferred = self._inferred(trainable, [[state_shape(states, i) for i in g["params"]] for g in groups])
-            told = None if inferred is None else (dict(zip(ids, inferred[0], strict=True)), inferred[1])
+            match = None if inferred is None else (dict(zip(ids, inferred[0], strict=True)), inferred[1])
         taken = {name for members in self.builder.members.values() for name in members}
-        if told is None or taken.intersection(told[0].values()):
+        if match is None or taken.intersection(match[0].values()):
             return None
-        if told[1] and GUESSED not in self.notes:
+        if match[1] and GUESSED not in self.notes:
             self.notes.append(GUESSED)
-        return told[0]
+        return match[0]
 
     def _inferred(
         self, trainable: Mapping[str, Shape], groups: list[list[Shape | None]]
     ) -> tuple[list[str], bool] | None:
-        """Owners among all parameters, or else among those of the only top-level module that fits completely."""
+        """Infer the owners among all parameters, or else within the only top-level module that fits completely."""
         shapes = [[shape for shape in group if shape is not None] for group in groups]
         if shapes != groups:
             return None
@@ -133,7 +142,7 @@ class OptimizerCollector:
 
 
 def _spelling(groups: Sequence[Mapping[str, Any]], states: Mapping[Any, Any], ids: list[Any]) -> dict[str, Any]:
-    """How the state dict differs from the one that optimizer_of() builds."""
+    """Record how the state dict differs from the one that optimizer_of() builds."""
     found: dict[str, Any] = {}
     if ids != list(range(len(ids))):
         found["ids"] = plain(ids)
@@ -158,7 +167,7 @@ def state_dicts(reader: Reader) -> list[dict[str, Any]]:
         if groups is None:
             return []
         value = _respelled(optimizer_of(reader, groups), entry, groups, checkpoint.steps)
-        join(value, unplain(client.get(entry["key"], {}), reader, data_objects=True))
+        join(value, from_json(client.get(entry["key"], {}), reader, data_objects=True))
         found.append(value)
     return found
 
@@ -175,7 +184,7 @@ def _groups(checkpoint: Checkpoint, entry: Mapping[str, Any]) -> list[ParamGroup
 def _respelled(
     value: dict[str, Any], entry: Mapping[str, Any], groups: Sequence[ParamGroup], steps: Mapping[str, float]
 ) -> dict[str, Any]:
-    """Undo what _spelling() recorded."""
+    """Restore the differences that _spelling() recorded."""
     names = [name for group in groups for name in group.params]
     ids = entry["ids"] if len(entry.get("ids", ())) == len(names) else range(len(names))
     for position, state in value["state"].items():
@@ -189,7 +198,7 @@ def _respelled(
 
 
 def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkpoint:
-    """Give the numbered optimizer states to the parameters `names`, which are in the optimizers' own order.
+    """Assign the numbered optimizer states to the parameters `names`, which are in the optimizers' own order.
 
     Raises:
         UsageError: The checkpoint has no numbered states.
@@ -216,7 +225,7 @@ def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkp
     for (name, state), tensor in checkpoint.states.items():
         owner = owners.get(name, name)
         if is_unnamed(name) and state in _FULL_SIZE and tensor.shape != weights[owner].shape:
-            raise MappingError("--param-names gives a state to a parameter of another shape", name=owner, state=state)
+            raise MappingError("--param-names assigns a state to a parameter of another shape", name=owner, state=state)
         states[owner, state] = replace(tensor, name=owner)
     groups, renamed = list(checkpoint.groups), []
     for entry in entries:

@@ -1,4 +1,4 @@
-"""Infers which parameter each numbered optimizer state belongs to. Pure.
+"""Infers which parameter each numbered optimizer state belongs to. No I/O.
 
 An optimizer's state dict numbers the parameters in the order in which it received them, usually that of
 `model.parameters()`. A torch.save file keeps that order, but safetensors sorts tensors by name. Parameters of equal
@@ -84,12 +84,14 @@ def infer_owners(
         if len(names) != len(wanted) or (shared and not split):
             return None
         for group in {group for group, _ in wanted}:
-            mine = [name for name in names if not shared or bool(re.search(_NO_DECAY, name.lower())) == bool(group)]
+            candidates = [
+                name for name in names if not shared or bool(re.search(_NO_DECAY, name.lower())) == bool(group)
+            ]
             slots = [place for place in wanted if place[0] == group]
-            mine.sort(key=cmp_to_key(compare))
-            if len(mine) != len(slots) or any(compare(one, other) >= 0 for one, other in pairwise(mine)):
+            candidates.sort(key=cmp_to_key(compare))
+            if len(candidates) != len(slots) or any(compare(one, other) >= 0 for one, other in pairwise(candidates)):
                 return None
-            owners.update(zip(slots, mine, strict=True))
+            owners.update(zip(slots, candidates, strict=True))
     ordered = sorted(owners)
     guessed = len(owners) > len(places)
     # An optimizer that visibly departs from the model's order may do so among equal shapes too.

@@ -10,7 +10,7 @@ from ..torch_files.read import number
 
 
 def trainer_progress(state: Any) -> dict[str, Any]:
-    """From transformers' trainer_state.json. Metrics that were last logged at an earlier step go to "last_logged"."""
+    """Read transformers' trainer_state.json. Metrics last logged at an earlier step go under "last_logged"."""
     if not isinstance(state, dict) or type(state.get("global_step")) is not int:
         return {}
     step, history = state["global_step"], state.get("log_history")
@@ -25,7 +25,7 @@ def trainer_progress(state: Any) -> dict[str, Any]:
 
 
 def lightning_progress(root: Path, value: Mapping[str, Any]) -> dict[str, Any]:
-    """From a Lightning file, which holds only the metrics that a ModelCheckpoint monitors."""
+    """Read a Lightning file's progress. It holds only the metrics that a ModelCheckpoint monitors."""
     callbacks = value.get("callbacks")
     metrics = {
         state["monitor"]: number(root, state.get("current_score"))

@@ -1,1 +1,1 @@
-"""Pickles, read without running what they name, and written without knowing it."""
+"""Reading and writing pickles without importing or running anything that they name."""

@@ -1,14 +1,14 @@
-"""What a pickle may become: plain values and inert stand-ins, and the limits that keep them harmless. Pure.
+"""The values that a pickle may produce (plain data and inert stand-ins), and the limits on them. No I/O.
 
-    Global("torch", "Size")        a name, nothing behind it
-    Instance(Global, args, state)  what would have been an object of that class
-    PLAIN                          the few names that stand for plain data, and our functions that make it
+    Global("torch", "Size")        a name that is never resolved
+    Instance(Global, args, state)  stands in for an object of that class
+    PLAIN                          the few names that denote plain data, and Holdfast's functions that build it
 
-Nothing here imports, calls or looks up anything that an input names. Invariants:
+This module never imports, calls or looks up anything that an input names. Invariants:
 
-* a key is a scalar or a short tuple of scalars (or an Instance, by identity): hashing it is cheap;
-* what `measure` lets pass has no cycle, is at most DEPTH_MAX deep, and has at most NODES_MAX nodes when shared
-  parts are counted each time they appear: whoever walks it without care still ends.
+* a key is a scalar, a short tuple of scalars, or an Instance (hashed by identity), so hashing it is cheap;
+* a value that passes `measure` has no cycle, at most DEPTH_MAX levels and at most NODES_MAX nodes, counting shared
+  parts each time they appear, so a naive traversal terminates.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ Make = Callable[[tuple[Any, ...]], object]
 DEPTH_MAX: Final = 200
 NODES_MAX: Final = 50_000_000
 SMALL_NODES: Final = 1_000_000
-"""What may be walked without thinking, beside one node for each byte of the input."""
+"""The number of nodes, in addition to one per input byte, that the fast check may visit."""
 KEY_TUPLE_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Global:
-    """The name of something in somebody's Python module. Only a name."""
+    """The name of an object in a Python module. It is never resolved."""
 
     module: str
     name: str
@@ -43,7 +43,7 @@ class Global:
 
 @dataclass(eq=False, slots=True)
 class Instance:
-    """What would have been an object: the name of its class, its arguments, its state. Hashed by identity."""
+    """A stand-in for an object: its class name, arguments and state. Hashed by identity."""
 
     cls: Global
     args: tuple[Any, ...] = ()
@@ -51,11 +51,11 @@ class Instance:
     items: list[Any] = field(default_factory=list)
 
     def get(self, name: str, default: Any = None) -> Any:
-        """An attribute of the state, as pickled."""
+        """Return an attribute from the pickled state."""
         return self.state.get(name, default) if isinstance(self.state, dict) else default
 
     def extend(self, items: list[Any]) -> None:
-        """What the unpickler asks of whatever a file appends to."""
+        """Called by the unpickler when the file appends to this object."""
         self.items += items
 
 
@@ -66,17 +66,17 @@ def _ordered(args: tuple[Any, ...]) -> object:
     made: dict[Any, Any] = {}
     if args:
         if len(args) != 1 or not isinstance(args[0], (list, tuple)):
-            raise CorruptError("an OrderedDict made from something else than a list of pairs")
+            raise CorruptError("an OrderedDict in the pickle is not built from a list of pairs")
         for pair in args[0]:
             if not isinstance(pair, (list, tuple)) or len(pair) != 2:
-                raise CorruptError("an OrderedDict made from something else than a list of pairs")
+                raise CorruptError("an OrderedDict in the pickle is not built from a list of pairs")
             made[key_of(pair[0])] = pair[1]
     return made
 
 
 def _sequence(args: tuple[Any, ...]) -> tuple[Any, ...]:
     if len(args) > 1 or (args and not isinstance(args[0], (list, tuple))):
-        raise CorruptError("a sequence made from something else than a sequence")
+        raise CorruptError("a sequence in the pickle is not built from a list or tuple")
     return tuple(args[0]) if args else ()
 
 
@@ -85,24 +85,24 @@ def _set(args: tuple[Any, ...]) -> object:
 
 
 def _latin1(args: tuple[Any, ...]) -> object:
-    """_codecs.encode(text, "latin1"): how protocol 2 spells bytes."""
+    """Emulate _codecs.encode(text, "latin1"), which is how protocol 2 encodes bytes."""
     if not args or not isinstance(args[0], str) or args[1:] not in ((), ("latin1",), ("latin-1",)):
-        raise CorruptError("_codecs.encode of something else than latin1 text")
+        raise CorruptError("the pickle calls _codecs.encode with arguments other than latin1 text")
     try:
         return args[0].encode("latin-1")
     except UnicodeEncodeError as error:
-        raise CorruptError("_codecs.encode of text that is not latin1") from error
+        raise CorruptError("the pickle calls _codecs.encode on text that is not latin1") from error
 
 
 def _bytes(args: tuple[Any, ...]) -> object:
     if args:
-        raise CorruptError("bytes made from arguments")
+        raise CorruptError("the pickle calls bytes() with arguments")
     return b""
 
 
 def _path(args: tuple[Any, ...]) -> object:
     if not all(isinstance(part, str) for part in args):
-        raise CorruptError("a path made from something else than text")
+        raise CorruptError("a path in the pickle is not built from strings")
     return str(PurePosixPath(*args))
 
 
@@ -123,21 +123,21 @@ PLAIN: Final[Mapping[tuple[str, str], Make]] = {
     ("pathlib", "Path"): _path,
     ("pathlib._local", "PosixPath"): _path,
 }
-"""Names that stand for plain data, and what we make of their arguments."""
+"""Names that denote plain data -> the function that builds the value from its arguments."""
 
 
 CHEAP_KEYS: Final = frozenset((str, Instance))
-"""Kinds of keys that need no look."""
+"""Key types that are always cheap to hash."""
 
 
 def key_of(key: object) -> Any:
-    """`key`, if hashing it is safe and cheap."""
+    """Return `key` if it is safe and cheap to hash, otherwise raise CorruptError."""
     if isinstance(key, tuple):
         if len(key) > KEY_TUPLE_MAX or not all(_scalar(item) for item in key):
-            raise CorruptError("a key that is a long or nested tuple")
+            raise CorruptError("a key in the pickle is a long or nested tuple")
         return key
     if not _scalar(key) and not isinstance(key, (Instance, Global)):
-        raise CorruptError("a key of a kind that no checkpoint has", kind=type(key).__name__)
+        raise CorruptError("a key in the pickle has an unsupported type", kind=type(key).__name__)
     return key
 
 
@@ -149,10 +149,10 @@ def _scalar(value: object) -> bool:
 
 
 class Data(frozenset[tuple[str, str]]):
-    """Names that a job's own values may have, as stand-ins: these, and every class but those of Python itself.
+    """The names allowed as stand-ins: the given ones, Python's data types, and anything outside the standard library.
 
-    Nothing that is named is ever called, so this is no guard but a judgement: whoever names `os.system` or `eval` has
-    made a program of the file, and people should hear of it before they give the file to a reader that does call.
+    Nothing that a pickle names is ever called, so this is not a security boundary. But a file that names `os.system` or
+    `eval` is a program, and users should learn that before they pass it to a loader that would run it.
     """
 
     def __contains__(self, name: object) -> bool:
@@ -170,7 +170,7 @@ DATA_MODULES: Final = frozenset(
         "zoneinfo",
     )
 )
-"""Modules of Python whose classes hold values."""
+"""Standard library modules whose classes hold data."""
 DATA_BUILTINS: Final = {
     module: frozenset(
         ("object", "bytearray", "complex", "range", "slice", "dict", "tuple", "int", "float", "str", "bool")
@@ -181,7 +181,7 @@ STANDARD: Final = sys.stdlib_module_names | {"__builtin__", "commands"}
 
 
 LEAVES: Final = frozenset((str, int, float, bool, bytes, type(None), Global))
-"""What most values are, told without walking through CONTAINERS."""
+"""The most common value types, which are recognized without an isinstance check against CONTAINERS."""
 
 
 def _children(value: object) -> list[Any] | tuple[Any, ...]:
@@ -197,20 +197,20 @@ def _children(value: object) -> list[Any] | tuple[Any, ...]:
 
 
 def measure(root: object, nbytes: int, where: str) -> None:
-    """Refuse a result, read from `nbytes`, with a cycle, too deep, or too large when written out."""
+    """Reject a value, read from `nbytes` of input, that has a cycle, is too deep, or is too large when expanded."""
     if not _is_small(root, SMALL_NODES + nbytes):
         _measure(root, where)
 
 
 def _is_small(root: object, most: int) -> bool:
-    """Whether a walk level by level, shared parts as often as they appear, ends early: it does for all but a few."""
+    """The fast check, which most values pass: whether a breadth-first walk ends within `most` nodes."""
     level, nodes = [root], 1
     for _ in range(DEPTH_MAX):
         below: list[Any] = []
         for value in level:
             children = value if isinstance(value, (tuple, list)) else _children(value)
             nodes += len(children)
-            if nodes > most:  # one part in many places may unfold into anything
+            if nodes > most:  # shared parts can expand to any size
                 return False
             below += [child for child in children if type(child) not in LEAVES]
         if not below:
@@ -220,10 +220,10 @@ def _is_small(root: object, most: int) -> bool:
 
 
 def _measure(root: object, where: str) -> None:
-    """The same for any value; visits each object once."""
+    """The exact check, for any value. It visits each object once."""
     done: dict[int, tuple[int, int]] = {}
     open_: set[int] = set()
-    # A value, and once it is entered: its children that are containers, and how many children there are.
+    # Each entry is a value and, once it has been entered, its container children and its total number of children.
     waiting: list[tuple[Any, list[Any] | None, int]] = [(root, None, 0)]
     while waiting:
         value, inner, count = waiting.pop()
@@ -232,7 +232,7 @@ def _measure(root: object, where: str) -> None:
             if id(value) in done or not isinstance(value, CONTAINERS):
                 continue
             if id(value) in open_:
-                raise CorruptError("a pickle that contains itself", file=where)
+                raise CorruptError("the pickle contains itself", file=where)
             children = _children(value)
             inner = [child for child in children if type(child) not in LEAVES and isinstance(child, CONTAINERS)]
             if inner:
@@ -246,5 +246,10 @@ def _measure(root: object, where: str) -> None:
             depth, nodes = max(depth, below[0]), nodes + below[1]
         open_.discard(id(value))
         if depth + 1 > DEPTH_MAX or nodes > NODES_MAX:
-            raise CorruptError("a pickle that unfolds into too much", file=where, depth=depth + 1, nodes=nodes)
+            raise CorruptError(
+                "the pickle is too deeply nested or expands to too many values",
+                file=where,
+                depth=depth + 1,
+                nodes=nodes,
+            )
         done[id(value)] = (depth + 1, nodes)

@@ -1,13 +1,13 @@
-"""A pickle writer for plain values: protocol 2, as torch.save writes it. Imports nothing, asks no object how.
+"""Writes plain values as a protocol 2 pickle, like torch.save, without importing classes or calling __reduce__.
 
     dumps({"module": Ordered({"w": ...}), "step": 3})  ──▶  bytes that torch.load(weights_only=True) accepts
 
-The other direction of unpickle.py. What is not a plain value is spelled out by the caller: Construct names a
-class and its arguments, Ordered an OrderedDict; `tensor` turns the caller's own objects into Construct and
+This is the inverse of unpickle.py. The caller describes other values explicitly: Construct names a class and its
+arguments, Ordered is an OrderedDict, and the `convert` callback turns the caller's own objects into Construct and
 Persistent. Invariants:
 
-* equal values give equal bytes;
-* a value of a type that is not listed is an error, never a guess.
+* equal values produce equal bytes;
+* a value of an unsupported type is an error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...universal.errors import UsageError
 from .inert import Global
 
 BATCH: Final = 1000
-"""Items between two marks, as Python's own pickler does it."""
+"""The number of items per batch, as in Python's own pickler."""
 
 ORDERED: Final = Global("collections", "OrderedDict")
 SIZE: Final = Global("torch", "Size")
@@ -33,7 +33,7 @@ class Ordered(dict[Any, Any]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Construct:
-    """cls(*args), then its state. `new` spells cls.__new__(cls, *args), as Python pickles most objects."""
+    """An object built by cls(*args) and then given `state`. `new` uses cls.__new__, as Python does for most objects."""
 
     cls: Global
     args: tuple[Any, ...] = ()
@@ -43,7 +43,7 @@ class Construct:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Persistent:
-    """Something that the reader looks up by this id."""
+    """A value that the reader looks up by its persistent id."""
 
     pid: tuple[Any, ...]
 
@@ -54,14 +54,14 @@ def size(shape: tuple[int, ...]) -> Construct:
 
 
 def dumps(value: Any, *, convert: Callable[[Any], Any] | None = None) -> bytes:
-    """`value` as a pickle of protocol 2; `convert` turns what this module does not know into what it knows."""
+    """Serialize `value` as a protocol 2 pickle. `convert` turns unsupported values into supported ones."""
     writer = _Writer(convert)
     writer.write(value)
     return b"\x80\x02" + b"".join(writer.parts) + b"."
 
 
 class _Writer:
-    """Collects opcodes; the memo holds only names and text, which repeat most."""
+    """Collects opcodes. Only globals and strings are memoized, because they repeat most."""
 
     def __init__(self, convert: Callable[[Any], Any] | None) -> None:
         self.parts: list[bytes] = []
@@ -112,7 +112,7 @@ class _Writer:
         elif self.convert is not None:
             self.write(self.convert(value))
         else:
-            raise UsageError("a value that cannot be pickled here", kind=type(value).__name__)
+            raise UsageError("cannot pickle a value of this type", kind=type(value).__name__)
 
     def remember(self, key: Any, opcodes: bytes) -> None:
         index = self.memo.get((type(key), key))
@@ -154,5 +154,5 @@ def _integer(value: int) -> bytes:
         return b"J" + struct.pack("<i", value)
     raw = value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True)
     if len(raw) > 255:
-        raise UsageError("an integer too long to be pickled here", nbytes=len(raw))
+        raise UsageError("the integer is too long to pickle", nbytes=len(raw))
     return b"\x8a%c" % len(raw) + raw

@@ -1,22 +1,20 @@
-"""Reads a pickle as plain values and inert stand-ins; nothing that the file names is ever looked up or called.
+"""Reads a pickle as plain values and inert stand-ins. Nothing that the file names is ever looked up or called.
 
-    bytes ─▶ _rewritten() ─▶ Python's own unpickler, in C ─▶ dict, list, tuple, str, int, Global, Instance ...
+    bytes ─▶ _rewritten() ─▶ Python's C unpickler ─▶ dict, list, tuple, str, int, Global, Instance ...
                                     │          ▲
-                     (target, given, question) │ what we make of it
+                 (target, argument, operation) │ result
                                     ▼          │
                              _Reader.persistent_load()
 
-A pickle is a program. What it does with numbers, text, lists, tuples, its stack and its memo is harmless: C does it. A
-name becomes a `Global`: two strings. What would call something, set a state, hash a key or ask for a storage is made a
-question to us; the answer to a call is an `Instance`, or plain data by a function of ours. Invariants:
+A pickle is a program. Its opcodes for numbers, strings, lists, tuples, the stack and the memo are harmless, so the C
+unpickler runs them. A name becomes a `Global`, which is just two strings. Opcodes that would call something, set a
+state, hash a key or load a storage are rewritten into calls of `persistent_load`. There, a call produces an `Instance`,
+or plain data built by one of Holdfast's functions. Invariants:
 
-* of what the file names, nothing is imported, called or asked for an attribute; nothing on the stack can be called;
-* memory is at most a constant times the input: lengths end inside of the file, as do indices of the memo, and what is
-  copied is counted;
-* only what `key_of` lets pass is hashed: with nested tuples, hashing may take for ever, or more stack than there is;
-* the result is what `measure` lets pass: whoever walks it without care still ends.
-
-Not here: what a value means.
+* nothing that the file names is imported, called or asked for an attribute, and nothing on the stack is callable;
+* memory use is linear in the input: lengths and memo indices are bounded by the file's size, and copies are counted;
+* only keys that pass `key_of` are hashed, because hashing nested tuples can take forever or overflow the stack;
+* the result passes `measure`, so a naive traversal terminates.
 """
 
 from __future__ import annotations
@@ -33,27 +31,27 @@ from .inert import CHEAP_KEYS, PLAIN, Global, Instance, Make, key_of, measure
 Persistent = Callable[[object], object]
 
 BYTES_MAX: Final = 1 << 30
-"""A pickle longer than this is refused; the metadata of a checkpoint with 5 million chunks is about this long."""
+"""The longest pickle accepted. The metadata of a checkpoint with 5 million chunks is about this long."""
 INTEGER_BYTES_MAX: Final = 1024
 WHY_MAX: Final = 300
 COPIES_BYTES: Final = 1 << 26
 ITEM: Final[Mapping[type, int]] = {str: 1, bytes: 1, list: 8, tuple: 8, dict: 8}
-"""Bytes that a copy of such a value takes for each of its items, about."""
+"""The approximate bytes per item that a copy of each type takes."""
 MALFORMED: Final = (pickle.UnpicklingError, EOFError, AttributeError, LookupError, TypeError, ValueError, OverflowError)
-"""What running bytes that are no pickle can raise."""
+"""The exceptions that unpickling malformed data can raise."""
 
 HARMLESS: Final = re.compile(
     rb"(?:[(012N\x88\x89\])}\x8f\x85-\x87tl\x94aeo\x93]+|[Kqh\x80].|[Jj].{4}|M..|r..\0\0|G.{8}"
     rb"|p\d{1,5}\n|[ILFVg][^\n]*\n|S[^\n\\]*\n|[ci][^\n]*\n[^\n]*\n){0,1000}",
     re.DOTALL,
 )
-"""What C may do as it stands, with its arguments; a thousand at once, since `re` remembers each."""
+"""Opcodes, with their arguments, that can run unchanged. At most 1000 per match, because `re` stores each repeat."""
 LENGTHS: Final = (
     dict.fromkeys((b"C", b"U", b"\x8c", b"\x8a"), 1)
     | dict.fromkeys((b"T", b"B", b"X", b"\x8b"), 4)
     | dict.fromkeys((b"\x8d", b"\x8e", b"\x96"), 8)
 )
-"""Text, bytes and long integers: in how many bytes their length is given."""
+"""Opcode for a string, bytes or long integer -> the size of its length field in bytes."""
 LONG4, BYTEARRAY8, BINBYTES8, LONG_BINPUT, FRAME, STOP = b"\x8b", b"\x96", b"\x8e", b"r", b"\x95", b"."
 EXTENSIONS: Final = (b"\x82", b"\x83", b"\x84")
 
@@ -61,11 +59,11 @@ CALL, STATE, ITEMS, DICTIONARY, MEMBERS, FROZEN, KEYWORDS, PERSISTENT = range(8)
 
 
 def _ask(what: int, before: bytes = b"") -> bytes:
-    """Instructions that give the last two values to persistent_load; `before` makes them two."""
+    """Return opcodes that pass the top two stack values to persistent_load. `before` arranges those two values."""
     return before + b"K%c\x87Q" % what
 
 
-INSTEAD: Final = {
+REPLACEMENTS: Final = {
     b"R": _ask(CALL),
     b"\x81": _ask(CALL),
     b"\x92": _ask(KEYWORDS, b"\x86"),
@@ -77,7 +75,7 @@ INSTEAD: Final = {
     b"\x91": _ask(FROZEN, b"lN"),
     b"Q": _ask(PERSISTENT, b"N"),
     FRAME: b"",
-    STOP: b"t.",  # all that is on the stack
+    STOP: b"t.",  # returns the entire stack as a tuple
 }
 
 
@@ -89,35 +87,39 @@ def loads(
     make: Mapping[tuple[str, str], Make] | None = None,
     where: str = "pickle",
 ) -> Any:
-    """The value that `data` describes.
+    """Return the value that the pickle `data` describes.
 
-    `allowed` may be named and becomes Global or Instance; None allows any name, for callers that look only at what they
-    know. `make` adds names that our own functions turn into values, besides PLAIN; `persistent` gives the value of a
-    persistent id. `where` is for errors.
+    Args:
+        data: The pickle.
+        allowed: The names that may appear; they become Global or Instance. None allows any name, for callers that look
+            only at the parts they recognize.
+        persistent: Returns the value of a persistent id.
+        make: Functions that build plain values for further names, in addition to PLAIN.
+        where: The file name for error messages.
     """
     if len(data) > BYTES_MAX:
-        raise CorruptError("a pickle longer than any checkpoint's", file=where, nbytes=len(data))
-    program, wrong = _rewritten(bytes(data), where)
+        raise CorruptError("the pickle is implausibly large", file=where, nbytes=len(data))
+    program, fault = _rewritten(bytes(data), where)
     try:
         found = _Reader(program, allowed, persistent, make or {}, where).load()
     except MALFORMED as error:
-        why = " ".join(str(error).split())  # which may quote the file, with its ends of lines
-        raise wrong or CorruptError("not a pickle that can be read", file=where, why=why[:WHY_MAX]) from error
+        why = " ".join(str(error).split())  # the error may quote the file, including line breaks
+        raise fault or CorruptError("the pickle is malformed", file=where, why=why[:WHY_MAX]) from error
     if len(found) != 1:
-        raise CorruptError("a pickle that does not end with one value", file=where)
+        raise CorruptError("the pickle does not produce exactly one value", file=where)
     measure(found[0], len(data), where)
     return found[0]
 
 
 def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
-    """The program for C, as far as it can be followed, and what is wrong where it cannot."""
+    """Rewrite the pickle for the C unpickler, up to the first fault. Return the program and that fault, if any."""
     parts, copied, at = [b"("], 0, 0
-    wrong: CheckpointError | None = None
-    while wrong is None:
-        begin, at = at, HARMLESS.match(data, at).end()  # type: ignore[union-attr]  # it also matches nothing
+    fault: CheckpointError | None = None
+    while fault is None:
+        begin, at = at, HARMLESS.match(data, at).end()  # type: ignore[union-attr]  # matches the empty string
         code = data[at : at + 1]
-        if code in INSTEAD:
-            parts += (data[copied:at], INSTEAD[code])
+        if code in REPLACEMENTS:
+            parts += (data[copied:at], REPLACEMENTS[code])
             copied = at = at + (9 if code == FRAME else 1)
             if code == STOP:
                 break
@@ -125,9 +127,9 @@ def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
             start = at + 1 + LENGTHS[code]
             nbytes = int.from_bytes(data[at + 1 : start], "little")
             if start + nbytes > len(data):
-                wrong = CorruptError("a pickle that ends too early", file=where, at=at)
+                fault = CorruptError("the pickle ends too early", file=where, at=at)
             elif code == LONG4 and nbytes > INTEGER_BYTES_MAX:
-                wrong = CorruptError("an integer that is longer than any", file=where, nbytes=nbytes)
+                fault = CorruptError("an integer in the pickle is implausibly long", file=where, nbytes=nbytes)
             else:
                 if code == BYTEARRAY8:
                     parts += (data[copied:at], BINBYTES8)
@@ -136,13 +138,13 @@ def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
         elif code == LONG_BINPUT and int.from_bytes(data[at + 1 : at + 5], "little") < len(data):
             at += 5
         elif code in EXTENSIONS:
-            wrong = UnsafeError("a pickle uses the extension registry, which names things out of sight", file=where)
+            fault = UnsafeError("the pickle uses the extension registry, which hides what it names", file=where)
         elif not code:
-            wrong = CorruptError("not a pickle that can be read", file=where, why="it ends too early")
+            fault = CorruptError("the pickle is malformed", file=where, why="it ends too early")
         elif at == begin:
-            wrong = CorruptError("a pickle opcode that no checkpoint has", file=where, opcode=code, at=at)
+            fault = CorruptError("the pickle uses an unsupported opcode", file=where, opcode=code, at=at)
     program = b"".join((*parts, data[copied:at]))
-    return FRAME + len(program).to_bytes(8, "little") + program, wrong
+    return FRAME + len(program).to_bytes(8, "little") + program, fault
 
 
 class _Reader(pickle.Unpickler):
@@ -161,17 +163,17 @@ class _Reader(pickle.Unpickler):
         self.persistent = persistent
         self.make = make
         self.where = where
-        self.room = COPIES_BYTES + 8 * len(program)
-        """Bytes that may still be copied; only who copies the same again and again needs more."""
+        self.budget = COPIES_BYTES + 8 * len(program)
+        """The remaining budget for copies, in bytes. Only a pickle that copies one value repeatedly exceeds it."""
 
     def find_class(self, module: str, name: str, /) -> Global:
         if not (self.allowed is None or (module, name) in self.allowed or self._make(module, name)):
             raise UnsafeError("a pickle names something that is not data", name=f"{module}.{name}", file=self.where)
         return Global(module, name)
 
-    def persistent_load(self, question: tuple[Any, Any, int], /) -> Any:
-        """The answer to what stands for an instruction of the file; see INSTEAD."""
-        target, given, what = question
+    def persistent_load(self, request: tuple[Any, Any, int], /) -> Any:
+        """Perform the operation that replaced an opcode of the file; see REPLACEMENTS."""
+        target, given, what = request
         if what == CALL:
             return self._call(target, given)
         if what == ITEMS:
@@ -180,7 +182,7 @@ class _Reader(pickle.Unpickler):
             return self._set_state(target, given)
         if what == PERSISTENT:
             if self.persistent is None:
-                raise CorruptError("a pickle with persistent ids where none belong", file=self.where)
+                raise CorruptError("the pickle has unexpected persistent ids", file=self.where)
             return self.persistent(target)
         if what == DICTIONARY:
             return self._set_items(given, target)
@@ -188,7 +190,7 @@ class _Reader(pickle.Unpickler):
             return frozenset(map(key_of, target))
         if what == MEMBERS:
             if not isinstance(target, set):
-                raise CorruptError("a pickle that adds to no set", file=self.where)
+                raise CorruptError("the pickle adds members to a value that is not a set", file=self.where)
             target.update(map(key_of, given))
             return target
         args, keywords = given
@@ -210,9 +212,9 @@ class _Reader(pickle.Unpickler):
     def _copies(self, parts: Iterable[Any]) -> None:
         for part in parts:
             if type(part) in ITEM:
-                self.room -= len(part) * ITEM[type(part)]
-        if self.room < 0:
-            raise CorruptError("a pickle that unfolds into too much", file=self.where)
+                self.budget -= len(part) * ITEM[type(part)]
+        if self.budget < 0:
+            raise CorruptError("the pickle expands to too much data", file=self.where)
 
     def _set_state(self, target: Any, state: Any) -> Any:
         if isinstance(target, Instance):
@@ -222,15 +224,15 @@ class _Reader(pickle.Unpickler):
                 state = {**(state[0] or {}), **(state[1] or {})}
             target.state = state
         elif not isinstance(target, (dict, tuple)) or not isinstance(state, (dict, type(None))):
-            # An OrderedDict of torch carries `_metadata` this way: about its modules, not about its values.
-            raise CorruptError("a pickle that sets the state of a plain value", file=self.where)
+            # torch's OrderedDicts set `_metadata` this way. It describes modules, not values, and is ignored.
+            raise CorruptError("the pickle sets the state of a plain value", file=self.where)
         return target
 
     def _set_items(self, target: Any, items: Any) -> Any:
-        """`items` are keys and values in turn."""
+        """Add `items`, which alternate between keys and values, to `target`."""
         keys, values = items[::2], items[1::2]
         if len(keys) != len(values):
-            raise CorruptError("a pickle with half an item", file=self.where)
+            raise CorruptError("the pickle has a key without a value", file=self.where)
         if not CHEAP_KEYS.issuperset(map(type, keys)):
             keys = [key_of(key) for key in keys]
         if isinstance(target, dict):
@@ -238,5 +240,5 @@ class _Reader(pickle.Unpickler):
         elif isinstance(target, Instance):
             target.items += zip(keys, values, strict=True)
         else:
-            raise CorruptError("a pickle that puts items into no dictionary", file=self.where)
+            raise CorruptError("the pickle adds items to a value that is not a dictionary", file=self.where)
         return target

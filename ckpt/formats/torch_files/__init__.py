@@ -1,1 +1,1 @@
-"""Files of torch.save: read where they lie, written as a stream, and what is model and optimizer in them."""
+"""torch.save files: reading them in place, writing them as a stream, and finding the model and optimizer in them."""

@@ -1,10 +1,11 @@
-"""From the JSON of a checkpoint's metadata back to the objects that a framework expects in its files.
+"""Converts a checkpoint's JSON metadata back into the objects that a framework expects in its files.
 
     {"$object": "collections.Counter", "args": [{"$key:30": 1}]}  ──▶  Construct(Global(...), ({30: 1},))
 
-The other direction of read.plain() and Builder.split_client(). Metadata may come from a stranger's file, so
-only names of a short list are ever written into a pickle: a reader that trusts our output must not be led
-anywhere else. Invariant: an object that is not on the list stays what it is in the metadata: a dictionary of text.
+This is the inverse of read.plain() and Builder.split_client(). The metadata may come from an untrusted file, and a
+loader may trust Holdfast's output, so only allowlisted names are ever written into a pickle.
+
+Invariant: an object that is not on the allowlist stays the plain dictionary that it is in the metadata.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from typing import Any, Final
 from ...universal.accounting import is_data_object, topics_of
 from ...universal.model import TensorState
 from ...universal.read import Reader
-from ..building import TOPICS
+from ..builder import TOPICS
 from ..pickles.inert import Global
 from ..pickles.pickling import Construct
-from ..source import stream
+from ..streams import stream
 from .write import Tensor
 
 WRITABLE: Final = frozenset(
@@ -31,16 +32,16 @@ WRITABLE: Final = frozenset(
     ]
 )
 _BY_NEW: Final = ("Namespace", "AttributeDict")
-"""Data classes that Python pickles by __new__; it calls the others."""
+"""Data classes that Python pickles with __new__. The others are pickled as calls."""
 
 
-def beside(reader: Reader, taken: Collection[str] = ()) -> dict[str, Any]:
-    """The job's own values, as they lie beside model and optimizer in a framework's file.
+def client_values(reader: Reader, taken: Collection[str] = ()) -> dict[str, Any]:
+    """Return the job's own values, to be stored next to the model and optimizer in a framework's file.
 
-    Those whose names the format has for itself (`taken`) go together under one more.
+    Values whose names the format reserves (`taken`) are nested under one extra key.
     """
     checkpoint = reader.checkpoint
-    client = unplain(checkpoint.metadata.get("client") or {}, reader)
+    client = from_json(checkpoint.metadata.get("client") or {}, reader)
     topics = topics_of(checkpoint)
     under = {key: value for key, value in client.items() if key in taken or (topics and key == TOPICS)}
     found = {key: value for key, value in client.items() if key not in under}
@@ -48,18 +49,18 @@ def beside(reader: Reader, taken: Collection[str] = ()) -> dict[str, Any]:
 
 
 def unused(name: str, taken: Collection[Any]) -> str:
-    """`name`, or one like it that is not taken."""
+    """Return `name`, with underscores appended until it is not in `taken`."""
     while name in taken:
         name += "_"
     return name
 
 
-def unplain(value: Any, reader: Reader | None = None, *, data_objects: bool = False) -> Any:
-    """The value with its objects; tensors are taken from `reader`.
+def from_json(value: Any, reader: Reader | None = None, *, data_objects: bool = False) -> Any:
+    """Restore the objects in a JSON value, taking tensors from `reader`.
 
-    `data_objects` also restores what account.is_data_object() accepts, for a file that goes back to its framework.
+    `data_objects` also restores what accounting.is_data_object() accepts, for a file that goes back to its framework.
     """
-    inner = partial(unplain, reader=reader, data_objects=data_objects)
+    inner = partial(from_json, reader=reader, data_objects=data_objects)
     if isinstance(value, list):
         return [inner(item) for item in value]
     if not isinstance(value, dict):
@@ -72,7 +73,7 @@ def unplain(value: Any, reader: Reader | None = None, *, data_objects: bool = Fa
         return tensor_of(reader, reader.checkpoint.tensor(value["$tensor"], "opaque"))
     if value.get("$object") in WRITABLE:
         args, state = tuple(inner(item) for item in value.get("args") or ()), inner(value.get("state"))
-        # A Counter is made by a call; objects with a state by __new__, as Python pickles them.
+        # Python pickles a Counter as a call, and objects with state through __new__.
         return Construct(Global(*value["$object"].rsplit(".", 1)), args, state, new=state is not None)
     if data_objects and is_data_object(value):
         cls = Global(*str(value.get("$object", value.get("$global"))).rsplit(".", 1))
@@ -90,11 +91,12 @@ def _key(key: str) -> Any:
         return key
     try:
         return ast.literal_eval(key.removeprefix("$key:"))
-    except (ValueError, SyntaxError, RecursionError, MemoryError):  # an object, or no number that Python can spell
+    # the key was an object, or a number that has no literal
+    except (ValueError, SyntaxError, RecursionError, MemoryError):
         return key
 
 
 def tensor_of(reader: Reader, tensor: TensorState, dtype: str = "") -> Tensor:
-    """A tensor of a checkpoint, whole, to be written into a torch file; as `dtype`, if one is given."""
+    """Wrap a checkpoint's complete tensor for writing into a torch file, converted to `dtype` if given."""
     fill = partial(stream, reader, tensor.name, tensor.state, dtype=dtype or tensor.dtype)
     return Tensor(dtype or tensor.dtype, tensor.shape, fill)

@@ -1,11 +1,13 @@
-"""Whose states the numbers of torch's optimizer.state_dict() are: told by name, else by shape, else by order.
+"""Matches the numbered states of optimizer.state_dict() to parameters: by name, else by shape, else by order.
 
     {"state": {0: {"exp_avg": T}}, "param_groups": [{"params": [0], "param_names": ["w"]}]}  ──▶  exp_avg of w
 
-An optimizer that was given `model.named_parameters()` has names in its file. Without them a state is a parameter's for
-sure if only one has that shape; else the order of the model's parameters is a guess, which is said (GUESSED), and
-not even made for several groups. Invariants: a state that is given to a parameter has its shape, or is another thing
-(a factor, a scalar); what is not understood stays as it was, among the job's values.
+An optimizer that was given `model.named_parameters()` saves the names. Without names, a match is certain only if one
+parameter has the state's shape. Otherwise the model's parameter order is used as a guess, which is reported (GUESSED)
+and is never attempted for several groups.
+
+Invariants: a state that is assigned to a parameter has its shape, or is a different kind of tensor, such as a factor or
+scalar. Anything unrecognized stays unchanged among the job's own values.
 """
 
 from __future__ import annotations
@@ -17,22 +19,22 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ..building import Builder
+from ..builder import Builder
 from .read import Stored, number
 
 GUESSED: Final = (
-    "which optimizer state is whose is told by their order only: the file has no names "
-    "(it has where the optimizer was given model.named_parameters())"
+    "optimizer states were matched to parameters by their order only, because the file has no parameter names "
+    "(pass model.named_parameters() to the optimizer to save them)"
 )
 BUFFERS: Final = frozenset(("running_mean", "running_var", "num_batches_tracked"))
-"""What torch's own layers call the buffers that look like parameters in a file."""
+"""The names of the buffers of torch's own layers, which look like parameters in a file."""
 WRAPPERS: Final = ("_orig_mod.", "module.")
-"""What torch.compile and DistributedDataParallel put into names, on one of the two sides."""
+"""Name segments that torch.compile and DistributedDataParallel add to only the model's or the optimizer's names."""
 Shape = tuple[int, ...]
 
 
 def is_optimizer_state(value: Any) -> bool:
-    """Whether it is built like what optimizer.state_dict() gives."""
+    """Whether the value has the structure of optimizer.state_dict()."""
     if not isinstance(value, dict) or not isinstance(value.get("state"), dict):
         return False
     groups = value.get("param_groups")
@@ -40,30 +42,30 @@ def is_optimizer_state(value: Any) -> bool:
 
 
 @dataclass(slots=True)
-class Understood:
-    """An optimizer whose states have found their parameters."""
+class MatchedOptimizer:
+    """The result of matching an optimizer's states to parameters."""
 
     guessed: bool = False
     rest: dict[Any, Any] = field(default_factory=dict)
-    """What is no tensor of a parameter: {"state": {name: {key: value}}}, and keys that torch's have not."""
+    """Everything except the parameters' tensors: {"state": {name: {key: value}}}, and any non-standard keys."""
 
 
-def understand(builder: Builder, root: Path, value: Any, listed: Any = None) -> Understood | None:
-    """Give the states to the parameters that `builder` has; None, and nothing is given, if they do not fit.
+def match_optimizer(builder: Builder, root: Path, value: Any, listed: Any = None) -> MatchedOptimizer | None:
+    """Assign the states to the parameters in `builder`. If they do not fit, add nothing and return None.
 
-    `listed`: the names in each group, as our own files have them beside the optimizer.
+    `listed` is the list of names in each group, which files written by Holdfast store next to the optimizer.
     """
     if not is_optimizer_state(value):
         return None
     groups: list[dict[str, Any]] = value["param_groups"]
     states = {index: state for index, state in value["state"].items() if isinstance(state, dict)}
     model = {name: (dtype, shape) for (name, state), (dtype, shape, _) in builder.facts.items() if state == "weight"}
-    told = owners_of(groups, states, model, builder.aliases, listed) if len(states) == len(value["state"]) else None
-    if told is None:
+    match = owners_of(groups, states, model, builder.aliases, listed) if len(states) == len(value["state"]) else None
+    if match is None:
         return None
-    named, guessed = told
-    found = Understood(guessed)
-    give(builder, root, states, named, found)
+    named, guessed = match
+    found = MatchedOptimizer(guessed)
+    assign_states(builder, root, states, named, found)
     for at, group in enumerate(groups):
         hyper = {key: item for key, item in group.items() if key != "param_names"}
         builder.group(at, hyper, [named[index] for index in group["params"]])
@@ -78,9 +80,9 @@ def owners_of(
     aliases: Mapping[str, str],
     listed: Any = None,
 ) -> tuple[dict[Any, str], bool] | None:
-    """The parameter of each number, and whether that is a guess; None if the states do not fit the model.
+    """Return the parameter for each state number and whether that is a guess, or None if the states do not fit.
 
-    `model`: dtype and shape of each of its tensors.
+    `model` gives the dtype and shape of each of the model's tensors.
     """
     order = [index for group in groups for index in group["params"]]
     if len(set(map(repr, order))) != len(order):
@@ -99,8 +101,10 @@ def owners_of(
     return (named, guessed) if all(_fits(item, shape, sure=written is not None) for item, shape in pairs) else None
 
 
-def give(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str], found: Understood) -> None:
-    """Add each number's tensors and step to the parameter that `named` gives it; the rest goes to `found`."""
+def assign_states(
+    builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str], found: MatchedOptimizer
+) -> None:
+    """Add each numbered state's tensors and step to its parameter in `named`. Other entries go to `found.rest`."""
     for index, state in states.items():
         name = named.get(index)
         odd = {}
@@ -109,7 +113,7 @@ def give(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping
             if name is not None and step is not None:
                 builder.step(name, step)
             elif name is not None and isinstance(item, Stored) and isinstance(key, str):
-                builder.whole(name, key, item, role="optim")
+                builder.add_tensor(name, key, item, role="optim")
             else:
                 odd[key] = item
         if odd:
@@ -117,7 +121,7 @@ def give(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping
 
 
 def _written(groups: Sequence[Mapping[str, Any]], listed: Any) -> list[str] | None:
-    """Names that the file gives, in the order of the numbers; None if it gives none."""
+    """Return the parameter names that the file records, in state order, or None if it has none."""
     parts = [group.get("param_names") for group in groups]
     if not any(parts):
         parts = listed if isinstance(listed, list) else []
@@ -127,7 +131,7 @@ def _written(groups: Sequence[Mapping[str, Any]], listed: Any) -> list[str] | No
 
 
 def _resolved(written: list[str], shapes: Mapping[str, Shape], aliases: Mapping[str, str]) -> list[str] | None:
-    """The model's own names for those; None if some are not there, or one twice."""
+    """Map the recorded names to the model's. Return None if one is missing or occurs twice."""
     names = [aliases.get(name, name) for name in written]
     if not all(name in shapes for name in names):
         bare = {unwrapped(name): owner for name, owner in ({name: name for name in shapes} | dict(aliases)).items()}
@@ -136,14 +140,14 @@ def _resolved(written: list[str], shapes: Mapping[str, Shape], aliases: Mapping[
 
 
 def unwrapped(name: str, wrappers: Sequence[str] = WRAPPERS) -> str:
-    """A parameter's name without what torch.compile and others put into it."""
+    """Return a parameter's name without the segments that wrappers such as torch.compile add."""
     for word in wrappers:
         name = name.replace(word, "")
     return name
 
 
 def matched(trained: Mapping[str, Shape], wanted: Sequence[Shape | None], groups: int) -> tuple[list[str] | None, bool]:
-    """A parameter for each number whose states have a shape (None: it has no states), and whether that is a guess."""
+    """Match state shapes (None for no state) to parameters. Return the names, or None, and whether they are a guess."""
     if len(wanted) != len(trained):
         return None, False
     counts, asked = Counter(trained.values()), Counter(wanted)
@@ -151,7 +155,7 @@ def matched(trained: Mapping[str, Shape], wanted: Sequence[Shape | None], groups
         owners = {shape: name for name, shape in trained.items()}
         return [owners[shape] for shape in wanted if shape is not None], False
     in_order = all(shape in (None, own) for shape, own in zip(wanted, trained.values(), strict=True))
-    # Without any states there is nothing that could be given to the wrong one.
+    # Without any states, none can be assigned to the wrong parameter, so that is not a guess.
     return (list(trained), set(asked) != {None}) if groups == 1 and in_order else (None, False)
 
 
@@ -161,14 +165,14 @@ def is_trainable(name: str, dtype: str) -> bool:
 
 
 def state_shape(states: Mapping[Any, Any], index: Any) -> Shape | None:
-    """That of the number's first tensor that is no scalar; a parameter that is a scalar has scalars only."""
+    """Return the shape of the first non-scalar tensor of a numbered state. A scalar parameter has only scalars."""
     tensors = [item for key, item in states.get(index, {}).items() if isinstance(item, Stored) and key != "step"]
     return next((tensor.shape for tensor in tensors if tensor.shape), tensors[0].shape if tensors else None)
 
 
 def _fits(item: Any, shape: Shape, *, sure: bool) -> bool:
-    """Whether it may be a state of such a parameter: its elements in another shape are somebody's flat copy.
+    """Whether `item` can be a state of a parameter of `shape`. A reshaped tensor of equal size is a flat copy.
 
-    Anything else (a factor, quantized blocks) may be, where the file names the parameter (`sure`).
+    Tensors of other sizes, such as factors and quantized blocks, fit only if the file names the parameter (`sure`).
     """
     return not isinstance(item, Stored) or item.shape in ((), shape) or (sure and item.elements != math.prod(shape))

@@ -1,13 +1,13 @@
-"""torch.save archives, read as a tree of plain values whose tensors are byte ranges of the file.
+"""Reads torch.save archives as trees of plain values in which each tensor is a byte range of the file.
 
     {"module": {"w": Stored(file, offset=1088, nbytes=2600, "BF16", (13, 10), (10, 1), key="0")}, "step": 3}
 
-Neither torch nor the framework that saved is needed: pickle goes through unpickle.py, storages stay where they
-are. Two tensors of one storage (tied parameters, views) have the same `key`. Invariants:
+Neither torch nor the framework that saved the file is needed: pickles/unpickle.py parses the pickle, and storages stay
+on disk. Tensors that share a storage (tied parameters, views) have the same `key`. Invariants:
 
-* a Stored lies inside its storage, its storage inside its zip member, and that inside the file;
-* strides are never negative, and a tensor's last element is inside its storage;
-* nothing of the data is read here.
+* a Stored is within its storage, the storage within its zip member, and the member within the file;
+* strides are never negative, and a tensor's last element is within its storage;
+* opening an archive reads no tensor data.
 """
 
 from __future__ import annotations
@@ -52,31 +52,31 @@ ODD_STORAGES: Final[Mapping[str, tuple[str, int]]] = {
     "QUInt4x2Storage": ("U8", 1),
     "QUInt2x4Storage": ("U8", 1),
 }
-"""Elements that no dtype of ours is: as what they lie in the file, and how many of that each is."""
+"""Storages with no matching Holdfast dtype -> the dtype in the file, and how many of those make one element."""
 OLD: Final = bytes.fromhex("80028a0a6cfc9c46f9206aa850192e80024de9032e")
-"""How files of torch before 1.6 begin: a magic number and the protocol's, each a pickle."""
+"""The start of a file written by torch before 1.6: the pickled magic number and protocol version."""
 
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """A run of elements in a file; `dtype` is what the storage was typed as."""
+    """A contiguous range of elements in a file. `dtype` is the storage's declared type."""
 
     dtype: str
     key: str
     offset: int
     elements: int
     odd: bool = False
-    """Its tensors are not understood."""
+    """Whether its tensors are of an unsupported kind."""
     file: str = ""
 
-    def whole(self) -> Stored:
-        """All its elements as one tensor."""
+    def as_tensor(self) -> Stored:
+        """Return all its elements as one flat tensor."""
         return Stored(self.file, self.offset, self.dtype, (self.elements,), (1,), self.key)
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A tensor that lies in a file. `offset` is from the start of the file; strides are in elements."""
+    """A tensor stored in a file. `offset` is in bytes from the start of the file; strides are in elements."""
 
     file: str
     offset: int
@@ -100,27 +100,27 @@ class Stored:
 
     @property
     def nbytes(self) -> int:
-        """From the first element to the end of the last."""
+        """The bytes from the first element to the end of the last."""
         return extent(self.shape, self.strides) * ITEM_BYTES[self.dtype]
 
     def slab(self, box: Box | None = None) -> Slab:
-        """The whole tensor as one slab; `box`: what it is of a larger one."""
+        """Return the tensor as one slab. `box` is its position within a larger tensor."""
         box = tuple((0, length) for length in self.shape) if box is None else box
         strides = None if self.contiguous or not self.elements else self.strides
         return Slab(Span(self.file, self.offset, self.nbytes), self.dtype, box=box, strides=strides)
 
     def flat_slab(self, start: int, stop: int, at: int) -> Slab:
-        """Elements [at, ...) of this contiguous tensor as elements [start, stop) of a logical one."""
+        """Return this contiguous tensor's elements from `at` on as elements [start, stop) of a logical tensor."""
         if not self.contiguous or not 0 <= at <= at + stop - start <= self.elements:
             raise CorruptError(
-                "a piece outside of the tensor that holds it", file=self.file, start=at, of=self.elements
+                "a piece is outside the tensor that should contain it", file=self.file, start=at, of=self.elements
             )
         item = ITEM_BYTES[self.dtype]
         return Slab(Span(self.file, self.offset + at * item, (stop - start) * item), self.dtype, flat=(start, stop))
 
 
 def extent(shape: tuple[int, ...], strides: tuple[int, ...]) -> int:
-    """Elements from the first to the last, both included."""
+    """Return the number of storage elements from a tensor's first element to its last, inclusive."""
     last = 0
     for length, step in zip(shape, strides, strict=True):
         if not length:
@@ -139,9 +139,9 @@ def is_counts(value: object) -> bool:
 
 
 def read_torch(root: Path, file: str, *, names: frozenset[tuple[str, str]] = frozenset()) -> Any:
-    """What torch.save wrote to `root/file`; tensors are Stored.
+    """Return the value that torch.save wrote to `root/file`, with tensors as Stored.
 
-    `names` are further globals that may appear, as inert stand-ins.
+    `names` are additional globals that may appear; they become inert stand-ins.
     """
     with opened(root / file) as fd:
         return read_region(fd, file, names=names)
@@ -154,19 +154,19 @@ def read_region(
     *,
     names: frozenset[tuple[str, str]] = frozenset(),
 ) -> Any:
-    """As read_torch(), from an open file; `file` is what Stored and errors call it."""
+    """Like read_torch(), for a region of an open file. `file` is the name used in Stored and in errors."""
     start, stop = region if region is not None else (0, None)
     return _Reader(Archive(fd, file, start, stop), file).value(names)
 
 
 def is_torch(path: Path) -> bool:
-    """Whether the file begins like a zip; torch.save has written zips since 1.6."""
+    """Whether the file starts like a zip archive, which torch.save has written since 1.6."""
     with opened(path) as fd:
         return os.pread(fd, 4, 0) == b"PK\3\4"
 
 
 def is_old(path: Path) -> bool:
-    """Whether torch.save wrote it before 1.6 (or was told to write like that): pickles one after the other."""
+    """Whether the file is in torch.save's legacy format from before 1.6, a sequence of pickles."""
     with opened(path) as fd:
         return os.pread(fd, len(OLD), 0) == OLD
 
@@ -182,23 +182,25 @@ def opened(path: Path) -> Iterator[int]:
 
 
 class _Reader:
-    """One archive: finds its members, and turns persistent ids and rebuild calls into Stored."""
+    """Reads one archive, turning persistent ids and tensor rebuild calls into Stored."""
 
     def __init__(self, archive: Archive, file: str) -> None:
         self.archive = archive
         self.file = file
         pickles = [name for name in archive.members if name == "data.pkl" or name.endswith("/data.pkl")]
         if len(pickles) != 1:
-            raise CorruptError("a zip that torch.save did not write: not one data.pkl", file=file, found=len(pickles))
+            raise CorruptError(
+                "the zip is not a torch.save file: expected exactly one data.pkl", file=file, found=len(pickles)
+            )
         self.prefix = pickles[0].removesuffix("data.pkl")
         order = archive.members.get(self.prefix + "byteorder")
         if order is not None and archive.read(order, 16) != b"little":
-            raise CorruptError("a checkpoint of a big-endian machine", file=file)
+            raise CorruptError("checkpoints from big-endian machines are not supported", file=file)
         self.storages: dict[str, Storage] = {}
 
     @cached_property
     def rebuilds(self) -> dict[tuple[str, str], Make]:
-        """What torch calls to make its tensors, and what we do."""
+        """torch's tensor rebuild functions -> their replacements."""
         return {
             ("torch._utils", "_rebuild_tensor"): self._tensor,
             ("torch._utils", "_rebuild_tensor_v2"): self._tensor,
@@ -210,82 +212,84 @@ class _Reader:
 
     def value(self, names: frozenset[tuple[str, str]]) -> Any:
         data = self.archive.read(self.archive.members[self.prefix + "data.pkl"], BYTES_MAX)
-        allowed = Data(names)  # what jobs keep beside their tensors stays a stand-in
+        allowed = Data(names)  # objects that jobs save next to their tensors become stand-ins
         value = loads(data, allowed=allowed, persistent=self._storage, make=self.rebuilds, where=self.file)
         if isinstance(value, Instance) and any(isinstance(arg, Storage) for arg in value.args):
-            raise CorruptError("a tensor that is made by something unknown", file=self.file, by=str(value.cls))
+            raise CorruptError("a tensor is built by an unknown function", file=self.file, by=str(value.cls))
         members = self.archive.members
         used = [members[f"{self.prefix}data/{key}"] for key in self.storages]
         self.archive.check_room(sorted(used, key=lambda m: m.header))
         return value
 
     def _storage(self, pid: object) -> Storage:
-        """("storage", Global FloatStorage, key, location, elements): where its bytes lie."""
+        """Locate the storage with the id ("storage", Global FloatStorage, key, location, elements)."""
         if not (isinstance(pid, tuple) and len(pid) == 5 and pid[0] == "storage" and isinstance(pid[1], Global)):
-            raise CorruptError("a persistent id that is no storage", file=self.file)
+            raise CorruptError("a persistent id does not describe a storage", file=self.file)
         dtype, times = ODD_STORAGES.get(pid[1].name, (STORAGES.get(pid[1].name), 1))
         key, elements = pid[2], pid[4] * times if type(pid[4]) is int else None
         if dtype is None or elements is None or not isinstance(key, str) or not is_counts((elements,)):
-            raise CorruptError("a storage of an unknown kind", file=self.file, kind=str(pid[1]))
+            raise CorruptError("a storage has an unknown type or invalid length", file=self.file, kind=str(pid[1]))
         known = self.storages.get(key)
         if known is not None:
             if (known.dtype, known.elements) != (dtype, elements):
-                raise CorruptError("one storage with two descriptions", file=self.file, storage=key)
+                raise CorruptError("one storage is described in two different ways", file=self.file, storage=key)
             return known
         member = self.archive.members.get(f"{self.prefix}data/{key}")
         if member is None:
-            raise CorruptError("a storage that is not in the file", file=self.file, storage=key)
+            raise CorruptError("a storage is missing from the file", file=self.file, storage=key)
         if elements * ITEM_BYTES[dtype] > member.nbytes:
-            raise CorruptError("a storage larger than its bytes", file=self.file, storage=key, nbytes=member.nbytes)
+            raise CorruptError(
+                "a storage is larger than its data in the file", file=self.file, storage=key, nbytes=member.nbytes
+            )
         odd = pid[1].name in ODD_STORAGES
         self.storages[key] = Storage(dtype, key, self.archive.data_offset(member), elements, odd, self.file)
         return self.storages[key]
 
-    def _strange(self, name: str, args: tuple[Any, ...]) -> Instance:
-        """A tensor of a kind that is not understood: its parts."""
+    def _unsupported(self, name: str, args: tuple[Any, ...]) -> Instance:
+        """Return a stand-in with the arguments of a tensor of an unsupported kind."""
         return Instance(Global("torch._utils", name), args)
 
     def _tensor(self, args: tuple[Any, ...]) -> Stored | Instance:
         """_rebuild_tensor_v2(storage, offset, shape, strides, requires_grad, hooks, metadata)."""
         if len(args) < 4 or not isinstance(args[0], Storage):
-            raise CorruptError("a tensor without a storage", file=self.file)
-        if args[0].odd or (len(args) > 6 and args[6]):  # marked as conjugated or negated, and never computed
-            return self._strange("_rebuild_tensor_v2", args)
+            raise CorruptError("a tensor has no storage", file=self.file)
+        if args[0].odd or (len(args) > 6 and args[6]):  # a lazy conjugation or negation flag is set
+            return self._unsupported("_rebuild_tensor_v2", args)
         return self._stored(args[0], args[0].dtype, args[1], args[2], args[3])
 
     def _tensor_v3(self, args: tuple[Any, ...]) -> Stored | Instance:
         """_rebuild_tensor_v3(storage, offset, shape, strides, requires_grad, hooks, dtype, metadata)."""
         if len(args) < 7 or not isinstance(args[0], Storage) or not isinstance(args[6], Global):
-            raise CorruptError("a tensor without a storage or a dtype", file=self.file)
+            raise CorruptError("a tensor has no storage or no dtype", file=self.file)
         dtype = FROM_TORCH.get(args[6].name)
         if dtype is None or (len(args) > 7 and args[7]):
-            return self._strange("_rebuild_tensor_v3", args)
+            return self._unsupported("_rebuild_tensor_v3", args)
         return self._stored(args[0], dtype, args[1], args[2], args[3])
 
     def _stored(self, storage: Storage, dtype: str, start: Any, shape: Any, strides: Any) -> Stored:
         if not is_counts((start,)) or not is_counts(shape) or not is_counts(strides) or len(shape) != len(strides):
-            raise CorruptError("a tensor of an impossible shape", file=self.file, storage=storage.key)
+            raise CorruptError("a tensor has an invalid shape", file=self.file, storage=storage.key)
         item = ITEM_BYTES[dtype]
         room = storage.elements * ITEM_BYTES[storage.dtype]
         if len(shape) > RANK_MAX or (start + extent(shape, strides)) * item > room:
-            raise CorruptError("a tensor that leaves its storage", file=self.file, storage=storage.key, shape=shape)
+            raise CorruptError("a tensor extends beyond its storage", file=self.file, storage=storage.key, shape=shape)
         return Stored(self.file, storage.offset + start * item, dtype, shape, strides, storage.key)
 
     def _first(self, args: tuple[Any, ...]) -> Any:
         if not args or not isinstance(args[0], (Stored, Instance)):
-            raise CorruptError("a parameter without a tensor", file=self.file)
+            raise CorruptError("a parameter has no tensor", file=self.file)
         return args[0]
 
     def _from_type(self, args: tuple[Any, ...]) -> Any:
         """_rebuild_from_type_v2(function, type, arguments, state): the tensor, without its type and state."""
         if len(args) < 3 or not isinstance(args[0], Global) or not isinstance(args[2], tuple):
-            raise CorruptError("a tensor subclass that cannot be understood", file=self.file)
+            raise CorruptError("a tensor subclass is malformed", file=self.file)
         rebuild = self.rebuilds.get((args[0].module, args[0].name))
-        return self._strange(args[0].name, args[2]) if rebuild is None else rebuild(args[2])
+        return self._unsupported(args[0].name, args[2]) if rebuild is None else rebuild(args[2])
 
 
 def number(root: Path, value: Any) -> int | float | None:
-    """A number, or what a tensor of one element holds; None for anything else."""
+    """Return a number, or the value of a one-element tensor. Return None for anything else."""
     if isinstance(value, Stored) and value.elements == 1:
         form = {"F64": "<d", "F32": "<f", "F16": "<e", "I64": "<q", "I32": "<i"}.get(value.dtype)
         if form is None:
@@ -296,7 +300,7 @@ def number(root: Path, value: Any) -> int | float | None:
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON values; a Stored and other stand-ins become {"$...": what it was}."""
+    """Convert `value` to JSON values. Stored and other stand-ins become {"$...": description}."""
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
     if isinstance(value, dict):

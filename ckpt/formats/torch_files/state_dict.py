@@ -1,10 +1,12 @@
-"""One file of torch.save: a state dict, or a dictionary of them, read where it lies and written as a stream.
+"""Reads and writes a single torch.save file that holds a state dict or a dictionary of state dicts.
 
     {"model": {"w": T}, "optimizer": {"state": {0: {"exp_avg": T}}, "param_groups": [...]}, "step": 3}
 
-Which of a file's dictionaries is the model is told by the usual keys; an optimizer's numbered states are given
-to the model's parameters in their order, which is what torch's own optimizers do, and only if every shape fits.
-Invariants: tensors that share memory exactly are tied, and stay tied; what is not understood is kept as metadata.
+The model is found under one of the conventional keys. An optimizer's numbered states are assigned to the model's
+parameters in order, as torch's own optimizers do, but only if every shape fits.
+
+Invariants: tensors that share exactly the same memory are tied and stay tied. Anything unrecognized is kept as
+metadata.
 """
 
 from __future__ import annotations
@@ -20,12 +22,12 @@ from ...universal.hyperparameters import restored
 from ...universal.model import Checkpoint, Kept, ParamGroup, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder
-from ..building import Builder
+from ..builder import Builder
 from ..pickles.inert import Instance
 from ..pickles.pickling import Ordered
-from ..source import master_of, parameters, value_of
-from .objects import beside, tensor_of, unplain, unused
-from .optimizer import BUFFERS, GUESSED, is_optimizer_state, understand
+from ..streams import master_of, parameters, value_of
+from .objects import client_values, from_json, tensor_of, unused
+from .optimizer import BUFFERS, GUESSED, is_optimizer_state, match_optimizer
 from .read import Stored, is_old, is_torch, read_torch
 from .write import Tensor, scalar, write_torch
 
@@ -35,26 +37,28 @@ SCHEDULERS: Final = ("scheduler", "lr_scheduler", "lr_scheduler_state_dict", "sc
 
 
 def detect(path: Path) -> bool:
-    """A single file that begins like a zip, or has an extension that torch.save's users give."""
+    """Whether the path is a file that starts like a zip or has a conventional torch.save extension."""
     return path.is_file() and (path.suffix in (".pt", ".pth", ".bin", ".ckpt") or is_torch(path))
 
 
 def open(path: Path) -> Checkpoint:
-    """The file's tensors: parameters by name, optimizer states by parameter where they fit."""
+    """Open the file: parameters by name, and optimizer states by parameter where they fit."""
     return checkpoint_of(path, read_file(path))
 
 
 def read_file(path: Path) -> Any:
-    """The value in a file of torch.save."""
+    """Return the value in a torch.save file."""
     if is_old(path):
         raise UsageError(
-            "written as torch did before 1.6", file=path.name, next="torch.load it, and torch.save it again"
+            "the file format of torch before 1.6 is not supported",
+            file=path.name,
+            next="load it with torch.load and save it again with torch.save",
         )
     return read_torch(path.parent, path.name)
 
 
 def checkpoint_of(path: Path, value: Any) -> Checkpoint:
-    """The checkpoint of the `value` that was read from `path`."""
+    """Build a checkpoint from the `value` that was read from `path`."""
     if not isinstance(value, dict):
         if not _has_tensors(value):
             raise MappingError("not a dictionary of tensors", file=path.name, kind=type(value).__name__)
@@ -76,7 +80,7 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
     listed = rest.pop("param_names", None)
     optimizers = [key for key, item in rest.items() if is_optimizer_state(item)]
     chosen = next((key for key in OPTIMIZERS if key in optimizers), optimizers[0] if len(optimizers) == 1 else "")
-    found = understand(builder, path.parent, rest.get(chosen), listed)
+    found = match_optimizer(builder, path.parent, rest.get(chosen), listed)
     if found is not None:
         kept["optimizer"], keys["optimizer"] = "remapped" if found.guessed else "exact", chosen
         notes += [GUESSED] if found.guessed else []
@@ -84,7 +88,8 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
         rest = {key: item for key, item in rest.items() if key != chosen} | ({chosen: found.rest} if found.rest else {})
     elif listed is not None:
         rest["param_names"] = listed
-    notes += [f"{key}: an optimizer whose states fit no parameters for sure; kept as values" for key in optimizers]
+    unmatched = "the optimizer's states cannot be matched to parameters reliably; kept as values"
+    notes += [f"{key}: {unmatched}" for key in optimizers]
     keys["scheduler"] = next((key for key in SCHEDULERS if isinstance(rest.get(key), dict)), "")
     if keys["scheduler"]:
         scheduler = rest.pop(keys["scheduler"])
@@ -101,7 +106,7 @@ def _has_tensors(value: Any) -> bool:
 
 
 def _inside(value: Any) -> Iterable[tuple[Any, Any]]:
-    """What a dictionary, a list or a whole pickled module has, under the names that a state dict gives them."""
+    """Return the children of a dictionary, list or pickled module, named as in a state dict."""
     if isinstance(value, Instance):
         parts = [value.get(part) for part in ("_parameters", "_buffers", "_modules")]
         module = all(isinstance(part, dict) for part in parts)
@@ -110,7 +115,7 @@ def _inside(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _nesting(model: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
-    """[keys that lead to it, "dict" or "list"] of each container of tensors inside a model, outer ones first."""
+    """Return [key path, "dict" or "list"] for each container of tensors in a model, outermost first."""
     found: list[list[Any]] = []
     for key, item in _inside(model) if not isinstance(model, Instance) else ():
         skip = not path and (key in SCHEDULERS or is_optimizer_state(item))
@@ -121,7 +126,7 @@ def _nesting(model: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
 
 
 def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
-    """Add every tensor as a parameter, those of inner dictionaries by their path; returns what is no tensor."""
+    """Add every tensor as a parameter, naming nested ones by their path. Return the non-tensor entries."""
     owners: dict[tuple[Any, ...], str] = {}
 
     def walk(items: Iterable[tuple[Any, Any]], path: str) -> dict[Any, Any]:
@@ -133,7 +138,7 @@ def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
                 place = (item.offset, item.shape, item.strides, item.dtype)
                 owner = owners.setdefault(place, name) if item.elements else name
                 if owner == name:
-                    builder.whole(name, state, item, role=role)  # type: ignore[arg-type]
+                    builder.add_tensor(name, state, item, role=role)  # type: ignore[arg-type]
                 else:
                     builder.aliases[name] = owner
             elif _has_tensors(item):
@@ -152,7 +157,7 @@ def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
 
 
 def model_of(reader: Reader, *, masters: bool = False) -> Ordered:
-    """The model's state dict; tied parameters are one storage. `masters`: fp32 copies of what is trained."""
+    """Return the model's state dict. Tied parameters share a storage. `masters` uses the fp32 master copies."""
     checkpoint = reader.checkpoint
     model = Ordered()
     for name in parameters(checkpoint):
@@ -183,7 +188,7 @@ def _nested(model: Ordered, nesting: Any) -> Ordered:
 
 
 def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> dict[str, Any]:
-    """torch's optimizer.state_dict() of some groups, by default all of the checkpoint's."""
+    """Build torch's optimizer.state_dict() for some groups, by default all of the checkpoint's."""
     checkpoint = reader.checkpoint
     groups = checkpoint.groups if groups is None else groups
     states: dict[str, list[TensorState]] = {}
@@ -205,18 +210,19 @@ def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> 
 
 
 def hyper_of(hyper: Mapping[str, Any]) -> dict[str, Any]:
-    """Hyper-parameters as torch has them: betas is a tuple there, a rate may be a tensor, and JSON has neither."""
+    """Restore hyperparameters to torch's types, which JSON lacks: betas is a tuple, and a rate may be a tensor."""
     return restored(hyper, lambda small: Tensor(small.dtype, small.shape, lambda: (small.data,)))
 
 
 def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | None = None) -> None:
-    """{"model", "optimizer", "param_names", "scheduler"} and the job's own values; `masters`: fp32 copies as the model.
+    """Write {"model", "optimizer", "param_names", "scheduler"} and the job's own values to one file.
 
-    A source that was such a file, too, finds its own keys and nesting again; a bare state dict stays bare.
+    With `masters`, the fp32 master copies are written as the model. If the source was also a torch.save file, its keys
+    and nesting are restored, and a bare state dict stays bare.
     """
     checkpoint = reader.checkpoint
     if not checkpoint.states:
-        raise UsageError("a checkpoint without tensors", format=checkpoint.format)
+        raise UsageError("the checkpoint has no tensors", format=checkpoint.format)
     keys = _keys(checkpoint)
     source = checkpoint.metadata.get("source")
     source = source if isinstance(source, dict) else {}
@@ -227,8 +233,8 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
         value[keys["optimizer"]] = optimizer_of(reader)
         value["param_names"] = [list(group.params) for group in checkpoint.groups]
     if checkpoint.metadata.get("scheduler") is not None:
-        value[keys["scheduler"]] = unplain(checkpoint.metadata["scheduler"], reader)
-    more = beside(reader)
+        value[keys["scheduler"]] = from_json(checkpoint.metadata["scheduler"], reader)
+    more = client_values(reader)
     odd = more.get(keys["optimizer"])
     if isinstance(odd, dict) and isinstance(odd.get("state"), dict):
         numbers = {name: i for i, name in enumerate(name for group in checkpoint.groups for name in group.params)}
@@ -240,23 +246,23 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
         write_torch(folder.path / "file.pt", value, disk=folder.disk)
 
 
-def join(ours: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
-    """Put `more` into `ours` wherever there is room; gives what found none."""
+def join(base: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Merge `more` into `base` recursively without overwriting. Return the entries that conflicted."""
     left = {}
     for key, item in more.items():
         inner = item
-        if key not in ours:
-            ours[key] = item
+        if key not in base:
+            base[key] = item
             continue
-        if isinstance(ours[key], dict) and isinstance(item, dict):
-            inner = join(ours[key], item)
+        if isinstance(base[key], dict) and isinstance(item, dict):
+            inner = join(base[key], item)
         if inner != {}:
             left[key] = inner
     return left
 
 
 def _keys(checkpoint: Checkpoint) -> dict[str, str]:
-    """What the parts are called: as in the source, if it had names for them."""
+    """Return the keys for the model, optimizer and scheduler, preferring those that the source used."""
     found = {"model": MODELS[0], "optimizer": OPTIMIZERS[0], "scheduler": SCHEDULERS[0]}
     source = checkpoint.metadata.get("source")
     named = source.get("keys") if isinstance(source, dict) else None

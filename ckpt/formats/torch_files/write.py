@@ -1,14 +1,13 @@
-"""Files that torch.load(weights_only=True) reads, written as a stream: one buffer, whatever the tensors' size.
+"""Streams files that torch.load(weights_only=True) reads, using one buffer however large the tensors are.
 
     value with Tensor(dtype, shape, fill) inside ──▶ | data.pkl | byteorder | data/0 | data/1 | ... | directory |
 
-`fill` is asked for a tensor's bytes when their turn comes, and yields them in order, in pieces. Sizes are known
-before, so the layout is: every member's place is fixed when writing starts, and its checksum is put into its
-header after it has passed through. Invariants:
+Each tensor's `fill` is called when the tensor is written, and yields its bytes in order. Sizes are known in advance, so
+every member's position is fixed from the start. Its checksum is written into its header after its data. Invariants:
 
-* data begins at multiples of 64 bytes, so that the file can be mapped;
-* a fill that yields more or fewer bytes than its tensor has is an error, and the file is not to be used;
-* the same Tensor object at two places is one storage: tied stays tied.
+* data starts at multiples of 64 bytes, so that the file can be memory-mapped;
+* a `fill` that yields the wrong number of bytes is an error, and the file must not be used;
+* a Tensor object that appears twice is written as one storage, so tied tensors stay tied.
 """
 
 from __future__ import annotations
@@ -36,12 +35,12 @@ Fill = Callable[[], Iterable[Bytes]]
 
 ALIGNMENT: Final = 64
 TYPED: Final = {dtype: name for name, dtype in STORAGES.items() if name != "UntypedStorage"}
-"""Dtypes that torch has a storage of their own for."""
+"""The dtypes for which torch has a typed storage class."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Tensor:
-    """A contiguous tensor whose bytes come when they are asked for. Identity is storage."""
+    """A contiguous tensor whose bytes are produced on demand. Each object is one storage."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -53,12 +52,12 @@ class Tensor:
 
 
 def scalar(value: float) -> Tensor:
-    """A 0-dimensional tensor, as torch's optimizers keep their step."""
+    """Return a 0-dimensional tensor, as torch's optimizers use for their step."""
     return Tensor("F32", (), lambda: (struct.pack("<f", value),))
 
 
 def write_torch(path: Path, value: Any, *, disk: Disk | None = None) -> int:
-    """Write `value` to a new file and make it durable; returns its size."""
+    """Write `value` durably to a new file. Return the file's size."""
     disk = disk or Disk()
     with explained(path, "writing a checkpoint"), disk.writing(path) as fd:
         nbytes = archive_into(disk, fd, path, 0, value)
@@ -67,7 +66,7 @@ def write_torch(path: Path, value: Any, *, disk: Disk | None = None) -> int:
 
 
 def archive_into(disk: Disk, fd: int, path: Path, offset: int, value: Any) -> int:
-    """Write an archive into an open file from `offset` on; returns its length. Nothing is synced."""
+    """Write an archive into an open file at `offset`, without syncing. Return its length."""
     target = _File(disk, path, fd, offset)
     target.members(value)
     return target.at - offset
@@ -82,7 +81,7 @@ class _Written:
 
 
 class _File:
-    """An archive in the making."""
+    """An archive that is being written."""
 
     def __init__(self, disk: Disk, path: Path, fd: int, base: int) -> None:
         self.disk = disk
@@ -104,7 +103,7 @@ class _File:
 
     def convert(self, value: Any) -> Any:
         if not isinstance(value, Tensor):
-            raise UsageError("a value that cannot be saved", kind=type(value).__name__)
+            raise UsageError("cannot save a value of this type", kind=type(value).__name__)
         key, _ = self.tensors.setdefault(id(value), (len(self.tensors), value))
         elements = math.prod(value.shape)
         strides = row_major(value.shape)
@@ -135,12 +134,14 @@ class _File:
             if self.at > expected:
                 break
         if self.at != expected:
-            raise CorruptError("a tensor with more or fewer bytes than it has", file=str(self.path), member=short)
+            raise CorruptError(
+                "a tensor produced more or fewer bytes than its shape requires", file=str(self.path), member=short
+            )
         self.disk.pwrite(self.fd, memoryview(self.local(member, padding)), member.header)
         self.written.append(member)
 
     def local(self, member: _Written, padding: int) -> bytes:
-        """The local header: zip64 sizes always, then padding in a field of its own, as torch does ("FB")."""
+        """Build the local header: always zip64 sizes, then padding in an "FB" field, as torch does."""
         extra = struct.pack("<HHQQ", 1, 16, member.nbytes, member.nbytes)
         extra += struct.pack("<2sH", b"FB", padding) + b"Z" * padding
         header = LOCAL.pack(b"PK\3\4", 45, 0, 0, 0, 0, member.crc32, FULL32, FULL32, len(member.name), len(extra))

@@ -1,4 +1,4 @@
-"""`holdfast.ckpt.tensors.load`: what comes back, whatever the format, and what is refused with a line."""
+"""`holdfast.ckpt.tensors.load`: its results for every format, and its errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 
 from holdfast.ckpt.dtypes import ITEM_BYTES, TORCH_NAMES
 from holdfast.ckpt.formats import open_any, write_as
-from holdfast.ckpt.formats.dcp import plan as dcp_plan
+from holdfast.ckpt.formats.dcp import metadata as dcp_metadata
 from holdfast.ckpt.formats.dcp import read as dcp
 from holdfast.ckpt.formats.torch_files.read import read_region
 from holdfast.ckpt.tensors import load
@@ -42,7 +42,7 @@ def expected(state: str) -> dict[str, torch.Tensor]:
 
 
 def same(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
-    """To the bit: there are NaN among them."""
+    """Compare bit for bit, because the tensors contain NaN."""
     return one.keys() == other.keys() and all(
         a.dtype == b.dtype
         and a.shape == b.shape
@@ -51,30 +51,30 @@ def same(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
     )
 
 
-def test_every_dtype_that_can_be_kept_has_a_name_in_torch() -> None:
+def test_every_supported_dtype_has_a_name_in_torch() -> None:
     assert TORCH_NAMES.keys() == ITEM_BYTES.keys()
     assert all(getattr(torch, name).itemsize == ITEM_BYTES[kind] for kind, name in TORCH_NAMES.items())
 
 
 @pytest.mark.parametrize("jobs", [1, 3])
-def test_a_model_is_its_weights_and_buffers_and_masters_of_what_has_no_weight(saved: Path, jobs: int) -> None:
+def test_a_model_is_its_weights_and_buffers_and_the_masters_of_missing_weights(saved: Path, jobs: int) -> None:
     model = expected("weight") | expected("buffer") | {"none": torch.zeros(0, 4)}
     model["head"] = model["embed"]  # tied
     assert same(load(saved, jobs=jobs), model)
 
 
 @pytest.mark.parametrize("state", ["fp32", "exp_avg", "rng"])
-def test_a_state_by_its_word(saved: Path, state: str) -> None:
+def test_a_state_is_selected_by_name(saved: Path, state: str) -> None:
     assert same(load(saved, state=state), expected(state))
 
 
-def test_some_names_only_and_in_their_order(saved: Path) -> None:
+def test_names_selects_tensors_in_the_given_order(saved: Path) -> None:
     found = load(saved, names=["layer.0", "embed"])
     assert list(found) == ["layer.0", "embed"]
     assert same({"embed": found["embed"]}, {"embed": expected("weight")["embed"]})
 
 
-def test_tensors_that_are_there_are_filled_and_keep_their_memory(saved: Path) -> None:
+def test_existing_tensors_are_filled_in_place(saved: Path) -> None:
     live = {name: torch.nn.Parameter(torch.full_like(t, 3)) for name, t in expected("exp_avg").items()}
     places = {name: tensor.data_ptr() for name, tensor in live.items()}
     load(saved, state="exp_avg", into=live)
@@ -87,12 +87,12 @@ def test_tensors_that_are_there_are_filled_and_keep_their_memory(saved: Path) ->
     [torch.zeros(33, 1), torch.zeros(33, dtype=torch.float64), torch.zeros(66)[::2], torch.zeros(33).to("meta")],
 )
 def test_a_tensor_that_does_not_fit_is_refused_and_left_alone(saved: Path, wrong: torch.Tensor) -> None:
-    with pytest.raises(UsageError, match=r"wanted a contiguous float32\[33\] on the CPU"):
+    with pytest.raises(UsageError, match=r"expected a contiguous float32\[33\] on the CPU"):
         load(saved, state="fp32", into={"bias": wrong})
 
 
 @pytest.mark.parametrize(("state", "names"), [("weight", ["nobody"]), ("nothing", None), ("exp_avg", ["rope"])])
-def test_what_is_not_there_is_said_with_what_is(saved: Path, state: str, names: list[str] | None) -> None:
+def test_a_missing_state_is_reported_with_the_available_ones(saved: Path, state: str, names: list[str] | None) -> None:
     with pytest.raises(IncompleteError, match=r"no such tensor.*exp_avg_sq"):
         load(saved, state=state, names=names)
 
@@ -116,7 +116,7 @@ def test_a_flipped_bit_is_found_before_anything_is_returned(tmp_path: Path) -> N
     assert payload.name in caught[0]
 
 
-def test_other_formats_by_the_same_call(tmp_path: Path) -> None:
+def test_other_formats_load_with_the_same_call(tmp_path: Path) -> None:
     model = {"a.weight": torch.randn(5, 7), "b": torch.randn(3).bfloat16(), "n": torch.tensor(3)}
     save_file(model, tmp_path / "model.safetensors")
     torch.save(model, tmp_path / "model.pt")
@@ -128,7 +128,7 @@ def test_other_formats_by_the_same_call(tmp_path: Path) -> None:
 
 
 def joined(parts: list[dict[str, torch.Tensor]], dim: int | dict[str, int]) -> dict[str, torch.Tensor]:
-    """What all ranks have, put together."""
+    """Concatenate the shards of all ranks."""
     found = {}
     for name, first in parts[0].items():
         cut = dim if isinstance(dim, int) else dim.get(name, first.dim())
@@ -139,17 +139,19 @@ def joined(parts: list[dict[str, torch.Tensor]], dim: int | dict[str, int]) -> d
 
 @pytest.mark.parametrize("world", [1, 2, 3, 40])
 @pytest.mark.parametrize("dim", [0, 1, {"layer.0": 1, "embed": 0}])
-def test_the_parts_of_all_ranks_are_the_whole(saved: Path, world: int, dim: int | dict[str, int]) -> None:
+def test_the_shards_of_all_ranks_add_up_to_the_complete_tensors(
+    saved: Path, world: int, dim: int | dict[str, int]
+) -> None:
     parts = [load(saved, state="exp_avg", rank=rank, world=world, dim=dim) for rank in range(world)]
     assert same(joined(parts, dim), expected("exp_avg"))
     if dim == 0 and world == 3:
         rows = [len(part["layer.0"]) for part in parts]
-        assert rows[0] == rows[1] >= rows[2]  # as DTensor cuts
+        assert rows[0] == rows[1] >= rows[2]  # as DTensor shards
 
 
 @pytest.fixture(scope="module")
 def distributed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Masters and moments as three ranks of DCP have them, each part of a tensor an archive of its own."""
+    """Master copies and optimizer state as DCP saves them on three ranks, with one archive per chunk."""
     folder = tmp_path_factory.mktemp("dcp") / "out"
     found = {key: pair for key, pair in helpers.tensors().items() if key[1] in ("fp32", "exp_avg", "exp_avg_sq")}
     with Writer(folder.with_name("ours"), WriteOptions(fsync=False)) as writer:
@@ -170,12 +172,12 @@ def test_only_the_archives_that_a_rank_reads_are_opened(
     opened = []
 
     def counted(fd: int, file: str, region: tuple[int, int], **more: Any) -> Any:
-        opened.extend([region] if region[1] - region[0] > 4096 else [])  # not the small ones of scalars
+        opened.extend([region] if region[1] - region[0] > 4096 else [])  # skip the small archives of scalars
         return read_region(fd, file, region, **more)
 
     monkeypatch.setattr(dcp, "read_region", counted)
     whole = load(distributed)
-    assert len(opened) == 3 * 3  # parts of embed, of head, which is embed again, and of layer.0; no moments
+    assert len(opened) == 3 * 3  # chunks of embed, head (tied to embed) and layer.0; no optimizer state
     opened.clear()
     parts = [load(distributed, rank=rank, world=4, dim=dim) for rank in range(4)]
     assert same(joined(parts, dim), whole)
@@ -185,7 +187,7 @@ def test_only_the_archives_that_a_rank_reads_are_opened(
     assert len(opened) == 3 * 3 + 2 * 3 * 2
 
 
-def test_what_was_not_asked_for_is_not_read_wrongly(distributed: Path) -> None:
+def test_reading_an_unrequested_part_is_an_error(distributed: Path) -> None:
     found = open_any(distributed, lambda name, state, shape, box: box[0][0] == 0 if box else True)
     name = next(
         name for name, state in found.states if state == "exp_avg" and len(found.states[name, state].slabs) == 1
@@ -194,30 +196,30 @@ def test_what_was_not_asked_for_is_not_read_wrongly(distributed: Path) -> None:
         reader.read(name, "exp_avg")
 
 
-def test_a_part_that_nothing_holds_is_missed_whether_it_was_asked_for_or_not(
+def test_a_missing_chunk_is_detected_even_if_it_is_not_requested(
     distributed: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plan = dcp_plan._plan
+    plan = dcp_metadata._plan
 
-    def without_one(value: object) -> dcp_plan.Plan:
+    def without_one(value: object) -> dcp_metadata.DcpMetadata:
         made = plan(value)
         dtype, shape, chunks = made.tensors["model.layer.0"]
         made.tensors["model.layer.0"] = dtype, shape, chunks[:-1]
         return made
 
-    monkeypatch.setattr(dcp_plan, "_plan", without_one)
+    monkeypatch.setattr(dcp_metadata, "_plan", without_one)
     with pytest.raises(IncompleteError, match=r"elements are missing.*layer\.0"):
         open_any(distributed, lambda *part: False)
 
 
 @pytest.mark.parametrize("more", [{"rank": 2, "world": 2}, {"rank": -1}, {"world": 0}, {"dim": -1}, {"dim": {"a": -2}}])
-def test_a_rank_or_dim_that_cannot_be_is_refused(saved: Path, more: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match="a rank is from 0 on and below the world"):
+def test_an_invalid_rank_or_dim_is_refused(saved: Path, more: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match="rank must be from 0 to world - 1"):
         load(saved, **more)
 
 
-@pytest.mark.parametrize("world", [4, 40])  # of 40 ranks some have nothing of most
-def test_parts_fill_tensors_that_are_there_whatever_the_format(saved: Path, distributed: Path, world: int) -> None:
+@pytest.mark.parametrize("world", [4, 40])  # with 40 ranks, many shards are empty
+def test_shards_fill_existing_tensors_in_any_format(saved: Path, distributed: Path, world: int) -> None:
     for path, state in ((saved, "fp32"), (distributed, "exp_avg")):
         whole = load(path, state=state)
         for rank in (0, world // 2, world - 1):
@@ -228,7 +230,7 @@ def test_parts_fill_tensors_that_are_there_whatever_the_format(saved: Path, dist
             for name, tensor in live.items():
                 assert found[name] is tensor
                 assert torch.equal(tensor, whole[name][slice(*boxes[name][0])]), (name, rank)
-    with pytest.raises(UsageError, match=r"wanted a contiguous float32\[24, 256\] on the CPU"):
+    with pytest.raises(UsageError, match=r"expected a contiguous float32\[24, 256\] on the CPU"):
         load(distributed, names=None, into={"embed": torch.zeros(96, 256)}, rank=1, world=4)
     assert list(load(distributed, names=["layer.0"], rank=3, world=4)) == ["layer.0"]
 
@@ -249,7 +251,7 @@ def test_buffers_and_frozen_parameters_of_dcp_come_in_parts_too(tmp_path: Path) 
     assert same(joined(parts, 0), arrays)
 
 
-def test_damage_is_found_by_the_rank_that_has_it_and_by_nobody_else(tmp_path: Path) -> None:
+def test_damage_is_found_only_by_the_rank_that_reads_it(tmp_path: Path) -> None:
     root = helpers.save(tmp_path / "step", scale=20).root
     slab = open_any(root).states["embed", "fp32"].slabs[0]
     with (root / slab.span.file).open("r+b") as file:
@@ -263,7 +265,7 @@ def test_damage_is_found_by_the_rank_that_has_it_and_by_nobody_else(tmp_path: Pa
             load(root, state="fp32", rank=rank, world=4)
 
 
-def test_of_a_folder_in_which_a_job_saved_the_latest_is_read(tmp_path: Path) -> None:
+def test_a_run_folder_loads_its_latest_checkpoint(tmp_path: Path) -> None:
     for step, scale in ((10, 20), (20, 21)):
         helpers.save(tmp_path / f"step-{step:08}", scale=scale)
     with pytest.raises(UsageError, match="not a checkpoint"):

@@ -1,6 +1,6 @@
-"""`holdfast ckpt`: what each verb does, says and returns, on small checkpoints; no framework is needed.
+"""`holdfast ckpt`: the effects, output and exit code of each verb, on small checkpoints and without any framework.
 
-Verbs are called as a shell would call them; exit codes are a contract, and so is one line for each error.
+Verbs are called as a shell would call them. The exit codes, and one line per error, are part of the interface.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def run(*argv: object) -> int:
 
 
 def ask(capsys: Capture, *argv: object, code: int = 0) -> dict[str, Any]:
-    """The one JSON object that a verb prints."""
+    """Run a verb and return the JSON object that it prints."""
     capsys.readouterr()
     assert run(*argv, "--json") == code, capsys.readouterr().err
     found: dict[str, Any] = json.loads(capsys.readouterr().out)
@@ -59,7 +59,7 @@ def ask(capsys: Capture, *argv: object, code: int = 0) -> dict[str, Any]:
 
 
 def complaint(capsys: Capture, *argv: object, code: int) -> str:
-    """The one line that an error is."""
+    """Run a verb that must fail and return its error line."""
     capsys.readouterr()
     assert run(*argv) == code
     out, err = capsys.readouterr()
@@ -78,14 +78,14 @@ def damage(path: Path, at: int, byte: int = 0xA5) -> None:
 
 
 def payload(root: Path, state: str) -> tuple[Path, int]:
-    """A file of a state, and where its first tensor begins."""
+    """Return a state's file and the offset of its first tensor."""
     checkpoint = open_checkpoint(root)
     spans = [s.span for (_, st), t in checkpoint.states.items() if st == state for s in t.slabs]
     first = min(spans, key=lambda span: (span.file, span.offset))
     return root / first.file, first.offset
 
 
-# ---- around the verbs -----------------------------------------------------------------------------------------
+# ---- common behaviour -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -123,7 +123,7 @@ def test_a_name_with_control_characters_does_not_reach_the_terminal(tmp_path: Pa
     assert "\x1b" not in capsys.readouterr().out
 
 
-def test_numbers_are_for_people() -> None:
+def test_numbers_are_formatted_readably() -> None:
     assert [human(n) for n in (0, 999, 1000, 1_234_567, 10**13)] == ["0 B", "999 B", "1 KB", "1.23 MB", "10 TB"]
     assert "50 %" in bar("x", 50, 100, 1.0).replace("50%", "50 %")
     assert "finishing" in bar("x", 100, 100, 1.0)
@@ -155,13 +155,13 @@ def test_inspect_shows_what_a_mapping_would_make(capsys: Capture, saved: Path) -
     assert "no mapping has" in complaint(capsys, "inspect", saved, *words, "--set", "x=1", code=2)
 
 
-def test_a_runs_folder_stands_for_its_latest_checkpoint(capsys: Capture, saved: Path) -> None:
+def test_a_run_folder_resolves_to_its_latest_checkpoint(capsys: Capture, saved: Path) -> None:
     other(saved, "b")
     write_latest(saved.parent, "b")
     assert ask(capsys, "inspect", saved.parent)["steps"] == {"9": 21}
 
 
-def test_verify_names_file_tensor_and_range_and_tells_damage_from_absence(capsys: Capture, saved: Path) -> None:
+def test_verify_names_file_tensor_and_range_and_distinguishes_damage_from_absence(capsys: Capture, saved: Path) -> None:
     assert ask(capsys, "verify", saved)["proven"]
     path, start = payload(saved, "exp_avg")
     damage(path, start + 5)
@@ -176,7 +176,7 @@ def test_verify_names_file_tensor_and_range_and_tells_damage_from_absence(capsys
     assert ask(capsys, "verify", "--quick", saved, code=3)["findings"][0]["kind"] == "missing"
 
 
-def test_a_sample_reads_about_the_share_it_was_told(capsys: Capture, saved: Path) -> None:
+def test_a_sample_reads_about_the_requested_fraction(capsys: Capture, saved: Path) -> None:
     whole = ask(capsys, "verify", saved, "--sample", "1")["bytes"]
     half = [ask(capsys, "verify", saved, "--sample", "0.5", "--seed", seed)["bytes"] for seed in range(5)]
     assert 0.25 * whole < sum(half) / 5 < 0.75 * whole
@@ -191,7 +191,7 @@ def test_equal_checkpoints_are_equal_whatever_their_layout(capsys: Capture, save
     assert ask(capsys, "diff", saved, saved.parent / "b")["same"]
 
 
-def test_a_difference_is_told_in_bits_ulps_and_values(capsys: Capture, tmp_path: Path) -> None:
+def test_a_difference_is_reported_in_bits_ulps_and_values(capsys: Capture, tmp_path: Path) -> None:
     base = np.array([1.0, 2.0, -0.0, 4.0], np.float32)
     changed = np.array([np.nextafter(np.float32(1), np.float32(2)), 2.0, 0.0, 4.5], np.float32)
     models.save(tmp_path / "a", {("w", "fp32"): base, ("n", "buffer"): np.array([1 << 60])})
@@ -205,7 +205,7 @@ def test_a_difference_is_told_in_bits_ulps_and_values(capsys: Capture, tmp_path:
     ask(capsys, "diff", tmp_path / "a", tmp_path / "b", "--abs", "2.9", code=1)
 
 
-def test_the_first_difference_is_found_behind_the_first_block(capsys: Capture, tmp_path: Path) -> None:
+def test_the_first_difference_is_found_beyond_the_first_block(capsys: Capture, tmp_path: Path) -> None:
     base = np.zeros(600_000, np.float32)
     changed = base.copy()
     changed[500_000:500_003] = 1
@@ -235,7 +235,7 @@ def test_steps_and_hyper_parameters_are_compared_by_parameter(capsys: Capture, t
 # ---- convert, export ------------------------------------------------------------------------------------------
 
 
-def test_a_dry_run_says_bytes_time_memory_and_losses_and_does_nothing(capsys: Capture, saved: Path) -> None:
+def test_a_dry_run_reports_bytes_time_memory_and_losses_and_writes_nothing(capsys: Capture, saved: Path) -> None:
     target = saved.parent / "hf"
     found = ask(capsys, "convert", saved, target, "--to", "hf", "--dry-run")
     assert found["bytes_written"] == sum(a.nbytes for (_, s), a in models.llama().items() if s == "weight")
@@ -273,12 +273,12 @@ def test_what_cannot_work_is_refused_before_anything_is_written(capsys: Capture,
     assert "more memory" in complaint(capsys, "convert", saved, saved.parent / "b", "--max-memory", "1M", code=2)
     assert "folder to write to" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=2)
     assert "unknown target" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "onnx", code=2)
-    assert "leave it out" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "hf", "--resume", code=2)
+    assert "remove it" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "hf", "--resume", code=2)
     assert sorted(saved.parent.iterdir()) == before
 
 
 @pytest.mark.parametrize("target", ["holdfast", "hf", "deepspeed:zero3,dp=2", "dcp:dp=2", "torch"])
-def test_nobody_waits_for_the_disk_who_said_so(saved: Path, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_sync_skips_flushing_to_disk(saved: Path, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[int] = []
     monkeypatch.setattr(os, "fsync", waits.append)
     words = ["--to", target, "--allow-lossy"]
@@ -308,7 +308,9 @@ def test_native_files_hold_the_same_tensors(capsys: Capture, saved: Path, target
 
 
 @pytest.mark.parametrize("target", ["dcp:dp=3", "fsdp2:dp=2"])
-def test_distributed_checkpoints_hold_the_masters_as_parameters_and_the_moments(saved: Path, target: str) -> None:
+def test_distributed_checkpoints_hold_the_masters_as_parameters_and_the_optimizer_state(
+    saved: Path, target: str
+) -> None:
     assert run("reshard", saved, saved.parent / "out", "--to", target) == 0
     from holdfast.ckpt.formats.registry import open_any
 
@@ -332,8 +334,8 @@ def test_zero3_and_back_keeps_masters_moments_steps_and_groups(capsys: Capture, 
             assert np.array_equal(theirs[key], array), key
 
 
-def test_a_strangers_zero3_of_8_ranks_goes_on_by_the_three_commands_that_the_guide_prints(tmp_path: Path) -> None:
-    """Word for word, in a shell's words, in a folder that has DeepSpeed's files under the guide's name."""
+def test_the_guides_three_commands_convert_a_zero3_checkpoint_of_8_ranks(tmp_path: Path) -> None:
+    """Run the commands exactly as printed, in a folder that has DeepSpeed's files under the guide's name."""
     guide = (Path(__file__).parents[4] / "docs/guides/checkpoints.md").read_text()
     section = guide.partition('## "I have a DeepSpeed ZeRO-3 checkpoint from 8 GPUs"\n')[2].partition("\n## ")[0]
     commands = [line.strip() for line in section.splitlines() if line.startswith("    holdfast ckpt ")]
@@ -414,7 +416,7 @@ sys.exit(main(["convert", {source!r}, {target!r}, "--resume", "--jobs", "1"]))
 
 
 @pytest.mark.parametrize("at", [1, 20, 60, 84])
-def test_a_killed_conversion_leaves_nothing_readable_and_is_taken_up(capsys: Capture, saved: Path, at: int) -> None:
+def test_a_killed_conversion_leaves_nothing_readable_and_can_be_resumed(capsys: Capture, saved: Path, at: int) -> None:
     target = saved.parent / "b"
     text = KILLED.format(at=at, source=str(saved), target=str(target))
     done = subprocess.run([sys.executable, "-P", "-c", text], capture_output=True, timeout=60, check=False)
@@ -466,10 +468,10 @@ def test_an_adopted_checkpoint_is_untouched_and_can_be_verified_from_then_on(cap
     damage(victim, len(before[victim]) // 2)
     assert ask(capsys, "verify", z1, code=1)["findings"]
     assert Path(found["path"]).name.endswith(".holdfast")
-    assert "already of our format" in complaint(capsys, "adopt", saved, code=2)
+    assert "already in Holdfast's format" in complaint(capsys, "adopt", saved, code=2)
 
 
-def test_the_slices_of_all_ranks_are_the_whole(capsys: Capture, saved: Path) -> None:
+def test_the_slices_of_all_ranks_add_up_to_the_complete_tensors(capsys: Capture, saved: Path) -> None:
     folder = saved.parent / "shards"
     folder.mkdir()
     for rank in range(3):
@@ -477,7 +479,9 @@ def test_the_slices_of_all_ranks_are_the_whole(capsys: Capture, saved: Path) -> 
         found = ask(capsys, "slice", saved, "--rank", rank, "--world", 3, "--out", out)
         assert found["bytes_read"] <= 1.05 * found["bytes"] + 21 * 4096
     assert ask(capsys, "diff", saved, folder, "--common", "--tensors-only", "--weights-only")["counts"] == {"same": 21}
-    assert "below the world" in complaint(capsys, "slice", saved, "--rank", 3, "--world", 3, "--out", "x", code=2)
+    assert "--rank must be from 0 to --world - 1" in complaint(
+        capsys, "slice", saved, "--rank", 3, "--world", 3, "--out", "x", code=2
+    )
 
 
 def test_a_slice_can_be_a_stream(saved: Path) -> None:
@@ -506,7 +510,7 @@ def test_merging_in_any_order_makes_the_same_tensors(capsys: Capture, saved: Pat
     assert [source["step"] for source in record["sources"]] == [7, 9, 11]
 
 
-def test_a_merge_takes_steps_from_the_checkpoints_and_says_what_it_lacks(capsys: Capture, saved: Path) -> None:
+def test_a_merge_takes_steps_from_the_checkpoints_and_reports_missing_metrics(capsys: Capture, saved: Path) -> None:
     b = other(saved, "b")
     assert run("merge", saved, b, "--out", saved.parent / "m", "--weights", "last-k", "--k", 1) == 0
     assert ask(capsys, "diff", saved.parent / "m", b, "--common", "--tensors-only", "--abs", "0")["counts"] == {
@@ -515,7 +519,7 @@ def test_a_merge_takes_steps_from_the_checkpoints_and_says_what_it_lacks(capsys:
     assert "--values or --metric" in complaint(
         capsys, "merge", saved, b, "--out", saved.parent / "n", "--weights", "score-power", code=2
     )
-    assert "two or more" in complaint(capsys, "merge", saved, "--out", saved.parent / "n", code=2)
+    assert "at least two" in complaint(capsys, "merge", saved, "--out", saved.parent / "n", code=2)
 
 
 def test_a_merge_goes_into_any_format(capsys: Capture, saved: Path) -> None:
@@ -545,7 +549,7 @@ def test_pruning_a_run_keeps_the_newest_the_best_and_what_latest_names(capsys: C
     assert (tmp_path / "s1").exists()
     assert ask(capsys, *words)["removed"] == ["s1"]
     assert sorted(p.name for p in tmp_path.iterdir()) == ["latest", "notes", "s2", "s3", "s4"]
-    assert "newest checkpoint always stays" in complaint(capsys, "prune", tmp_path, "--keep-last", 0, code=2)
+    assert "newest checkpoint is always kept" in complaint(capsys, "prune", tmp_path, "--keep-last", 0, code=2)
 
 
 @pytest.mark.parametrize("verb", ["convert", "prune", "merge"])
@@ -558,7 +562,7 @@ def test_what_a_mapping_drops_needs_consent_under_every_verb(capsys: Capture, tm
     assert len(ask(capsys, *words, "--allow-lossy")["losses"]) == 1
 
 
-def test_repair_rebuilds_what_a_copy_proves(capsys: Capture, saved: Path) -> None:
+def test_repair_rebuilds_chunks_from_a_matching_copy(capsys: Capture, saved: Path) -> None:
     copy = saved.parent / "copy"
     shutil.copytree(saved, copy)
     whole = {path.relative_to(saved): path.read_bytes() for path in saved.rglob("*") if path.is_file()}
@@ -590,7 +594,7 @@ def test_repair_rounds_the_master_copy_where_that_gives_the_digest(capsys: Captu
     assert ask(capsys, "verify", saved)["ok"]
 
 
-def test_repair_never_takes_bytes_that_are_not_the_same(capsys: Capture, saved: Path) -> None:
+def test_repair_never_uses_bytes_whose_digest_differs(capsys: Capture, saved: Path) -> None:
     b = other(saved, "b")
     path, start = payload(saved, "exp_avg")
     damage(path, start)

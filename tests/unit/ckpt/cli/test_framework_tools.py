@@ -280,7 +280,7 @@ def test_old_checkpoints_of_a_framework_are_removed(saved, tmp_path, ckpt, name)
     run = copy_of(saved / name, tmp_path)
     first, second, third = (path.name for path in series(run))
     ckpt("adopt", run / second)
-    removed = [second] if name == "lightning" else [first, second]  # its callback calls the first one the best
+    removed = [second] if name == "lightning" else [first, second]  # its callback records the first one as the best
     before = set(os.listdir(run))
     assert ckpt("prune", run, "--keep-last", 1, "--dry-run")["removed"] == removed
     assert set(os.listdir(run)) == before
@@ -302,7 +302,7 @@ def test_an_unfinished_checkpoint_does_not_displace_the_last_one_that_resumes(sa
     assert (found["removed"], found["untouched"]) == (["checkpoint-2"], ["checkpoint-6"])
 
 
-def test_what_is_pointed_to_or_named_apart_stays(saved, tmp_path, ckpt):
+def test_referenced_and_specially_named_checkpoints_stay(saved, tmp_path, ckpt):
     run = copy_of(saved / "trainer", tmp_path)
     for name in ("final", "backup-1", "checkpoint-1"):
         shutil.copytree(run / "checkpoint-2", run / name)
@@ -314,7 +314,7 @@ def test_what_is_pointed_to_or_named_apart_stays(saved, tmp_path, ckpt):
     assert (found["removed"], found["untouched"]) == (["checkpoint-1"], ["backup-0", "final"])
 
 
-def test_in_a_holdfast_run_a_frameworks_folders_are_named_and_left_alone(saved, tmp_path, ckpt):
+def test_pruning_a_holdfast_run_reports_and_keeps_a_frameworks_folders(saved, tmp_path, ckpt):
     run = copy_of(saved / "trainer", tmp_path)
     for step in (2, 4):
         ckpt("convert", run / f"checkpoint-{step}", run / f"step-{step}")
@@ -407,7 +407,7 @@ def test_the_checkpoint_of_a_split_model_equals_its_export(tmp_path, ckpt):
     assert ckpt("diff", tmp_path / "out", tmp_path / "ours")["counts"] == {"same": 2}
 
 
-def test_the_order_in_which_peft_saved_its_target_modules_is_no_difference(saved, tmp_path, ckpt):
+def test_diff_ignores_the_order_of_pefts_target_modules(saved, tmp_path, ckpt):
     copies = [copy_of(series(saved / "lora")[0], tmp_path, name) for name in "abc"]
     for copy, modules in zip(copies, (["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"]), strict=True):
         edit_json(copy / "adapter_config.json", target_modules=modules)

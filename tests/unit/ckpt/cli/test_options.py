@@ -95,7 +95,7 @@ OPTIONS = {
 }
 """A value for each option that differs from its default and from those in MODES."""
 HONOURED_IDLY = {"--allow-lossy", "--no-progress", "--no-verify", "--full"}
-"""Permissions and defaults: what they ask for holds even where nothing is lost, drawn or digested."""
+"""Permissions and defaults, which are satisfied even if nothing is lost, drawn or checksummed."""
 NOTHING_TO_ACT_ON = {
     ("reshard", "folder out --to accelerate", "--param-names"): "checked, and the states keep their numbers anyway",
     ("prune", f"{A} out --to hf --allow-lossy", "--drop"): "the target has no room for what would be dropped",
@@ -176,7 +176,7 @@ def toggled(argv, option):
 
 
 def observe(verb, argv, inputs, folder, capsys):
-    """All that a command does: its exit code, its files, what it prints, and how it uses threads, disk and digests."""
+    """Record a command's exit code, files and output, and its use of threads, disk and digests."""
     shutil.copytree(inputs, folder)
     spies = [
         mock.patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
@@ -197,7 +197,8 @@ def observe(verb, argv, inputs, folder, capsys):
     return err, {
         "code": code,
         "files": files,
-        "printed": out.startswith("{") if writes else out,  # a line about an option is no effect on what is written
+        # output that merely mentions an option does not count as an effect on a write
+        "printed": out.startswith("{") if writes else out,
         "threads": {call.args[1] for call in pools.call_args_list},
         "resumable": [call.args[0].options.resume for call in begun.call_args_list],
         "verified": checks.called,
@@ -247,7 +248,7 @@ def test_each_option_has_an_effect_or_is_refused(verb, mode, inputs, tmp_path, c
         ("adopt folder --digest", "--no-progress"),
     ],
 )
-def test_a_permission_has_its_effect_where_the_occasion_comes(command, option, inputs, tmp_path, capsys):
+def test_a_permission_takes_effect_when_it_is_needed(command, option, inputs, tmp_path, capsys):
     verb, *argv = command.split()
     without, given = (observe(verb, one, inputs, tmp_path / "work", capsys)[1] for one in (argv, [*argv, option]))
     assert without != given

@@ -1,7 +1,6 @@
-"""Every writer's output is read back, by our readers and by torch, as the same checkpoint, for any world.
+"""Holdfast's readers and torch read every writer's output back as the same checkpoint, for any world size.
 
-The source is made here, by hand, so that no framework is needed; what the frameworks themselves make of our files
-is in tests/interop.
+The source checkpoint is built here, so no framework is needed. tests/interop loads the files in the real frameworks.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def source(tmp_path: Path) -> Reader:
 
 
 def same(one: Reader, other: Checkpoint, *, only: set[str] | None = None) -> int:
-    """Compare, byte by byte, every state that both have; how many."""
+    """Compare every state that both checkpoints have, byte by byte. Return the number compared."""
     reader = Reader(other)
     count = 0
     for key, tensor in one.checkpoint.states.items():
@@ -127,7 +126,7 @@ def test_sub_groups_of_zero_3_are_cut_as_asked(tmp_path: Path, source: Reader) -
     assert [group["params"] for group in inner["optimizer_state_dict"]["param_groups"]] == [[0, 1, 2], [3]]
 
 
-def test_a_dtype_may_be_spelt_as_people_do(tmp_path: Path, source: Reader) -> None:
+def test_a_dtype_may_be_given_by_its_common_names(tmp_path: Path, source: Reader) -> None:
     write_as("hf:dtype=fp32", source, tmp_path / "a")
     write_as("hf", source, tmp_path / "b", dtype="F32")
     assert (tmp_path / "a/model.safetensors").read_bytes() == (tmp_path / "b/model.safetensors").read_bytes()
@@ -191,7 +190,7 @@ def test_ranks_at_different_steps_are_refused(tmp_path: Path, source: Reader) ->
     write_as("deepspeed:zero1,dp=2", source, tmp_path / "two")
     name = "global_step7/bf16_zero_pp_rank_1_mp_rank_00_optim_states.pt"
     (tmp_path / "one" / name).write_bytes((tmp_path / "two" / name).read_bytes())
-    with pytest.raises(CorruptError, match="two steps"):
+    with pytest.raises(CorruptError, match="two step counts"):
         open_any(tmp_path / "one")
 
 
@@ -251,7 +250,7 @@ def test_torch_loads_our_distributed_checkpoint(tmp_path: Path, source: Reader, 
     assert wanted["next"] == 7
 
 
-def test_what_torch_saved_is_read(tmp_path: Path) -> None:
+def test_a_distributed_checkpoint_saved_by_torch_is_read(tmp_path: Path) -> None:
     weight, moment = torch.randn(4, 6), torch.randn(6, 4).t()
     state = {"model": {"w": weight, "n.b": torch.arange(3)}, "optim": {"state": {"w": {"exp_avg": moment}}}, "epoch": 3}
     torch_dcp.save(state, checkpoint_id=tmp_path / "out", no_dist=True)
@@ -283,7 +282,7 @@ def test_hostile_distributed_metadata_is_refused(tmp_path: Path, source: Reader)
         open_any(tmp_path / "out")
 
 
-def test_damaged_metadata_never_raises_anything_but_ours(tmp_path: Path, source: Reader) -> None:
+def test_damaged_metadata_raises_only_holdfast_errors(tmp_path: Path, source: Reader) -> None:
     write_as("dcp:dp=2", source, tmp_path / "out")
     path = tmp_path / "out" / ".metadata"
     data = path.read_bytes()
@@ -377,7 +376,7 @@ def test_shards_of_several_ranks_are_joined_and_a_missing_first_one_is_found(tmp
 # ---- targets and failures ---------------------------------------------------------------------------------------
 
 
-def test_a_targets_spelling_is_checked_before_anything_is_written() -> None:
+def test_a_target_specification_is_checked_before_anything_is_written() -> None:
     assert parse_target("deepspeed:zero3,dp=6").options == {"dp": 6}
     for text in ("deepspeed", "deepspeed:zero4", "dcp:dp=x", "dcp:dp=-1", "nothing", "hf:dp=2", "dcp:dp=2,dp"):
         with pytest.raises(UsageError):
@@ -394,7 +393,7 @@ def test_an_existing_target_is_never_touched(tmp_path: Path, source: Reader) -> 
 
 @pytest.mark.parametrize("target", ["deepspeed:zero1,dp=2", "deepspeed:zero3,dp=2", "dcp:dp=2", "hf", "torch"])
 def test_a_source_that_breaks_half_way_leaves_nothing(tmp_path: Path, source: Reader, target: str) -> None:
-    # A bit of the last moment's file is flipped: its digest is checked while it is read.
+    # Flip a bit in the last optimizer state's file. Its digest is checked while it is read.
     for file in (tmp_path / "source").rglob("*.safetensors"):
         data = bytearray(file.read_bytes())
         data[-1] ^= 1
@@ -412,16 +411,16 @@ def test_a_pointer_of_any_bytes_is_one_clear_error(tmp_path: Path, pointer: str,
         open_any(tmp_path)
 
 
-def test_an_index_of_files_that_no_file_system_can_have_is_one_clear_error(tmp_path: Path) -> None:
+def test_an_index_with_impossible_file_names_is_one_clear_error(tmp_path: Path) -> None:
     (tmp_path / "a.safetensors").write_bytes(b"")
     for name in ("x" * 300, "é" * 200, "\\ud800"):
         index = f'{{"weight_map": {{"w": "{name}"}}}}'
         (tmp_path / "model.safetensors.index.json").write_text(index)
-        with pytest.raises(CorruptError, match="files beside it"):
+        with pytest.raises(CorruptError, match="files in its folder"):
             open_any(tmp_path)
 
 
-def test_what_is_no_checkpoint_is_refused_with_the_known_formats(tmp_path: Path) -> None:
+def test_an_unrecognized_path_is_refused_with_the_known_formats(tmp_path: Path) -> None:
     (tmp_path / "x.txt").write_text("hello")
     (tmp_path / "old.pt").write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19." * 4)
     with pytest.raises(CorruptError, match="not a zip"):

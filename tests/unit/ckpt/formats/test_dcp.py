@@ -1,6 +1,6 @@
-"""Distributed checkpoints as torch's own calls and Megatron-core leave them: nothing is read as what it is not.
+"""Distributed checkpoints as torch and Megatron-core save them are never misinterpreted.
 
-Written here by torch itself, in one process; jobs of several ranks are in tests/interop.
+torch itself writes them here, in one process. Multi-rank jobs are in tests/interop.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 
 from holdfast.ckpt.cli.source import open_path
 from holdfast.ckpt.formats import open_any, write_as
+from holdfast.ckpt.formats.dcp.keys import state_of
 from holdfast.ckpt.formats.dcp.megatron import block_of
-from holdfast.ckpt.formats.dcp.paths import state_of
 from holdfast.ckpt.formats.dcp.read import StoredChunk
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import IncompleteError, UnsafeError
@@ -37,7 +37,7 @@ from holdfast.ckpt.universal.tools.plan import Wanted, estimate
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
-    pytest.mark.filterwarnings("ignore:.*told by their order only"),
+    pytest.mark.filterwarnings("ignore:.*by their order only"),
 ]
 
 Make = Callable[[nn.Module], torch.optim.Optimizer]
@@ -85,7 +85,7 @@ RATES: dict[str, Make] = {
 
 @pytest.mark.parametrize("flat", [False, True])
 @pytest.mark.parametrize("name", RATES)
-def test_a_hyper_parameter_that_is_a_tensor_is_a_number_for_people_and_a_tensor_for_the_job(
+def test_a_tensor_hyper_parameter_is_shown_as_a_number_and_written_as_a_tensor(
     tmp_path: Path, name: str, flat: bool
 ) -> None:
     net = nn.Linear(4, 2)
@@ -117,7 +117,7 @@ def test_a_hyper_parameter_that_is_a_tensor_is_a_number_for_people_and_a_tensor_
 
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16", "int64", "uint8", "bool", "complex64"])
 @pytest.mark.parametrize("shape", [(), (1,), (2, 3), (0, 2)])
-def test_numbers_of_a_tensor_make_its_bits_again(dtype: str, shape: tuple[int, ...]) -> None:
+def test_a_tensor_is_restored_bit_for_bit_from_its_numbers(dtype: str, shape: tuple[int, ...]) -> None:
     kinds = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16", "int64": "I64", "uint8": "U8"}
     kind = {**kinds, "bool": "BOOL", "complex64": "C64"}[dtype]
     real = getattr(torch, dtype)
@@ -162,8 +162,8 @@ def test_every_optimizer_of_a_job_is_understood_whatever_its_name(tmp_path: Path
     assert torch.equal(moments["1.bias"], state["adam"]["state"]["1.bias"]["momentum_buffer"])
 
 
-def test_a_model_at_the_top_is_told_from_the_jobs_own_tensors(tmp_path: Path) -> None:
-    """As torchtitan saves: parameters by name beside flattened optimizer, scheduler and counters."""
+def test_a_top_level_model_is_distinguished_from_the_jobs_own_tensors(tmp_path: Path) -> None:
+    """torchtitan's layout: parameters by name, next to the flattened optimizer, scheduler and counters."""
     net = nn.Sequential(nn.Linear(4, 2))
     options = StateDictOptions(flatten_optimizer_state_dict=True)
     model, optim = get_state_dict(net, stepped(net, RATES["rate"]), options=options)
@@ -180,17 +180,17 @@ def test_a_model_at_the_top_is_told_from_the_jobs_own_tensors(tmp_path: Path) ->
     assert again == {"train_state": {"step": 2}, "lr_scheduler": {"_last_lr": [torch.tensor(0.1)]}}
 
 
-def test_an_optimizer_that_lies_at_the_top_takes_nothing_else_with_it(tmp_path: Path) -> None:
+def test_a_top_level_optimizer_does_not_absorb_other_keys(tmp_path: Path) -> None:
     net = nn.Linear(4, 2)
     optimizer = stepped(net, lambda net: torch.optim.AdamW(net.parameters())).state_dict()
     optimizer["state"][7] = optimizer["state"].pop(0)
     found = open_any(save(tmp_path / "out", {"model": net.state_dict(), **optimizer}))
     assert set(values(found)) == {"weight", "bias"}
-    assert "fit no parameters" in found.metadata["source"]["notes"][0]
+    assert "cannot be matched to parameters" in found.metadata["source"]["notes"][0]
 
 
-def test_groups_that_lie_in_one_value_are_understood(tmp_path: Path) -> None:
-    """As torch before 2.4 saved them: it took no dictionaries apart that have no tensors."""
+def test_groups_stored_as_one_value_are_understood(tmp_path: Path) -> None:
+    """torch before 2.4 did not flatten dictionaries that contain no tensors."""
     net = nn.Linear(4, 2)
     model, optim = get_state_dict(net, stepped(net, lambda net: torch.optim.AdamW(net.parameters())))
     whole = {"model": model, "optim": {"state": optim["state"], "param_groups": tuple(optim["param_groups"])}}
@@ -207,7 +207,7 @@ def test_a_compiled_models_states_belong_to_its_parameters(tmp_path: Path) -> No
     assert {name for name, _ in found.states} == set(compiled) == set(found.groups[0].params) == set(found.steps)
 
 
-def test_states_in_states_are_the_parameters_own(tmp_path: Path) -> None:
+def test_nested_states_belong_to_their_parameter(tmp_path: Path) -> None:
     factors = {"preconditioner": {"0": torch.randn(3, 3), "1": torch.randn(2, 2)}, "step": torch.tensor(4.0)}
     state = {"state": {"a.w": factors}, "param_groups": [{"params": ["a.w"], "lr": 0.1}]}
     found = open_any(save(tmp_path / "out", {"model": {"a.w": torch.randn(3, 2)}, "optim": state}))
@@ -216,7 +216,7 @@ def test_states_in_states_are_the_parameters_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("named", "kept"), [(True, "exact"), (False, "remapped")])
-def test_numbered_states_are_given_by_the_names_that_the_file_has_or_as_a_guess_that_is_said(
+def test_numbered_states_are_matched_by_recorded_names_or_by_a_reported_guess(
     tmp_path: Path, named: bool, kept: str
 ) -> None:
     net = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
@@ -235,7 +235,7 @@ def test_numbered_states_are_given_by_the_names_that_the_file_has_or_as_a_guess_
 # ---- what is not understood ---------------------------------------------------------------------------------------
 
 
-def test_an_optimizer_that_is_not_understood_bars_nothing_and_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_an_unrecognized_optimizer_is_preserved_and_does_not_block_the_rest(tmp_path: Path) -> None:
     net = nn.Linear(4, 4, bias=False)
     odd = stepped(net, lambda net: torch.optim.AdamW(net.parameters())).state_dict()
     odd["state"][7] = odd["state"].pop(0)
@@ -307,7 +307,7 @@ def test_flat_blocks_without_their_weight_get_the_shape_that_megatron_wrote_besi
     assert torch.equal(load(tmp_path)["w"], master)
 
 
-def test_parts_of_flat_blocks_lie_where_ranks_cut_them() -> None:
+def test_chunks_of_flat_blocks_are_mapped_to_the_right_elements() -> None:
     shape, cuts = (6, 4, 10), (2, 1, 5)
     block = block_of(shape, (*cuts, 3 * 4 * 2))
     assert block == (3, 4, 2)
@@ -316,7 +316,7 @@ def test_parts_of_flat_blocks_lie_where_ranks_cut_them() -> None:
     for place in np.ndindex(cuts):
         corner = tuple(slice(at * n, (at + 1) * n) for at, n in zip(place, block, strict=True))
         run = whole[corner].reshape(-1)
-        for low, high in ((0, 5), (5, 6), (6, 23), (23, 24)):  # as data-parallel ranks have them
+        for low, high in ((0, 5), (5, 6), (6, 23), (23, 24)):  # as data-parallel ranks shard them
             offsets, sizes = (*place, low), (1, 1, 1, high - low)
             chunk = StoredChunk("s", state_of("w", "exp_avg"), "I32", shape, Span("f", 0, 0), offsets, sizes, block)
             for slab in chunk.slabs(8, (high - low, high - low, high - low, 1)):
@@ -328,14 +328,14 @@ def test_parts_of_flat_blocks_lie_where_ranks_cut_them() -> None:
     assert (made == whole).all()
 
 
-def test_a_state_that_has_not_its_parameters_shape_is_not_taken_for_it(tmp_path: Path) -> None:
+def test_a_state_of_a_different_shape_is_not_assigned_to_the_parameter(tmp_path: Path) -> None:
     state = {"w": torch.randn(4, 3), "optimizer.state.exp_avg.w": torch.randn(5, 3)}
     found = open_any(save(tmp_path / "out", state, megatron=True))
     assert {key for key in found.states if key[0] == "w"} == {("w", "weight")}
     assert "shape [5, 3]" in found.metadata["source"]["notes"][0]
 
 
-def test_the_folder_of_a_megatron_run_stands_for_its_newest_checkpoint(tmp_path: Path) -> None:
+def test_a_megatron_run_folder_resolves_to_its_newest_checkpoint(tmp_path: Path) -> None:
     for step in (1, 20):
         save(tmp_path / f"iter_{step:07d}", {"w": torch.full((2,), float(step))}, megatron=True)
     pointer = tmp_path / "latest_checkpointed_iteration.txt"
@@ -346,7 +346,7 @@ def test_the_folder_of_a_megatron_run_stands_for_its_newest_checkpoint(tmp_path:
     (tmp_path / "iter_0000001").rename(tmp_path / "release")
     pointer.write_text("release\n")
     assert load(tmp_path)["w"].tolist() == [1, 1]
-    for text, says in (("7", "iter_0000007"), ("../etc", "names no iteration")):
+    for text, says in (("7", "iter_0000007"), ("../etc", "does not contain an iteration")):
         pointer.write_text(text)
         with pytest.raises(IncompleteError, match=says):
             open_any(tmp_path)
@@ -361,7 +361,7 @@ def test_the_folder_of_a_megatron_run_stands_for_its_newest_checkpoint(tmp_path:
     ],
     ids=["in its groups", "beside its states"],
 )
-def test_megatrons_optimizer_is_at_the_step_that_it_says(tmp_path: Path, old: bool, optimizer: dict[str, Any]) -> None:
+def test_megatrons_optimizer_step_is_read(tmp_path: Path, old: bool, optimizer: dict[str, Any]) -> None:
     common = {"args": argparse.Namespace(hidden_size=4), "iteration": 7, "optimizer": {"optimizer": optimizer}}
     state = {"w": torch.ones(2, 2), "b": torch.ones(2), "optimizer.state.exp_avg.w": torch.ones(2, 2)}
     folder = save(tmp_path / "out", state if old else {**state, "common_state/shard_0_1": (common,)}, megatron=True)
@@ -378,10 +378,10 @@ def test_megatrons_optimizer_is_at_the_step_that_it_says(tmp_path: Path, old: bo
 
 
 class Plan(SavePlan):
-    """A class of a framework that is not installed here, for all that we know."""
+    """A class from a framework that need not be installed."""
 
 
-def test_what_frameworks_leave_beside_the_tensors_is_skipped_and_never_executed(tmp_path: Path) -> None:
+def test_extra_framework_objects_are_skipped_and_never_executed(tmp_path: Path) -> None:
     box = io.BytesIO()
     torch.save({"scale": torch.ones(3)}, box)
     extra = "decoder.layers.self_attention.linear_qkv._extra_state/shard_0_2"

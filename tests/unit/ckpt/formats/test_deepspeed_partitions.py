@@ -1,10 +1,10 @@
-"""DeepSpeed's partitions by numbers: sizes seen in its own files, and the two ways to find a parameter in them."""
+"""DeepSpeed's partition arithmetic: sizes seen in its own files, and the two ways to locate a parameter in them."""
 
 from __future__ import annotations
 
 import pytest
 
-from holdfast.ckpt.formats.building import Builder
+from holdfast.ckpt.formats.builder import Builder
 from holdfast.ckpt.formats.deepspeed.layout import flat_group, shard_group
 from holdfast.ckpt.formats.deepspeed.zero import ZeroPartition, original_order, recomputed, scattered, sliced
 from holdfast.ckpt.formats.pickles.inert import Global, Instance
@@ -82,10 +82,10 @@ def test_mappings_and_arithmetic_find_the_same_bytes() -> None:
 
 def test_a_mapping_that_claims_too_much_or_points_outside_is_refused() -> None:
     for mapping, why in (
-        ({"a": address(7, 0)}, "more of a parameter"),
-        ({"a": address(6, 5)}, "outside of the tensor"),
+        ({"a": address(7, 0)}, "more than the parameter"),
+        ({"a": address(6, 5)}, "outside the tensor"),
         ({"z": address(1, 0)}, "does not list"),
-        ({"a": Instance(ADDRESS, (), {"numel": -1, "start": 0})}, "cannot be understood"),
+        ({"a": Instance(ADDRESS, (), {"numel": -1, "start": 0})}, "slice mapping is malformed"),
     ):
         with pytest.raises(CorruptError, match=why):
             sliced(Builder(), SHAPES, [(part(0, 10), mapping)], str)
@@ -99,7 +99,7 @@ def test_a_missing_slice_is_found_when_the_tensor_is_put_together() -> None:
         check_cover(TensorState("a", "fp32", dtype, shape, tuple(builder.slabs["a", "fp32"].values()), role))
 
 
-def test_sub_groups_are_left_where_they_are_full_and_not_inside_of_a_parameter() -> None:
+def test_a_new_sub_group_starts_only_between_parameters() -> None:
     builder = Builder()
     end = scattered(builder, {"a": (2, 3), "b": (5,)}, 0, 2, [part(0, 3), part(0, 3)], (0, 0))
     assert end == (1, 3)
@@ -111,6 +111,6 @@ def test_sub_groups_are_left_where_they_are_full_and_not_inside_of_a_parameter()
 
 
 def test_round_robin_is_undone() -> None:
-    # Of six parameters two ranks lay out 0 2 4 1 3 5.
+    # With two ranks, six parameters are stored in the order 0 2 4 1 3 5.
     assert original_order(["p0", "p2", "p4", "p1", "p3", "p5"], 2) == ["p0", "p1", "p2", "p3", "p4", "p5"]
     assert original_order(["p0", "p3", "p1", "p4", "p2"], 3) == ["p0", "p1", "p2", "p3", "p4"]

@@ -1,7 +1,7 @@
-"""DeepSpeed's tensor-parallel checkpoints: what the ranks hold, what they make up, and what is refused.
+"""DeepSpeed's tensor-parallel checkpoints: each rank's shards, the tensors that they form, and what is refused.
 
-The wholes here are numbered elements, so each part's numbers say where it belongs; what DeepSpeed itself makes of such
-checkpoints is in tests/interop.
+The elements of each tensor are numbered, so a shard's values show where it belongs. tests/interop loads such
+checkpoints in DeepSpeed itself.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def source(tmp_path: Path) -> Reader:
 
 
 def parts(name: str, rank: int, tp: int) -> np.ndarray[Any, Any]:
-    """What a rank has of a parameter, by numpy's own cutting."""
+    """Return a rank's shard of a parameter, computed independently with numpy."""
     whole = numbers(name)
     if name in ("norm.weight", "row.bias"):
         return whole
@@ -71,7 +71,7 @@ def test_each_rank_gets_its_part_of_every_parameter(tmp_path: Path, source: Read
 
 @pytest.mark.parametrize("variant", ["zero1", "zero2", "zero3"])
 @pytest.mark.parametrize(("dp", "tp"), [(1, 2), (3, 2), (2, 4), (5, 3)])
-def test_what_the_ranks_hold_is_read_as_the_wholes(
+def test_the_ranks_shards_are_read_as_complete_tensors(
     tmp_path: Path, source: Reader, variant: str, dp: int, tp: int
 ) -> None:
     write_as(f"deepspeed:{variant},dp={dp},tp={tp}", source, tmp_path / "out")
@@ -85,7 +85,7 @@ def test_what_the_ranks_hold_is_read_as_the_wholes(
         assert found.states[name, state].shape == tensor.shape
         assert bytes(reader.read(name, state)) == bytes(source.read(name, state)), (name, state)
     assert {name for name, _ in found.copies} >= {"norm.weight", "row.bias"}
-    # In pieces that fit nothing: regions are computed, not remembered.
+    # Read in unaligned pieces, to show that regions are computed rather than cached.
     for low in range(0, 60, 7):
         ours = reader.read("row.weight", "exp_avg", (low, min(low + 7, 60)))
         assert bytes(ours) == bytes(source.read("row.weight", "exp_avg", (low, min(low + 7, 60))))
@@ -105,7 +105,7 @@ def test_another_number_of_ranks_is_reached_through_our_format(tmp_path: Path, s
     assert open_any(tmp_path / "same").metadata["source"]["mesh"] == {"dp": 2, "pp": 1, "tp": 2}
 
 
-def test_what_the_folder_says_holds_for_the_ranks_that_it_is_for() -> None:
+def test_the_written_split_information_is_valid_for_the_target_ranks() -> None:
     given = {**INFO, "affine_map": {"version": 1, "params": {}}}
     found = info_for(given, 3, 2)
     assert "affine_map" not in found
@@ -116,7 +116,7 @@ def test_what_the_folder_says_holds_for_the_ranks_that_it_is_for() -> None:
 
 
 def test_maps_come_through_our_format_and_back(tmp_path: Path, source: Reader) -> None:
-    """Their ranks are numbers, which JSON has no keys of."""
+    """Their keys are rank numbers, and JSON has no numeric keys."""
     rank = [{"shape": [12, 5], "source": [60 * r, [5, 1]], "dest": [0, [5, 1]], "locations": [r]} for r in range(2)]
     entry = {"logical_shape": [24, 5], "ranks": {r: {"shard_shape": [12, 5], "pieces": [rank[r]]} for r in range(2)}}
     info = {**INFO, "affine_map": {"version": 1, "params": {"^embed\\.weight$": entry}}}
@@ -135,12 +135,12 @@ def test_maps_come_through_our_format_and_back(tmp_path: Path, source: Reader) -
     assert value["universal_checkpoint_info"]["affine_map"]["params"]["^embed\\.weight$"]["ranks"].keys() == {0, 1}
 
 
-def test_a_vocabulary_loses_the_rows_that_filled_it_up() -> None:
+def test_vocabulary_padding_is_removed() -> None:
     rules = Rules({"vocabulary_parameter_patterns": [".*embed.*"], "original_vocab_size": 7})
     split = rules.split("embed", [(4, 3), (4, 3)])
     assert split.shape == (7, 3)
     assert [piece.local for piece in split.pieces[1]] == [((0, 3), (0, 3))]
-    assert [piece.whole for piece in split.pieces[1]] == [((4, 7), (0, 3))]
+    assert [piece.full for piece in split.pieces[1]] == [((4, 7), (0, 3))]
 
 
 def test_uneven_parts_follow_the_recorded_widths() -> None:
@@ -150,18 +150,18 @@ def test_uneven_parts_follow_the_recorded_widths() -> None:
     }
     split = Rules(info).split("kv", [(2, 6), (2, 2)])
     assert split.shape == (2, 8)
-    assert [(piece.local[1], piece.whole[1]) for piece in split.pieces[0]] == [((0, 3), (0, 3)), ((3, 6), (5, 8))]
-    assert [(piece.local[1], piece.whole[1]) for piece in split.pieces[1]] == [((0, 2), (3, 5))]
+    assert [(piece.local[1], piece.full[1]) for piece in split.pieces[0]] == [((0, 3), (0, 3)), ((3, 6), (5, 8))]
+    assert [(piece.local[1], piece.full[1]) for piece in split.pieces[1]] == [((0, 2), (3, 5))]
 
 
-def test_affine_maps_say_it_all_by_themselves() -> None:
+def test_affine_maps_fully_describe_a_split() -> None:
     columns = [
         ([4, 2], [{"shape": [4, 2], "source": [0, [3, 1]], "dest": [0, [2, 1]], "locations": [0]}]),
         ([4, 1], [{"shape": [4, 1], "source": [2, [3, 1]], "dest": [0, [1, 1]], "locations": [1]}]),
     ]
     split = Rules(affine([4, 3], *columns)).split("w", [(4, 2), (4, 1)])
     assert split.shape == (4, 3)
-    assert split.pieces[1][0].whole == ((0, 4), (2, 3))
+    assert split.pieces[1][0].full == ((0, 4), (2, 3))
     everywhere = ([3], [{"shape": [3], "source": [0, [1]], "dest": [0, [1]], "locations": [0, 1]}])
     split = Rules(affine([3], everywhere, everywhere)).split("w", [(3,), (3,)])
     assert [len(pieces) for pieces in split.pieces] == [1, 0]
@@ -171,13 +171,13 @@ def test_affine_maps_say_it_all_by_themselves() -> None:
 @pytest.mark.parametrize(
     ("piece", "message"),
     [
-        ({"shape": [4, 2], "source": [0, [1, 4]], "dest": [0, [2, 1]]}, "no box of its tensor"),
+        ({"shape": [4, 2], "source": [0, [1, 4]], "dest": [0, [2, 1]]}, "not boxes of their tensor"),
         ({"shape": [4, 2], "source": [0, [2, 1]], "dest": [0, [2, 1]], "scale": 0.5}, "a scaled piece"),
-        ({"shape": [4, 1], "source": [0, [2, 1]], "dest": [0, [2, 1]]}, "do not fill a rank's part"),
-        ({"shape": [4, 2], "source": [3, [2, 1]], "dest": [0, [2, 1]]}, "no box of its tensor"),
+        ({"shape": [4, 1], "source": [0, [2, 1]], "dest": [0, [2, 1]]}, "do not fill the rank's shard"),
+        ({"shape": [4, 2], "source": [3, [2, 1]], "dest": [0, [2, 1]]}, "not boxes of their tensor"),
     ],
 )
-def test_pieces_that_cannot_be_followed_are_refused(piece: dict[str, Any], message: str) -> None:
+def test_unsupported_pieces_are_refused(piece: dict[str, Any], message: str) -> None:
     with pytest.raises(CheckpointError, match=message):
         Rules(affine([4, 2], ([4, 2], [{**piece, "locations": [0]}]))).split("w", [(4, 2)])
 
@@ -185,21 +185,19 @@ def test_pieces_that_cannot_be_followed_are_refused(piece: dict[str, Any], messa
 @pytest.mark.parametrize(
     ("info", "shapes", "message"),
     [
-        ({"parameter_to_average_patterns": ["w"]}, [(2,), (2,)], "to be averaged"),
-        ({"autotp_unsupported_parameter_patterns": {"w": "why"}}, [(2,), (2,)], "DeepSpeed itself"),
-        ({"tp_replicated_parameter_patterns": ["w"]}, [(2,), (3,)], "copies of one parameter"),
-        ({"parameter_with_row_parallelism_patterns": ["w"]}, [(2,), (2,)], "do not make up"),
-        ({"parameter_with_row_parallelism_patterns": ["w"]}, [(2, 2), (3, 2)], "do not make up"),
+        ({"parameter_to_average_patterns": ["w"]}, [(2,), (2,)], "must be averaged"),
+        ({"autotp_unsupported_parameter_patterns": {"w": "why"}}, [(2,), (2,)], "DeepSpeed marked"),
+        ({"tp_replicated_parameter_patterns": ["w"]}, [(2,), (3,)], "copies of a replicated parameter"),
+        ({"parameter_with_row_parallelism_patterns": ["w"]}, [(2,), (2,)], "do not combine"),
+        ({"parameter_with_row_parallelism_patterns": ["w"]}, [(2, 2), (3, 2)], "do not combine"),
         ({"parameter_with_row_parallelism_patterns": ["w", ".*"]}, [(2, 2), (2, 2)], "two patterns"),
-        ({"vocabulary_parameter_patterns": ["w"]}, [(2, 2), (2, 2)], "without its size"),
-        ({"affine_map": {"version": 2, "params": {}}}, [(2,)], "not understood"),
-        ({}, [(), ()], "do not make up"),
-        ({}, [(2,), (2, 2)], "other dimensions"),
+        ({"vocabulary_parameter_patterns": ["w"]}, [(2, 2), (2, 2)], "vocabulary size is missing"),
+        ({"affine_map": {"version": 2, "params": {}}}, [(2,)], "version of affine maps is not supported"),
+        ({}, [(), ()], "do not combine"),
+        ({}, [(2,), (2, 2)], "number of dimensions"),
     ],
 )
-def test_splits_that_cannot_be_told_are_refused(
-    info: dict[str, Any], shapes: list[tuple[int, ...]], message: str
-) -> None:
+def test_undeterminable_splits_are_refused(info: dict[str, Any], shapes: list[tuple[int, ...]], message: str) -> None:
     with pytest.raises(CheckpointError, match=message):
         Rules(info).split("w", shapes)
 
@@ -220,7 +218,7 @@ def test_splits_that_cannot_be_told_are_refused(
     ],
 )
 def test_patterns_that_might_be_matched_for_ever_are_refused(pattern: str) -> None:
-    with pytest.raises(MappingError, match="a pattern that"):
+    with pytest.raises(MappingError, match="a pattern is (too complex|not a valid)"):
         Patterns([pattern], "test")
 
 
@@ -233,7 +231,7 @@ def test_patterns_are_matched_from_the_start_as_deepspeed_does() -> None:
 
 
 def without_info(folder: Path) -> None:
-    """As a job that does not say how it splits."""
+    """Remove the information on how parameters are split."""
     for path in folder.glob("mp_rank*"):
         value = dict(read_torch(folder, path.name, names=NAMES))
         for key in ("universal_checkpoint_info", "checkpoint_parallel_dimensions"):
@@ -244,7 +242,7 @@ def without_info(folder: Path) -> None:
         (folder / "new").replace(path)
 
 
-def test_a_split_that_the_files_do_not_tell_is_refused_and_not_read_as_one_ranks_part(
+def test_an_unrecorded_split_is_refused_and_not_read_as_one_ranks_shard(
     tmp_path: Path, source: Reader, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
@@ -254,21 +252,21 @@ def test_a_split_that_the_files_do_not_tell_is_refused_and_not_read_as_one_ranks
     assert not (tmp_path / "ours").exists()
 
 
-def test_a_source_that_does_not_say_how_it_is_split_goes_to_one_rank_only(
+def test_a_source_without_split_information_can_be_written_for_one_rank_only(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], source: Reader
 ) -> None:
     source.checkpoint.metadata["client"].pop("universal_checkpoint_info")
-    with pytest.raises(MappingError, match="is not in the source"):
+    with pytest.raises(MappingError, match="the source does not record how to split"):
         write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 
 def test_lengths_that_the_ranks_do_not_divide_are_refused(tmp_path: Path, source: Reader) -> None:
-    with pytest.raises(MappingError, match="do not divide"):
+    with pytest.raises(MappingError, match="does not divide"):
         write_as("deepspeed:zero1,dp=1,tp=5", source, tmp_path / "out")
 
 
-def test_copies_that_drifted_apart_are_found_and_never_taken_unasked(
+def test_copies_that_differ_are_detected_and_need_consent(
     tmp_path: Path, source: Reader, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_as("deepspeed:zero1,dp=2,tp=2", source, tmp_path / "out")
@@ -307,7 +305,7 @@ def test_a_part_of_another_shape_than_the_model_lists_is_refused(tmp_path: Path,
     value["frozen_param_fragments"] = None
     write_torch(folder / "new", value)
     (folder / "new").replace(folder / "mp_rank_01_model_states.pt")
-    with pytest.raises(CorruptError, match="a part of another shape"):
+    with pytest.raises(CorruptError, match="a shard's shape differs"):
         open_any(tmp_path / "out")
 
 
@@ -315,11 +313,11 @@ def test_a_part_of_another_shape_than_the_model_lists_is_refused(tmp_path: Path,
 
 
 def rebuilt(split: Split) -> np.ndarray[Any, Any]:
-    """The whole from its parts, element by element: how often each was given."""
+    """Count how many pieces cover each element of the complete tensor."""
     times = np.zeros(split.shape, np.int64)
     for pieces in split.pieces:
         for piece in pieces:
-            times[tuple(slice(low, high) for low, high in piece.whole)] += 1
+            times[tuple(slice(low, high) for low, high in piece.full)] += 1
     return times
 
 
@@ -366,7 +364,7 @@ KEYS = [*INFO, "affine_map", "vocabulary_parameter_patterns", "original_vocab_si
 
 @settings(max_examples=300, deadline=None)
 @given(st.dictionaries(st.sampled_from(KEYS), anything))
-def test_whatever_a_file_says_ends_in_a_split_or_in_an_error_of_ours(info: Mapping[str, Any]) -> None:
+def test_any_split_information_gives_a_split_or_a_holdfast_error(info: Mapping[str, Any]) -> None:
     with contextlib.suppress(CheckpointError):
         rules = Rules(info)
         rules.split("w", [(4, 4), (4, 4)])

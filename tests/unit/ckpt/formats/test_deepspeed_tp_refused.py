@@ -1,4 +1,4 @@
-"""What must not be guessed of tensor-parallel checkpoints: refused in our words, or compared, never read wrong."""
+"""Ambiguous tensor-parallel checkpoints are refused with a clear error, or have their copies compared."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def test_frozen_parameters_are_put_together_although_zero_1_does_not_list_them(t
     assert bytes(found.read("frozen.weight", "weight")) == bytes(source.read("frozen.weight", "weight"))
 
 
-def test_buffers_that_differ_between_ranks_are_not_the_first_ranks(tmp_path: Path, source: Reader) -> None:
+def test_buffers_that_differ_between_ranks_are_not_silently_taken_from_the_first(
+    tmp_path: Path, source: Reader
+) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     assert ckpt(["convert", str(tmp_path / "out"), str(tmp_path / "same")]) == 0
 
@@ -50,11 +52,11 @@ def test_buffers_that_differ_between_ranks_are_not_the_first_ranks(tmp_path: Pat
     assert ckpt(["adopt", str(tmp_path / "out")]) == LossyError.exit_code, "a manifest would forget the other copy"
 
 
-def test_parts_without_optimizer_files_are_not_the_model(tmp_path: Path, source: Reader) -> None:
+def test_shards_without_optimizer_files_are_refused(tmp_path: Path, source: Reader) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     for path in (tmp_path / "out/global_step4").glob("*optim_states.pt"):
         path.unlink()
-    with pytest.raises(MappingError, match="several model-parallel ranks"):
+    with pytest.raises(MappingError, match="model-parallel checkpoint without optimizer files"):
         open_any(tmp_path / "out")
 
 
@@ -64,12 +66,12 @@ def test_dimensions_that_contradict_the_files_are_refused(tmp_path: Path, source
     for rank in range(2):
         name = f"mp_rank_0{rank}_model_states.pt"
         rewritten(tmp_path / "out/global_step4", name, lambda v: v.update(checkpoint_parallel_dimensions=dims))
-    with pytest.raises(CorruptError, match=r"not as many ranks|on two pipeline stages"):
+    with pytest.raises(CorruptError, match=r"number of ranks does not match|on two pipeline stages"):
         open_any(tmp_path / "out")
 
 
 def test_ranks_without_their_layers_files_are_not_pipeline_stages(tmp_path: Path) -> None:
-    """An incomplete copy of a pipeline, two stages with two tensor-parallel ranks each, before dimensions were told."""
+    """An incomplete copy of a pipeline (two stages, two tensor-parallel ranks) that does not record its sizes."""
     for mp in range(4):
         shapes = [{f"{mp // 2}.weight": (3, 2)}]
         value = {"module": None, "param_shapes": shapes, "dp_world_size": 1, "mp_world_size": 4, "buffer_names": []}
@@ -98,16 +100,16 @@ def test_a_map_that_no_category_describes_holds_for_its_own_ranks_only() -> None
 
     rules = Rules(affine([8, 2], rank(0), rank(2)))
     split = rules.split("w", [(4, 2), (4, 2)])
-    assert [piece.whole[0] for piece in split.pieces[0]] == [(0, 2), (4, 6)]
+    assert [piece.full[0] for piece in split.pieces[0]] == [(0, 2), (4, 6)]
     assert rules.divide("w", (8, 2), 2) == split
-    with pytest.raises(MappingError, match="for so many ranks only"):
+    with pytest.raises(MappingError, match="only for the original number of ranks"):
         rules.divide("w", (8, 2), 4)
 
 
 def test_what_only_a_map_describes_is_not_split_by_a_pattern_once_the_map_is_gone(
     tmp_path: Path, source: Reader
 ) -> None:
-    """Two ranks, one rank, two ranks: the map is for two, and one rank's folder has none."""
+    """Convert from two ranks to one and back. The map is for two ranks, so the one-rank folder has none."""
     blocks = [
         {"shape": [6, 5], "source": [30 * (r + 2 * i), [5, 1]], "dest": [30 * i, [5, 1]], "locations": [r]}
         for r in range(2)
@@ -126,7 +128,7 @@ def test_what_only_a_map_describes_is_not_split_by_a_pattern_once_the_map_is_gon
     write_as("deepspeed:zero1,dp=1,tp=1", two, tmp_path / "one")
     one = Reader(open_any(tmp_path / "one"))
     assert bytes(one.read("embed.weight", "fp32")) == bytes(two.read("embed.weight", "fp32"))
-    with pytest.raises(MappingError, match=r"cannot tell how this was split.*embed\.weight"):
+    with pytest.raises(MappingError, match=r"marked the split of this parameter as unsupported.*embed\.weight"):
         write_as("deepspeed:zero1,dp=1,tp=2", one, tmp_path / "again")
 
 
@@ -156,17 +158,17 @@ def test_fused_parts_that_do_not_add_up_lose_no_rows(spec: list[Any], shape: tup
         Rules({"parameter_with_2_sub_params_cat_dim_0": ["w"]}).divide("w", (7, 2), 2)
 
 
-def test_patterns_that_name_nothing_are_of_another_model(tmp_path: Path, source: Reader) -> None:
+def test_patterns_that_match_no_parameter_are_refused(tmp_path: Path, source: Reader) -> None:
     patterns = INFO["tp_replicated_parameter_patterns"]
     info = {**INFO, "tp_replicated_parameter_patterns": [*patterns, "^model\\.norm\\.weight$"]}
     source.checkpoint.metadata["client"]["universal_checkpoint_info"] = info
-    with pytest.raises(MappingError, match="name no parameter of this checkpoint"):
+    with pytest.raises(MappingError, match="match no parameter of this checkpoint"):
         write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     source.checkpoint.metadata["client"]["universal_checkpoint_info"] = INFO
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     folder = tmp_path / "out/global_step4"
     rewritten(folder, "mp_rank_00_model_states.pt", lambda value: value.update(universal_checkpoint_info=info))
-    with pytest.raises(MappingError, match="name no parameter of this checkpoint"):
+    with pytest.raises(MappingError, match="match no parameter of this checkpoint"):
         open_any(tmp_path / "out")
 
 
@@ -178,11 +180,11 @@ def test_experts_on_tensor_parallel_ranks_are_refused_under_every_stage(
     info = {**INFO, "expert_parameter_patterns": [r".*\.experts\.w[123]$"]}
     name = "mp_rank_00_model_states.pt" if stage == 1 else "zero_pp_rank_0_mp_rank_00_model_states.pt"
     rewritten(tmp_path / "out/global_step4", name, lambda value: value.update(universal_checkpoint_info=info))
-    with pytest.raises(MappingError, match="experts on tensor-parallel ranks"):
+    with pytest.raises(MappingError, match="experts with tensor parallelism"):
         open_any(tmp_path / "out")
 
 
-def test_a_vocabulary_that_ranks_filled_up_is_not_written_for_ranks_again(tmp_path: Path, source: Reader) -> None:
+def test_a_padded_vocabulary_is_not_split_again(tmp_path: Path, source: Reader) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "two")
     info = {**INFO, "vocabulary_parameter_patterns": ["^embed\\.weight$"], "original_vocab_size": 20}
     folder = tmp_path / "two/global_step4"
@@ -191,7 +193,7 @@ def test_a_vocabulary_that_ranks_filled_up_is_not_written_for_ranks_again(tmp_pa
     assert found.checkpoint.tensor("embed.weight", "fp32").shape == (20, 5)
     exact = numbers("embed.weight")[:20]
     assert np.array_equal(np.frombuffer(found.read("embed.weight", "fp32"), np.float32), exact.ravel())
-    with pytest.raises(MappingError, match=r"rows that fill up a vocabulary.*embed\.weight"):
+    with pytest.raises(MappingError, match=r"vocabulary padding depends on the number of ranks.*embed\.weight"):
         write_as("deepspeed:zero1,dp=1,tp=2", found, tmp_path / "out")
     write_as("deepspeed:zero1,dp=2,tp=1", found, tmp_path / "one")
     write_as("deepspeed-universal", found, tmp_path / "universal")
@@ -199,7 +201,7 @@ def test_a_vocabulary_that_ranks_filled_up_is_not_written_for_ranks_again(tmp_pa
 
 
 def test_the_rows_of_a_map_are_never_cut_off() -> None:
-    """AutoTP takes the first embedding's size for every vocabulary's."""
+    """AutoTP records the first embedding's size as the size of every vocabulary."""
     whole = ([6, 3], [{"shape": [6, 3], "source": [0, [3, 1]], "dest": [0, [3, 1]], "locations": [0]}])
     info = {**affine([6, 3], whole), "vocabulary_parameter_patterns": ["w"], "original_vocab_size": 2}
     assert Rules(info).split("w", [(6, 3)]).shape == (6, 3)
@@ -220,9 +222,7 @@ def test_the_rows_of_a_map_are_never_cut_off() -> None:
         {"buffer_names": 3},
     ],
 )  # fmt: skip
-def test_model_files_that_say_something_impossible_are_refused_in_our_words(
-    tmp_path: Path, source: Reader, change: dict[str, Any]
-) -> None:
+def test_impossible_model_files_raise_holdfast_errors(tmp_path: Path, source: Reader, change: dict[str, Any]) -> None:
     write_as("deepspeed:zero1,dp=1,tp=2", source, tmp_path / "out")
     for rank in range(2):
         name = f"mp_rank_0{rank}_model_states.pt"

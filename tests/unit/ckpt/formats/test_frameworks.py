@@ -27,7 +27,7 @@ def ckpt(*words):
 
 
 def round_trip(source, folder, to, name="back"):
-    """Through Holdfast's format, without --allow-lossy."""
+    """Convert to Holdfast's format and back, without --allow-lossy."""
     assert ckpt("convert", source, folder / "universal", "--no-sync") == 0
     assert ckpt("convert", folder / "universal", folder / name, "--to", to, "--no-sync") == 0
     return folder / name
@@ -149,7 +149,7 @@ def test_a_trainer_checkpoint_reshards_with_each_moment_at_its_parameter_and_com
 
 
 @pytest.mark.parametrize("kind", ["opt", "lora"])
-def test_moments_whose_owners_are_not_known_need_their_names_to_be_resharded(kind, runs, tmp_path, capsys):
+def test_optimizer_states_with_unknown_owners_need_names_to_be_resharded(kind, runs, tmp_path, capsys):
     trainer, source, _ = runs(kind)
     command = ("reshard", source, tmp_path / "fsdp", "--to", "fsdp2:dp=2", "--no-sync")
     assert ckpt(*command) == 7
@@ -197,7 +197,7 @@ def test_an_exported_adapter_loads_in_peft(runs, tmp_path):
 
 
 def save_whole(model, path, metadata):
-    """As a Holdfast job stores it: every tensor under the model's own name."""
+    """Save the model as a Holdfast job does, with every tensor under the model's own name."""
     state = model.state_dict()
     with Writer(path) as writer:
         writer.begin(TensorState(name, "weight", "F32", tuple(value.shape)) for name, value in state.items())
@@ -228,7 +228,7 @@ def test_the_checkpoint_of_a_whole_peft_model_exports_what_peft_itself_saves(ada
     assert torch.equal(loaded.eval()(tokens).logits, model.eval()(tokens).logits)
 
 
-def test_a_whole_peft_model_without_its_config_says_what_is_missing(tmp_path, capsys):
+def test_a_complete_peft_model_without_its_config_reports_what_is_missing(tmp_path, capsys):
     save_whole(language_model("lora"), tmp_path / "job", {})
     assert ckpt("convert", tmp_path / "job", tmp_path / "adapter", "--to", "peft") == 2
     assert "adapter_config.json" in capsys.readouterr().err

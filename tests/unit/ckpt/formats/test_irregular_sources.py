@@ -1,6 +1,6 @@
-"""Files as people have them, not as a writer of ours would leave them: read right, or one true line.
+"""Irregular files that Holdfast did not write are read correctly or refused with an accurate one-line error.
 
-Each of these was once read as something else, without a word, or barred the tensors beside it.
+Each case could easily be misread silently, or block access to the other tensors in its file.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def run(*argv: object) -> int:
 
 
 def again(path: Path, *more: str) -> Any:
-    """What torch loads after a conversion from torch.save's format into itself."""
+    """Convert a torch.save file to the same format and return what torch loads from the result."""
     out = path.with_name("again.pt")
     assert run("convert", path, out, "--to", "torch", *more) == 0
     return torch.load(out, weights_only=True)
@@ -48,7 +48,7 @@ def stepped(optimizer: torch.optim.Optimizer, net: nn.Module, width: int = 4) ->
     return optimizer
 
 
-# ---- whose a state is -------------------------------------------------------------------------------------------
+# ---- matching states to parameters ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("prefix", ["", "module.", "_orig_mod."])
@@ -63,7 +63,7 @@ def test_states_go_to_the_parameters_that_the_file_names(tmp_path: Path, prefix:
     assert open_any(tmp_path / "a.pt").completeness["optimizer"] == "exact"
 
 
-def test_a_guess_by_order_is_called_one_wherever_states_are_taken(capsys: Capture, tmp_path: Path) -> None:
+def test_a_guess_by_order_is_reported_wherever_states_are_read(capsys: Capture, tmp_path: Path) -> None:
     net = square()
     optimizer = stepped(torch.optim.AdamW([*net.parameters()][::-1]), net)
     torch.save({"model": net.state_dict(), "optimizer": optimizer.state_dict()}, tmp_path / "a.pt")
@@ -79,7 +79,7 @@ def test_a_guess_by_order_is_called_one_wherever_states_are_taken(capsys: Captur
 
 
 @pytest.mark.parametrize("turned", [False, True])
-def test_shapes_tell_whose_states_are_in_any_order_and_in_several_groups(tmp_path: Path, turned: bool) -> None:
+def test_unique_shapes_identify_states_in_any_order_and_in_several_groups(tmp_path: Path, turned: bool) -> None:
     net = nn.Linear(3, 2)
     groups = [{"params": [net.weight], "weight_decay": 0.1}, {"params": [net.bias], "weight_decay": 0.0}]
     optimizer = stepped(torch.optim.AdamW(groups[::-1] if turned else groups), net, 3)
@@ -91,7 +91,7 @@ def test_shapes_tell_whose_states_are_in_any_order_and_in_several_groups(tmp_pat
     assert torch.equal(load(tmp_path / "a.pt", state="exp_avg")["weight"], optimizer.state[net.weight]["exp_avg"])
 
 
-def test_flat_states_and_states_of_frozen_models_are_not_believed(tmp_path: Path) -> None:
+def test_flat_states_and_states_of_frozen_models_are_not_assigned(tmp_path: Path) -> None:
     flat = {
         "state": {0: {"exp_avg": torch.ones(12)}},
         "param_groups": [{"lr": 0.1, "params": [0], "param_names": ["w"]}],
@@ -102,16 +102,16 @@ def test_flat_states_and_states_of_frozen_models_are_not_believed(tmp_path: Path
         torch.save({"model": model, "optimizer": optimizer}, tmp_path / "a.pt")
         checkpoint = open_any(tmp_path / "a.pt")
         assert checkpoint.completeness["optimizer"] == "absent"
-        assert "fit no parameters" in checkpoint.metadata["source"]["notes"][0]
+        assert "cannot be matched to parameters" in checkpoint.metadata["source"]["notes"][0]
         kept = again(tmp_path / "a.pt")["optimizer"]
         assert torch.equal(kept["state"][0]["exp_avg"], optimizer["state"][0]["exp_avg"])
         (tmp_path / "again.pt").unlink()
 
 
-# ---- what lies beside -------------------------------------------------------------------------------------------
+# ---- other values in a file -------------------------------------------------------------------------------------
 
 
-def test_several_networks_are_one_model_by_their_places(tmp_path: Path) -> None:
+def test_several_networks_form_one_model_named_by_their_paths(tmp_path: Path) -> None:
     nets = {"g": nn.Linear(3, 2), "d": nn.Linear(2, 1)}
     torch.save({**{name: net.state_dict() for name, net in nets.items()}, "epoch": 3}, tmp_path / "gan.pt")
     found = load(tmp_path / "gan.pt")
@@ -151,13 +151,13 @@ def test_torch_files_keep_all_that_they_had_and_their_keys(tmp_path: Path) -> No
 
 
 class Settings:
-    """Somebody's own class."""
+    """A user-defined class."""
 
     def __init__(self) -> None:
         self.depth = 3
 
 
-def test_objects_beside_the_tensors_bar_nothing_and_are_listed(capsys: Capture, tmp_path: Path) -> None:
+def test_objects_next_to_the_tensors_are_listed_and_block_nothing(capsys: Capture, tmp_path: Path) -> None:
     when = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
     values = {"when": when, "where": tmp_path, "args": Settings(), "seen": {3, 4}, "took": datetime.timedelta(1)}
     torch.save({"model": {"w": torch.ones(2)}, **values}, tmp_path / "date.pt")
@@ -182,7 +182,7 @@ def test_objects_beside_the_tensors_bar_nothing_and_are_listed(capsys: Capture, 
     ],
     ids=["conjugated", "negated", "sparse", "quantized", "complex128"],
 )
-def test_a_tensor_that_is_not_what_its_bytes_say_is_named_and_bars_no_other(
+def test_an_unsupported_tensor_is_reported_and_blocks_no_other(
     capsys: Capture, tmp_path: Path, odd: torch.Tensor
 ) -> None:
     torch.save({"x": odd, "w": torch.ones(2)}, tmp_path / "a.pt")
@@ -214,12 +214,12 @@ def test_tied_weights_load_under_each_of_their_names(tmp_path: Path) -> None:
     net.load_state_dict(load(tmp_path / "theirs.safetensors"))
 
 
-def test_a_file_of_before_1_6_is_called_that(capsys: Capture, tmp_path: Path) -> None:
+def test_a_file_from_before_torch_1_6_is_reported_as_such(capsys: Capture, tmp_path: Path) -> None:
     torch.save({"w": torch.ones(2)}, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
     assert run("inspect", tmp_path / "old.pt") == 2
     said = capsys.readouterr().err
     assert "before 1.6" in said
-    assert "torch.save it again" in said
+    assert "save it again with torch.save" in said
     assert "repair" not in said
 
 
@@ -236,14 +236,14 @@ def folder(path: Path, files: dict[str, dict[str, torch.Tensor]], index: dict[st
     return path
 
 
-def test_an_index_that_does_not_list_a_tensor_hides_it_from_nobody(tmp_path: Path) -> None:
+def test_a_tensor_that_the_index_omits_is_still_read(tmp_path: Path) -> None:
     one, two = "model-00001-of-00002", "model-00002-of-00002"
     files = {one: {"a": torch.ones(2), "b": torch.ones(3)}, two: {"a": torch.zeros(2), "c": torch.ones(4)}}
     source = folder(tmp_path / "hf", files, {"a": one, "c": two})
     assert run("export", source, tmp_path / "out") == 0
     found = load_file(tmp_path / "out" / "model.safetensors")
     assert found.keys() == {"a", "b", "c"}
-    assert torch.equal(found["a"], torch.ones(2)), "of two the index says which one counts"
+    assert torch.equal(found["a"], torch.ones(2)), "the index decides between two copies"
 
 
 def test_files_beside_the_model_are_named_and_not_mixed_in(capsys: Capture, tmp_path: Path) -> None:
@@ -253,11 +253,11 @@ def test_files_beside_the_model_are_named_and_not_mixed_in(capsys: Capture, tmp_
     assert run("verify", two) == 0
     assert "model.fp16.safetensors" in capsys.readouterr().err
     parts = folder(tmp_path / "parts", {"text": {"w": torch.ones(2)}, "vision": {"w": torch.ones(2)}})
-    with pytest.raises(UsageError, match="several files with one tensor"):
+    with pytest.raises(UsageError, match="several files contain the same tensor"):
         load(parts)
 
 
-def test_what_people_wrote_into_a_header_goes_along(tmp_path: Path) -> None:
+def test_user_metadata_in_a_header_is_preserved(tmp_path: Path) -> None:
     save_file({"w": torch.ones(2)}, tmp_path / "a.safetensors", metadata={"format": "pt", "trigger": "a photo of"})
     assert run("convert", tmp_path / "a.safetensors", tmp_path / "ours") == 0
     assert run("convert", tmp_path / "ours", tmp_path / "hf", "--to", "hf") == 0
@@ -278,7 +278,7 @@ def test_two_files_of_one_folder_are_two_checkpoints(capsys: Capture, tmp_path: 
 # ---- DeepSpeed --------------------------------------------------------------------------------------------------
 
 
-def test_what_only_other_ranks_of_deepspeed_saved_is_a_loss_with_a_name(capsys: Capture, tmp_path: Path) -> None:
+def test_values_saved_only_by_other_deepspeed_ranks_are_a_reported_loss(capsys: Capture, tmp_path: Path) -> None:
     net = nn.Linear(3, 2)
     optimizer = stepped(torch.optim.AdamW(net.named_parameters()), net, 3)
     for seed in range(2):
@@ -290,12 +290,12 @@ def test_what_only_other_ranks_of_deepspeed_saved_is_a_loss_with_a_name(capsys: 
     (tmp_path / "ds0" / other.relative_to(tmp_path / "ds1")).write_bytes(other.read_bytes())
     capsys.readouterr()
     assert run("convert", tmp_path / "ds0", tmp_path / "ours") == 7
-    assert "other ranks' values that differ: seed" in capsys.readouterr().err
+    assert "values that differ between ranks: seed" in capsys.readouterr().err
     assert run("convert", tmp_path / "ds0", tmp_path / "ours", "--allow-lossy") == 0
-    assert run("convert", tmp_path / "ours", tmp_path / "again") == 0, "it was agreed to once"
+    assert run("convert", tmp_path / "ours", tmp_path / "again") == 0, "the loss was already accepted"
 
 
-def test_a_models_tokenizer_is_not_left_behind_in_silence(capsys: Capture, tmp_path: Path) -> None:
+def test_a_models_tokenizer_is_not_silently_dropped(capsys: Capture, tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     save_file({"w": torch.ones(2)}, tmp_path / "model" / "model.safetensors")
     (tmp_path / "model" / "tokenizer.json").touch()

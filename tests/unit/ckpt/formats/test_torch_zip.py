@@ -1,4 +1,4 @@
-"""torch.save archives as byte ranges; hostile archives; and archives of ours that torch takes."""
+"""Reading torch.save archives as byte ranges, rejecting hostile archives, and writing archives that torch loads."""
 
 from __future__ import annotations
 
@@ -120,31 +120,31 @@ HOSTILE: dict[str, tuple[Callable[[], bytes], str]] = {
     "empty": (lambda: b"", "too short"),
     "trailing comment": (lambda: patched(good(), b"PK\5\6", 20, struct.pack("<H", 4)) + b"abcd", "zip"),
     "directory outside": (lambda: patched(good(), b"PK\5\6", 16, struct.pack("<I", 1 << 30)), "outside"),
-    "directory huge": (lambda: patched(good(), b"PK\5\6", 12, struct.pack("<I", 1 << 31)), "larger than"),
+    "directory huge": (lambda: patched(good(), b"PK\5\6", 12, struct.pack("<I", 1 << 31)), "implausibly large"),
     "more members than listed": (lambda: patched(good(), b"PK\5\6", 8, struct.pack("<HH", 999, 999)), "directory"),
     "member outside": (lambda: patched(good(), b"PK\1\2", 42, struct.pack("<I", 1 << 20)), "."),
     "member over another": (lambda: patched(good(), b"PK\1\2", 42, struct.pack("<I", 0)), "overlap"),
     "size lies": (lambda: patched(good(), b"PK\1\2", 20, struct.pack("<II", 4000, 4000)), "."),
-    "other local name": (lambda: patched(good(), b"PK\3\4", 30, b"z", last=False), "something else"),
+    "other local name": (lambda: patched(good(), b"PK\3\4", 30, b"z", last=False), "disagrees with the directory"),
     "zip64 without its field": (lambda: patched(good(), b"PK\1\2", 20, b"\xff" * 8), "64-bit"),
     "encrypted": (lambda: patched(good(), b"PK\1\2", 8, b"\1\0"), "encrypted"),
     "big-endian": (lambda: archive({"a/data.pkl": dumps({}), "a/byteorder": b"big"}), "big-endian"),
-    "storage missing": (lambda: archive({"a/data.pkl": tensor_pickle(6, 0, (2, 3), (3, 1))}), "not in the file"),
+    "storage missing": (lambda: archive({"a/data.pkl": tensor_pickle(6, 0, (2, 3), (3, 1))}), "missing from the file"),
     "storage too short": (
         lambda: archive({"a/data.pkl": tensor_pickle(7, 0, (7,), (1,)), "a/data/0": b"x" * 24}),
         "larger",
     ),
     "leaves its storage": (
         lambda: archive({"a/data.pkl": tensor_pickle(6, 1, (2, 3), (3, 1)), "a/data/0": b"x" * 24}),
-        "leaves",
+        "extends beyond",
     ),
     "negative stride": (
         lambda: archive({"a/data.pkl": tensor_pickle(6, 0, (2, 3), (-3, 1)), "a/data/0": b"x" * 24}),
-        "impossible",
+        "invalid shape",
     ),
     "huge shape": (
         lambda: archive({"a/data.pkl": tensor_pickle(6, 0, (1 << 50, 1 << 50), (1 << 50, 1)), "a/data/0": b"x" * 24}),
-        "leaves",
+        "extends beyond",
     ),
 }
 
@@ -159,12 +159,12 @@ def test_a_hostile_archive_is_refused_in_one_line(tmp_path: Path, name: str) -> 
     assert "\n" not in str(error.value)
 
 
-def test_the_archive_that_the_hostile_ones_are_made_of_is_read(tmp_path: Path) -> None:
+def test_the_unmodified_base_of_the_hostile_archives_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.pt").write_bytes(good())
     assert raw(tmp_path / "a.pt", read(tmp_path / "a.pt")["w"]) == b"x" * 24
 
 
-def test_no_single_changed_byte_raises_anything_but_ours(tmp_path: Path) -> None:
+def test_any_single_changed_byte_raises_only_holdfast_errors(tmp_path: Path) -> None:
     data = good()
     path = tmp_path / "a.pt"
     for at in range(len(data)):
@@ -179,7 +179,7 @@ def test_no_single_changed_byte_raises_anything_but_ours(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("mmap", [False, True])
-def test_torch_loads_what_we_write_without_trusting_it(tmp_path: Path, mmap: bool) -> None:
+def test_torch_loads_the_written_archive_with_weights_only(tmp_path: Path, mmap: bool) -> None:
     values = torch.arange(35.0).reshape(5, 7)
     data = values.numpy().tobytes()
     tensor = Tensor("F32", (5, 7), lambda: [data[:50], data[50:]])

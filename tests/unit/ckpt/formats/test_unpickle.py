@@ -1,4 +1,4 @@
-"""What a hostile pickle can do to our reader: nothing, and it is told so by name."""
+"""A hostile pickle cannot run code or exhaust resources, and the error names what it attempted."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_an_allowed_name_becomes_an_inert_stand_in() -> None:
         b"\x80\x02cframe.work\nPoint\n}b.",  # state for a name
         b"\x80\x02X\x02\0\0\0os)R.",  # a call of text
         b"\x80\x02cframe.work\nPoint\n)R)R.",  # a call of what a call made
-        b"\x80\x02cframe.work\nPoint\nK\x01R.",  # arguments that are no tuple
+        b"\x80\x02cframe.work\nPoint\nK\x01R.",  # arguments that are not a tuple
         b"\x80\x02]K\x01K\x02s.",  # an item for a list
         b"\x80\x02}K\x01a.",  # an append to a dictionary
         b"\x80\x02}]K\x02s.",  # a list for a key
@@ -143,8 +143,8 @@ def test_a_tensor_has_no_state_that_a_file_could_set() -> None:
     ("data", "why"),
     [
         (b"\x80\x02" + b"]" + b"q\0" + b"h\0a" + b".", "itself"),
-        (b"\x80\x02" + b")" + b"\x85" * 5000 + b".", "too much"),
-        (b"\x80\x02]" + b"".join(b"q%ch%c\x86" % (i, i) for i in range(60)) + b".", "too much"),
+        (b"\x80\x02" + b")" + b"\x85" * 5000 + b".", "too deeply nested or expands"),
+        (b"\x80\x02]" + b"".join(b"q%ch%c\x86" % (i, i) for i in range(60)) + b".", "too deeply nested or expands"),
         (b"\x80\x02" + b"(" * 5000 + b".", "one value"),
         (b"\x80\x02X\xff\xff\xff\xffabc.", "too early"),
         (b"\x80\x04\x8d" + struct.pack("<Q", 1 << 62) + b"abc.", "too early"),
@@ -159,8 +159,8 @@ def test_a_tensor_has_no_state_that_a_file_could_set() -> None:
         (b"\x80\x09N.", "protocol"),
         (b"S'\\z'\n.", "opcode"),  # for which Python would warn
         (b"\x80\x02}\x8a\x09" + b"\xff" * 8 + b"\x01K\x01s.", "key"),
-        (b"", "not a pickle"),
-        (b"\x80\x02N", "not a pickle"),
+        (b"", "pickle is malformed"),
+        (b"\x80\x02N", "pickle is malformed"),
     ],
 )  # fmt: skip
 def test_bombs_and_broken_pickles_end_in_one_clear_error(data: bytes, why: str) -> None:
@@ -170,7 +170,7 @@ def test_bombs_and_broken_pickles_end_in_one_clear_error(data: bytes, why: str) 
 
 @settings(max_examples=400, deadline=None)
 @given(st.binary(max_size=200))
-def test_random_bytes_never_raise_anything_but_ours(data: bytes) -> None:
+def test_random_bytes_raise_only_holdfast_errors(data: bytes) -> None:
     for prefix in (b"", b"\x80\x02", b"\x80\x04\x95"):
         try:
             loads(prefix + data, allowed=frozenset({POINT}))
@@ -180,7 +180,7 @@ def test_random_bytes_never_raise_anything_but_ours(data: bytes) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, 10_000), st.binary(min_size=1, max_size=4))
-def test_a_damaged_pickle_never_raises_anything_but_ours(at: int, patch: bytes) -> None:
+def test_a_damaged_pickle_raises_only_holdfast_errors(at: int, patch: bytes) -> None:
     good = pickle.dumps({"a": [1, 2.5, "x"] * 3, "b": OrderedDict(y=(1, {2}, b"z")), "c": ("t", None, True)}, 4)
     at %= len(good)
     try:
@@ -194,7 +194,7 @@ COPIES = b"h\0\x85R0" * 20_000
 
 
 def peak_bytes(data: bytes) -> int:
-    """What reading takes at most, whatever comes of it."""
+    """Return the peak memory used to read `data`, whether or not that succeeds."""
     tracemalloc.start()
     try:
         with contextlib.suppress(CheckpointError):
@@ -207,7 +207,7 @@ def peak_bytes(data: bytes) -> int:
 @pytest.mark.parametrize(
     "data",
     [
-        b"\x80\x02Nr\xfe\xff\xff\x7f.",  # a place in the memo for which the whole memo would have to be there
+        b"\x80\x02Nr\xfe\xff\xff\x7f.",  # a memo index that would need a huge memo
         b"Np2147483646\n.",
         b"\x80\x04\x8e" + struct.pack("<Q", 1 << 36) + b"abc.",  # bytes that the file does not have
         b"\x80\x04\x8b" + struct.pack("<i", (1 << 31) - 1) + b"\1.",
@@ -217,18 +217,18 @@ def peak_bytes(data: bytes) -> int:
         BOMB + b"cframe.work\nPoint\nq\1" + COPIES.replace(b"h\0", b"h\1h\0") + b"N.",
     ],
 )  # fmt: skip
-def test_memory_is_bounded_by_what_the_file_has(data: bytes) -> None:
+def test_memory_is_bounded_by_the_file_size(data: bytes) -> None:
     assert peak_bytes(data) < COPIES_BYTES + 100 * len(data)
 
 
-TWICE = b"\x80\x02)" + b"q\0h\0\x86" * 60  # 2 to the 60th empty tuples, for who counts them
+TWICE = b"\x80\x02)" + b"q\0h\0\x86" * 60  # expands to 2**60 empty tuples
 DEEP = b"\x80\x02)" + b"\x85" * 200_000
 
 
 @pytest.mark.parametrize("tuples", [TWICE, DEEP], ids=["wide", "deep"])
 @pytest.mark.parametrize("around", [b"}%bNs.", b"}(%bNu.", b"(%bNd.", b"\x8f(%b\x90.", b"(%b\x91."])
 def test_nested_tuples_are_refused_as_keys_before_python_hashes_them(tuples: bytes, around: bytes) -> None:
-    with pytest.raises(CorruptError, match="key that is a long or nested tuple"):
+    with pytest.raises(CorruptError, match="key in the pickle is a long or nested tuple"):
         loads(around % tuples, allowed=NONE)
 
 
@@ -248,7 +248,7 @@ def test_a_plain_value_is_read_as_python_reads_it(value: Any) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(VALUES)
-def test_what_we_write_python_reads_as_the_same_value(value: Any) -> None:
+def test_python_reads_a_written_pickle_as_the_same_value(value: Any) -> None:
     assert pickle.loads(dumps(value)) == value
     assert loads(dumps(value), allowed=NONE) == value
 

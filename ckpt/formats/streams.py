@@ -1,11 +1,9 @@
-"""How a writer of a format asks for bytes: in order, in pieces, within one buffer, converted where it says so.
-
-    Reader (of any checkpoint) ──▶ stream(reader, name, state, start, stop) ──▶ 4 MiB, 4 MiB, rest
+"""Streams a checkpoint's data to the format writers, in order and in blocks of 4 MiB, converting dtypes on request.
 
 Invariants:
 
 * a stream yields exactly the bytes of its range;
-* memory is one buffer per stream, whatever the size of the tensor; a piece is valid until the next is asked for.
+* a stream uses one buffer however large the tensor is, so a block is valid only until the next one is requested.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ BUFFER: Final = "buffer"
 def stream(
     reader: Reader, name: str, state: str, start: int = 0, stop: int | None = None, *, dtype: str = ""
 ) -> Iterator[memoryview]:
-    """Bytes of elements [start, stop) of a tensor, row-major, as `dtype`. LossyError if a value overflows it."""
+    """Yield elements [start, stop) of a tensor in row-major order as `dtype`. Raises LossyError on overflow."""
     tensor = reader.checkpoint.tensor(name, state)
     dtype = dtype or tensor.dtype
     item = ITEM_BYTES[dtype]
@@ -57,7 +55,7 @@ def stream(
 
 
 def box_stream(reader: Reader, tensor: TensorState, box: Box) -> Iterator[memoryview]:
-    """Bytes of a box of a tensor in its dtype, row-major, in boxes of at most a piece (or of one row)."""
+    """Yield a box of a tensor in row-major order, in blocks of at most PIECE_BYTES (or one row)."""
     item = ITEM_BYTES[tensor.dtype]
     for part in pieces_of(box, PIECE_BYTES // item):
         piece = memoryview(bytearray(volume(part) * item))
@@ -66,7 +64,7 @@ def box_stream(reader: Reader, tensor: TensorState, box: Box) -> Iterator[memory
 
 
 def zeros(nbytes: int) -> Iterator[bytes]:
-    """Padding."""
+    """Yield `nbytes` of zero padding."""
     while nbytes > 0:
         piece = min(nbytes, PIECE_BYTES)
         yield bytes(piece)
@@ -74,7 +72,7 @@ def zeros(nbytes: int) -> Iterator[bytes]:
 
 
 def parameters(checkpoint: Checkpoint) -> list[str]:
-    """Names of parameters and buffers, each once, in the order of the checkpoint; no optimizer-only names."""
+    """Return the names of parameters and buffers in checkpoint order, without names used only by the optimizer."""
     names = dict.fromkeys(name for (name, _), tensor in checkpoint.states.items() if tensor.role != "opaque")
     return [name for name in names if not is_unnamed(name)]
 
@@ -89,7 +87,7 @@ def copy_files(reader: Reader, folder: Folder, *, rewritten: Collection[str] = (
         if name in rewritten:
             continue
         if (folder.path / name).exists():
-            raise UsageError("a file of the source has a name that the target needs", name=name, next="rename it")
+            raise UsageError("a source file has the same name as a file of the target", name=name, next="rename it")
         if "/" in name:
             folder.folder(name.rpartition("/")[0])
         with explained(folder.path / name, "copying a file"):
@@ -97,24 +95,25 @@ def copy_files(reader: Reader, folder: Folder, *, rewritten: Collection[str] = (
 
 
 def value_of(checkpoint: Checkpoint, name: str) -> TensorState:
-    """The model's own value of a parameter or buffer; the master copy where nothing else was saved."""
+    """Return a parameter's weight or a buffer's value, or the master copy if nothing else was saved."""
     for state in (WEIGHT, BUFFER, MASTER):
         found = checkpoint.states.get((name, state))
         if found is not None:
             return found
-    raise IncompleteError("a parameter without a value", name=name)
+    raise IncompleteError("the parameter has no weight or master copy", name=name)
 
 
 def master_of(checkpoint: Checkpoint, name: str) -> TensorState:
-    """What the optimizer steps on: the master copy, or the weight itself."""
+    """Return the tensor that the optimizer updates: the master copy, or else the weight."""
     return checkpoint.states.get((name, MASTER)) or value_of(checkpoint, name)
 
 
 class Presented(View):
-    """A checkpoint as writers of foreign formats expect it: parameters, buffers and optimizer states, told by role.
+    """A view of a checkpoint for the format writers, with roles that separate parameters, buffers and optimizer state.
 
-    Generators' states belong to no parameter and have no place there; the account lists them as left out. Groups are
-    even if the target `keeps` them so: states that a parameter did not have are zeros, its master copy is its weight.
+    RNG states belong to no parameter and are omitted; the loss accounting lists them. If the target needs all
+    parameters of a group to have the same states, a missing state reads as zeros and a missing master copy as the
+    weight.
     """
 
     def __init__(self, reader: Reader, keeps: Keeps) -> None:
@@ -146,7 +145,7 @@ class Presented(View):
 
 
 def _role(tensor: TensorState, trained: set[str]) -> Role:
-    """`trained`: what the optimizer has, if there is one; a reader may not have known what it has not."""
+    """Return the tensor's role. `trained` lists the optimizer's parameters, which the reader may not have known."""
     if tensor.role == "opaque" or (tensor.role == "frozen" and tensor.name not in trained):
         return tensor.role
     if is_optimizer(tensor):

@@ -1,8 +1,8 @@
-"""Finds the checkpoints in a run's folder that `prune --keep-last` may remove, and says why the others stay.
+"""Finds the checkpoints in a run folder that `prune --keep-last` may remove, and explains why the others stay.
 
-Removing is irreversible, so anything doubtful stays. A folder that holds Holdfast checkpoints is a Holdfast run, and
-nothing else in it is touched. Otherwise the candidates are a framework's numbered checkpoints. Those whose names differ
-in more than their numbers are separate series, each of which keeps its own newest.
+Removal is irreversible, so anything doubtful stays. A folder that contains Holdfast checkpoints is a Holdfast run, and
+nothing else in it is touched. Otherwise the candidates are a framework's numbered checkpoints. Checkpoints whose names
+differ in more than their numbers form separate series, and each series retains its own newest.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class SavedCheckpoint:
 
 @dataclass(slots=True)
 class RunListing:
-    """The content of a run's folder."""
+    """The contents of a run folder."""
 
     series: list[list[SavedCheckpoint]] = field(default_factory=list)
-    """The candidates, oldest first."""
+    """The candidates for removal, grouped by series, oldest first."""
     protected: dict[str, str] = field(default_factory=dict)
-    """Names that something points to, with what does."""
+    """Name of each checkpoint that something refers to -> a description of the referrer."""
     untouched: dict[str, str] = field(default_factory=dict)
-    """Checkpoints that are no candidates, with the reason."""
+    """Name of each checkpoint that is not a candidate -> the reason."""
 
 
 def list_run(folder: Path) -> RunListing:
@@ -82,11 +82,11 @@ def list_run(folder: Path) -> RunListing:
 
 
 def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
-    """The checkpoint if it may be removed, or the reason why not. None for what is no checkpoint."""
+    """Return the checkpoint if it may be removed, the reason if it may not, or None if `path` is not a checkpoint."""
     if committed(path):
         checkpoint = open_path(path)
         if checkpoint.home is not None:
-            return None  # the manifest of an adopted checkpoint shares that checkpoint's fate
+            return None  # an adopted checkpoint's manifest is removed together with that checkpoint
         return checkpoint if own_run else None
     numbered = path.is_dir() and re.fullmatch(_NUMBERED_FOLDER, path.name)
     if not numbered and not ((path.is_dir() or path.suffix in (".ckpt", ".pt", ".pth")) and detect(path)):
@@ -94,9 +94,9 @@ def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
     if own_run:
         return "it is not a complete checkpoint of this Holdfast run"
     if not re.search(r"\d", path.name) or re.search(_MARKED, path.name):
-        return "its name is not one of a numbered series"
+        return "its name is not part of a numbered series"
     if path.is_dir() and any(re.fullmatch(_NUMBERED_FOLDER, name) for name in os.listdir(path)):
-        return "it is the folder of a run, with checkpoints of its own"
+        return "it is a run folder with checkpoints of its own"
     checkpoint = open_path(path, adopted=False)
     if numbered or framework_of(checkpoint):
         return checkpoint
@@ -104,14 +104,14 @@ def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
 
 
 def _ordered(group: dict[str, Checkpoint], untouched: dict[str, str], *, foreign: bool) -> list[SavedCheckpoint]:
-    """One series by step. Adds those whose step is unknown, or that may be half written, to `untouched`."""
+    """Sort one series by step. Checkpoints with no known step, or that may be incomplete, are added to `untouched`."""
     numbers = {name: re.fullmatch(_NUMBERED_FOLDER, name) if foreign else None for name in group}
     steps = {name: int(number[1]) if number else step_of(group[name]) for name, number in numbers.items()}
-    untouched |= {name: "it does not say its step" for name, step in steps.items() if step is None}
+    untouched |= {name: "it does not record its step" for name, step in steps.items() if step is None}
     found = [SavedCheckpoint(name, int(step), group[name]) for name, step in steps.items() if step is not None]
     complete: list[SavedCheckpoint] = []
     for one in sorted(found, key=lambda one: (one.step, one.name)):
-        # Frameworks write file after file. Counting an unfinished folder could remove the last one that resumes.
+        # Frameworks write one file at a time. Counting an unfinished folder could remove the last usable one.
         lacking = _parts(complete[-1].checkpoint) - _parts(one.checkpoint) if foreign and complete else set()
         if lacking:
             untouched[one.name] = f"it may be unfinished, and does not count: it has no {', '.join(sorted(lacking))}"
@@ -121,7 +121,7 @@ def _ordered(group: dict[str, Checkpoint], untouched: dict[str, str], *, foreign
 
 
 def _parts(checkpoint: Checkpoint) -> set[str]:
-    """The kinds of training state that are there and intact."""
+    """Return the kinds of training state that are present and intact."""
     damaged = damaged_files(checkpoint)
     broken = {f"{kind} state" for kind in kinds_of(damaged).values()}
     found = {f"{topic} state" for topic, kept in checkpoint.completeness.items() if kept != "absent"}

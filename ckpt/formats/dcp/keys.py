@@ -1,16 +1,17 @@
-"""What a key of a distributed checkpoint stands for, told from its path. Pure.
+"""Classifies the keys of a distributed checkpoint by their paths. No I/O.
 
-    ("model", "blocks.0.w")                       value of a parameter
-    ("optim", "state", "blocks.0.w", "exp_avg")   state of a parameter          nested, as get_state_dict gives it
-    ("optim", "state.blocks.0.w.exp_avg")         the same, flattened           as torchtitan saves it
-    ("optim", "param_groups", 0, "betas")         hyper-parameter of a group
-    ("optim", "param_groups")                     all groups, as torch before 2.4 saved them
-    ("optim", "param_groups.blocks.0.w.lr")       the same, flattened
-    ("step",)                                     the job's own
+    ("model", "blocks.0.w")                       a parameter's value
+    ("optim", "state", "blocks.0.w", "exp_avg")   a parameter's state, nested as get_state_dict returns it
+    ("optim", "state.blocks.0.w.exp_avg")         the same, flattened as torchtitan saves it
+    ("optim", "param_groups", 0, "betas")         a group's hyperparameter
+    ("optim", "param_groups")                     all groups, as torch before 2.4 saves them
+    ("optim", "param_groups.blocks.0.w.lr")       a hyperparameter, flattened
+    ("step",)                                     one of the job's own values (a "client" value)
 
-An optimizer is what lies under a usual name, or has both `state` and `param_groups`: jobs have several, by any name.
-Invariants: each key stands for exactly one thing, and two keys never stand for the same one; what is not understood is
-the job's own value.
+A subtree is an optimizer if it has a conventional name or contains both `state` and `param_groups`, because a job can
+have several optimizers under any names.
+
+Invariants: each key has exactly one meaning, and no two keys have the same one. An unrecognized key is a client value.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ ROOTS: Final = ("app", "model", "state_dict", "module", "model_state_dict")
 OPTIMIZERS: Final = ("optim", "optimizer", "optimizer_state_dict", "optim_state_dict")
 MASTERS: Final = ("fp32_param", "fp32", "master", "param")
 WRAPPERS: Final = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
-"""What torch's wrappers put into names, on one of the two sides only."""
+"""Name segments that torch's wrappers add to either the model's or the optimizer's names, but not both."""
 
 Kind = Literal["value", "optim", "step", "group", "client"]
 Path = tuple[Any, ...]
@@ -36,27 +37,27 @@ Hyper = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Meaning:
-    """What one key is. `name`: the parameter; of a hyper-parameter, the one that its flattened group is of."""
+    """The meaning of one key. `name` is the parameter; for a hyperparameter, the parameter of its flattened group."""
 
     kind: Kind
     name: str
     state: str = "weight"
     role: Role = "param"
     owner: Path | None = None
-    """Where its optimizer lies; of that only."""
+    """The path of the optimizer that the key belongs to, if any."""
     number: int = -1
-    """Of the group; -1 if groups are flattened."""
+    """The group's index, or -1 if groups are flattened."""
     key: Path = ()
-    """The hyper-parameter's name, and the place in it if it was taken apart."""
+    """The hyperparameter's name, followed by the path inside it if DCP split it up."""
 
 
 def client(name: str) -> Meaning:
-    """A value of the job."""
+    """Return the meaning of one of the job's own values."""
     return Meaning("client", name, "opaque", "opaque")
 
 
-def where(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, Meaning]:
-    """The meaning of each name; `paths` is planner_data, and may lack names."""
+def classify_keys(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, Meaning]:
+    """Return the meaning of each key in `names`. `paths` is DCP's planner_data, which may lack some keys."""
     full = {name: paths.get(name) or _split(name) for name in names}
     optimizers = _optimizers(full.values())
     owned = {name: _owner(path, optimizers) for name, path in full.items()}
@@ -72,7 +73,7 @@ def where(paths: Mapping[str, Path], names: Iterable[str]) -> dict[str, Meaning]
 
 
 def unique(meanings: Mapping[str, Meaning]) -> dict[str, Meaning]:
-    """The same, but that the second key for one thing is a value of the job."""
+    """Return the meanings, with any key that repeats an earlier meaning turned into a client value."""
     seen: set[Meaning] = set()
     kept = {}
     for name, meaning in meanings.items():
@@ -82,13 +83,13 @@ def unique(meanings: Mapping[str, Meaning]) -> dict[str, Meaning]:
 
 
 def _split(name: str) -> Path:
-    """A path for a key that planner_data does not list: its first part, if that is a known one."""
+    """Derive a path for a key that planner_data lacks, by splitting off a known first component."""
     first, _, rest = name.partition(".")
     return (first, rest) if rest and first in (*ROOTS, *OPTIMIZERS) else (name,)
 
 
 def _optimizers(paths: Iterable[Path]) -> set[Path]:
-    """Places that have both `state` and `param_groups`."""
+    """Return the paths that contain both `state` and `param_groups`."""
     states: set[Path] = set()
     groups: set[Path] = set()
     for path in paths:
@@ -100,21 +101,25 @@ def _optimizers(paths: Iterable[Path]) -> set[Path]:
 
 
 def _owner(path: Path, optimizers: Collection[Path]) -> int | None:
-    """How long the path of the optimizer is that this one leads into."""
+    """Return the length of the prefix of `path` that names an optimizer, or None."""
     if () in optimizers and _word(path[0]):
         return 0
     return next((at for at in range(1, len(path)) if path[:at] in optimizers or path[at - 1] in OPTIMIZERS), None)
 
 
 def _word(part: Any) -> str:
-    """`state` or `param_groups`, if that is how a part of a path begins."""
+    """Return "state" or "param_groups" if a path component starts with it, otherwise ""."""
     word = str(part).partition(".")[0]
     return word if word in ("state", "param_groups") else ""
 
 
 def _value(path: Path, rooted: bool, flat: bool) -> Meaning:
-    """`rooted`: the model is under a usual name, and all else is the job's. `flat`: its parameters lie at the top, as
-    torchtitan puts them, and so what lies deeper is the job's. Else it is all models."""
+    """Classify a key outside the optimizers.
+
+    With `rooted`, the model is under a conventional name and everything else is a client value. With `flat`, the
+    parameters are at the top level, as in torchtitan, and nested keys are client values. Otherwise every key is a model
+    tensor.
+    """
     parts = [str(part) for part in path]
     stripped = list(parts)
     while len(stripped) > 1 and stripped[0] in ROOTS:
@@ -125,9 +130,9 @@ def _value(path: Path, rooted: bool, flat: bool) -> Meaning:
 
 
 def _optimizer(owner: Path, path: Path, model: Collection[str]) -> Meaning | None:
-    """`path`: from `state` or `param_groups` on."""
+    """Classify an optimizer's key. `path` starts at `state` or `param_groups`."""
     word, dot, rest = str(path[0]).partition(".")
-    if dot:  # flattened: where the parameter's name ends, only the model can tell
+    if dot:  # flattened: only the model's names show where the parameter name ends
         name, key = _cut(rest, model)
         path = (word, int(name) if word == "param_groups" and name.isdigit() else name, *key)
     if path == ("param_groups",):
@@ -144,7 +149,7 @@ def _optimizer(owner: Path, path: Path, model: Collection[str]) -> Meaning | Non
 
 
 def _cut(text: str, model: Collection[str]) -> tuple[str, Path]:
-    """NAME.KEY in two: after the longest name that the model has, else at the last dot."""
+    """Split NAME.KEY after the longest name that the model has, or else at the last dot."""
     parts = text.split(".")
     for at in range(len(parts) - 1, 0, -1):
         if ".".join(parts[:at]) in model:
@@ -154,24 +159,26 @@ def _cut(text: str, model: Collection[str]) -> tuple[str, Path]:
 
 
 def state_of(name: str, state: str) -> Meaning:
-    """A state of a parameter, by the optimizer's word for it."""
+    """Return the meaning of a parameter's state, given the optimizer's name for that state."""
     if state == "step":
         return Meaning("step", name, "step", "optim")
     return Meaning("optim", name, "fp32" if state in MASTERS else state, "param" if state in MASTERS else "optim")
 
 
 def names_in(model: Collection[str]) -> Callable[[str], str]:
-    """Gives the model's own name for an optimizer's, where only torch's wrappers make the difference."""
+    """Return a function that maps the optimizer's parameter names to the model's, ignoring torch's wrappers."""
     bare = {unwrapped(name, WRAPPERS): name for name in model}
     clear = len(bare) == len(model)
     return lambda name: bare.get(unwrapped(name, WRAPPERS), name) if clear and name not in model else name
 
 
-def settled(meanings: Mapping[str, Meaning], trained: Collection[str], chunks: Mapping[str, int]) -> dict[str, Meaning]:
-    """Tell buffers and frozen parameters from trained ones, once the groups are known.
+def assign_roles(
+    meanings: Mapping[str, Meaning], trained: Collection[str], chunks: Mapping[str, int]
+) -> dict[str, Meaning]:
+    """Distinguish buffers and frozen parameters from trained ones, once the groups are known.
 
-    Nothing names them. FSDP shards parameters and not buffers, and layers call theirs weight and bias: what no group
-    has is frozen if it lies in several chunks or is called so, else a buffer.
+    DCP does not record the difference. FSDP shards parameters but not buffers, and layers name their parameters weight
+    and bias. So a tensor in no group is frozen if it has several chunks or one of those names, and otherwise a buffer.
     """
     found = dict(meanings)
     for key, meaning in meanings.items():
@@ -186,9 +193,9 @@ def settled(meanings: Mapping[str, Meaning], trained: Collection[str], chunks: M
 
 
 def groups_of(meanings: Mapping[str, Meaning], values: Mapping[str, Any]) -> dict[Path, list[tuple[Hyper, list[Any]]]]:
-    """For each optimizer (hyper-parameters, parameters) of its groups; `values` has those of all keys of groups.
+    """Return each optimizer's groups as (hyperparameters, parameters). `values` holds the values of the group keys.
 
-    Flattened groups are put together by equal hyper-parameters. Parameters are names, or numbers.
+    Flattened groups with equal hyperparameters are merged. Parameters are given as names or numbers.
     """
     found: dict[Path, dict[tuple[int, str], Hyper]] = {}
     for key, meaning in meanings.items():
@@ -203,7 +210,7 @@ def groups_of(meanings: Mapping[str, Meaning], values: Mapping[str, Any]) -> dic
 
 
 def _put(hyper: Hyper, path: Path, value: Any) -> None:
-    """Into nested dictionaries; lists are made of them in _listed()."""
+    """Store `value` at `path` in nested dictionaries. _listed() turns them into lists where needed."""
     for part in path[:-1]:
         inner = hyper.setdefault(part, {})
         hyper = inner if isinstance(inner, dict) else hyper
@@ -211,7 +218,7 @@ def _put(hyper: Hyper, path: Path, value: Any) -> None:
 
 
 def _listed(value: Any) -> Any:
-    """A dictionary of 0, 1, 2 ... is the list that DCP took apart."""
+    """Turn dictionaries with the keys 0, 1, 2, ... back into the lists that DCP flattened."""
     if not isinstance(value, dict):
         return value
     items = {key: _listed(item) for key, item in value.items()}
@@ -232,7 +239,7 @@ def _together(groups: Mapping[tuple[int, str], Hyper]) -> Iterable[tuple[Hyper, 
 
 
 def nested(paths: Mapping[str, Path], values: Mapping[str, Any]) -> Any:
-    """Values by key as the job had them, before DCP took its dictionaries and lists apart."""
+    """Rebuild the nested dictionaries and lists that the job saved from DCP's flat keys."""
     found: Hyper = {}
     for key, value in values.items():
         _put(found, paths.get(key) or (key,), value)

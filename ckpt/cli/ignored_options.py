@@ -1,8 +1,9 @@
-"""Refuses options that cannot have an effect in the combination that was typed. Pure.
+"""Rejects options that would have no effect in the given combination. No I/O.
 
-Rules see only the arguments. A verb itself refuses an option that its checkpoint gives nothing to work on, such as
-`merge --masters` without master copies. An option that permits or limits something (`--allow-lossy`, `--no-progress`,
-`--jobs 1`) is honoured even if the occasion never comes. A dry run accepts whatever the real run accepts.
+The rules see only the arguments. If an option has no effect because of the checkpoint's contents, such as `merge
+--masters` without master copies, the verb itself rejects it. An option that permits or limits something
+(`--allow-lossy`, `--no-progress`, `--jobs 1`) is accepted even if it ends up unused. A dry run accepts whatever the
+real run accepts.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ..universal.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """When an option has an effect."""
+    """A condition that must hold for an option to have an effect."""
 
     holds: Callable[[argparse.Namespace], object]
     otherwise: str
@@ -33,7 +34,7 @@ def _threads(used: Callable[[argparse.Namespace], object], otherwise: str) -> li
     return [Condition(lambda given: given.jobs == 1 or used(given), f"{otherwise}, which uses one thread")]
 
 
-def _ours(given: argparse.Namespace) -> bool:
+def _to_holdfast(given: argparse.Namespace) -> bool:
     return bool(getattr(given, "to", "hf") == "holdfast")
 
 
@@ -47,10 +48,10 @@ _LAYOUT: Final = {"--set": [Condition(lambda given: given.layout, "without --lay
 _WRITING: Final = {
     **_LAYOUT,
     **{
-        option: [Condition(_ours, "here: it is for targets of our own format (--to holdfast)")]
+        option: [Condition(_to_holdfast, "here: it applies only to Holdfast's format (--to holdfast)")]
         for option in ("--resume", "--archive", "--tile")
     },
-    "--jobs": _threads(_ours, "on another format than --to holdfast"),
+    "--jobs": _threads(_to_holdfast, "with a target other than --to holdfast"),
 }
 _COPYING: Final = Condition(lambda given: given.keep_last is None, "with --keep-last, which writes no checkpoint")
 _KEEP_LAST: Final = Condition(lambda given: given.keep_last is not None, "without --keep-last")
@@ -58,12 +59,12 @@ _KEEP_BEST: Final = Condition(lambda given: given.keep_best, "without --keep-bes
 _WRITE_OPTIONS: Final = ("--to", "--layout", "--max-memory", "--allow-lossy", "--no-sync", "--no-verify")
 
 RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
-    "inspect": {**_LAYOUT, "--jobs": _threads(lambda given: False, "on reading headers")},
+    "inspect": {**_LAYOUT, "--jobs": _threads(lambda given: False, "when reading headers")},
     "verify": {
         "--seed": [Condition(lambda given: given.sample, "without --sample")],
         "--jobs": _threads(lambda given: not (given.quick or given.sample), "with --quick or --sample"),
     },
-    "adopt": {"--jobs": _threads(lambda given: given.digest, "on adopting without --digest")},
+    "adopt": {"--jobs": _threads(lambda given: given.digest, "on adopt without --digest")},
     "convert": _WRITING,
     "reshard": _WRITING,
     "export": _WRITING,
@@ -87,7 +88,7 @@ RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
     "repair": {},
     "prune": {
         **{option: [_COPYING, *_WRITING.get(option, ())] for option in ("--drop", *_WRITE_OPTIONS, *_WRITING)},
-        "--jobs": _threads(lambda given: given.keep_last is None and _ours(given), "with --keep-last or --to"),
+        "--jobs": _threads(lambda given: given.keep_last is None and _to_holdfast(given), "with --keep-last or --to"),
         "--tile": [_COPYING, *_WRITING["--tile"], Condition(_keeps_optimizer_or_masters, _NO_TILES)],
         "--keep-best": [_KEEP_LAST],
         "--metric": [_KEEP_LAST, _KEEP_BEST],
@@ -103,15 +104,17 @@ def refuse_ignored(parser: argparse.ArgumentParser, verb: str, argv: Sequence[st
     for option, value in typed_options(parser, argv):
         for condition in RULES[verb].get(option, ()):
             if not condition.holds(given):
-                raise UsageError(f"{option} has no effect {condition.otherwise}", next="leave it out, or see --help")
+                raise UsageError(f"{option} has no effect {condition.otherwise}", next="remove it, or see --help")
         repeatable = isinstance(parser._option_string_actions[option], argparse._AppendAction)
         key = f"--set {value.partition('=')[0]}" if option == "--set" else f"{option} {value}" if repeatable else option
         if seen.setdefault(key, value) != value:
-            raise UsageError(f"{option} {seen[key]} has no effect: {option} {value} replaces it", next="give it once")
+            raise UsageError(
+                f"{option} {seen[key]} has no effect: {option} {value} replaces it", next="pass it only once"
+            )
 
 
 def typed_options(parser: argparse.ArgumentParser, argv: Sequence[str]) -> list[tuple[str, str]]:
-    """The options in `argv`, which `parser` has accepted, each with its value or ""."""
+    """Return the options in `argv`, each with its value or "". `parser` must already have accepted `argv`."""
     found, words = [], iter(argv)
     for word in words:
         if word == "--":
