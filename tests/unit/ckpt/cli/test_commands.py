@@ -269,7 +269,7 @@ def test_masters_can_be_exported_in_place_of_the_rounded_weights(capsys: Capture
 
 def test_what_cannot_work_is_refused_before_anything_is_written(capsys: Capture, saved: Path) -> None:
     before = sorted(saved.parent.iterdir())
-    assert "is there already" in complaint(capsys, "convert", saved, saved, code=2)
+    assert "already exists" in complaint(capsys, "convert", saved, saved, code=2)
     assert "more memory" in complaint(capsys, "convert", saved, saved.parent / "b", "--max-memory", "1M", code=2)
     assert "folder to write to" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=2)
     assert "unknown target" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "onnx", code=2)

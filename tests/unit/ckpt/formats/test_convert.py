@@ -386,7 +386,7 @@ def test_a_target_specification_is_checked_before_anything_is_written() -> None:
 def test_an_existing_target_is_never_touched(tmp_path: Path, source: Reader) -> None:
     (tmp_path / "out").mkdir()
     for target in ("deepspeed:zero1", "dcp:dp=1", "hf", "torch", "deepspeed-universal"):
-        with pytest.raises(UsageError, match="there already"):
+        with pytest.raises(UsageError, match="already exists"):
             write_as(target, source, tmp_path / "out")
     assert list((tmp_path / "out").iterdir()) == []
 

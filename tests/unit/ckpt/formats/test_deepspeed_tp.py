@@ -218,7 +218,7 @@ def test_undeterminable_splits_are_refused(info: dict[str, Any], shapes: list[tu
     ],
 )
 def test_patterns_that_might_be_matched_for_ever_are_refused(pattern: str) -> None:
-    with pytest.raises(MappingError, match="a pattern is (too complex|not a valid)"):
+    with pytest.raises(MappingError, match=r"a pattern is (too complex|not a valid)"):
         Patterns([pattern], "test")
 
 
