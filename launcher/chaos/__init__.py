@@ -1,1 +1,1 @@
-"""What `holdfast chaos` is made of: schedules, faults, emulated hosts, and the invariants that it checks."""
+"""The parts of `holdfast chaos`: fault schedules, fault injection, emulated hosts, and invariant checks."""

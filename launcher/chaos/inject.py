@@ -1,8 +1,8 @@
-"""Does one fault to the job under test, proves that it fired, undoes it, and waits until the job is whole again.
+"""Injects one fault into the job under test, confirms that it fired, reverts it, and waits for the job to recover.
 
-    healthy ──▶ fault ──▶ proof ──▶ held, undone ──▶ a step is committed ──▶ all hosts back, parity whole
+    healthy ──▶ fault ──▶ confirmed ──▶ held, reverted ──▶ a step is committed ──▶ all hosts and parity are back
 
-Invariants: only the job's own processes and namespaces are touched; what is undone is undone after an error too.
+Only the job's own processes and namespaces are affected. A temporary fault is reverted even after an error.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from .schedule import OF_RANKS, ORDERED, PRELOADED, PlannedFault
 
 STOPPED_S: Final = 0.06
 RUNNING_S: Final = 0.02
-"""A slow rank runs a quarter of the time, in turns far shorter than those after which a stopped one is replaced."""
+"""A slow rank runs a quarter of the time. Each pause is far shorter than the timeout for a stopped rank."""
 WRITE_DELAY_US: Final = 300_000
 CLOCK_STEP_S: Final = 3600
 
 
 @dataclass(slots=True)
 class FaultOutcome:
-    """What became of a planned fault."""
+    """The outcome of a planned fault."""
 
     fault: PlannedFault
     at_s: float
-    """Since the job was first healthy."""
+    """Seconds since the job first became healthy."""
     step: int
     fired: bool = False
     survived: bool = False
     lost_s: float = 0.0
     """From the beginning of the fault to the first step committed after its end."""
     generations: int = 0
-    """That it cost; 0: nobody was replaced and no step was done again."""
+    """New generations that the fault caused. 0 means that no rank was replaced and no step was repeated."""
 
 
 def is_healthy(status: Status, hosts: int) -> bool:
-    """Whether the job trains, on so many hosts, and has the parity that it was asked to keep."""
+    """Whether the job is training on at least `hosts` hosts and has its configured parity protection."""
     there = sum(host["connected"] and not host["lost"] for host in status["hosts"])
     protected = status["redundancy"] is None or status["redundancy"]["losses_tolerated"] > 0
     return bool(status["state"] == "running" and status["step"] >= 1 and there >= hosts and protected)
 
 
 def aimed(fault: PlannedFault, status: Status, hosts: int) -> PlannedFault:
-    """The fault with targets that exist: a trace may be of a larger job, and an elastic job does without some ranks."""
+    """Map the fault to existing targets. A trace may come from a larger job, and an elastic job may lack ranks."""
     there = [row["rank"] for row in status["ranks"] if row["alive"]] if fault.kind in OF_RANKS else range(hosts)
     count = len(status["ranks"]) if fault.kind in OF_RANKS else hosts
     targets = {min(((one - target) % count, one) for one in there)[1] for target in fault.targets}
@@ -59,7 +59,7 @@ def aimed(fault: PlannedFault, status: Status, hosts: int) -> PlannedFault:
 
 
 def inject(job: JobUnderTest, number: int, outcome: FaultOutcome, before: Status, deadline_s: float) -> None:
-    """Do `outcome.fault` to a job whose status is `before`, and fill in what became of it."""
+    """Inject `outcome.fault` into a job whose status is `before`, and fill in the rest of `outcome`."""
     fault, began = outcome.fault, time.monotonic()
     if fault.kind in ORDERED:
         outcome.fired = _order(job, number, fault, before, deadline_s)
@@ -74,7 +74,7 @@ def inject(job: JobUnderTest, number: int, outcome: FaultOutcome, before: Status
         else:
             outcome.fired = _lose_hosts(job, fault, deadline_s)
         then = job.await_status(lambda now: True, deadline_s)
-        after = job.await_status(lambda now: _went_on(now, then), deadline_s) if then else None
+        after = job.await_status(lambda now: _advanced(now, then), deadline_s) if then else None
     outcome.lost_s = round(time.monotonic() - began, 3)
     if after is not None:
         outcome.survived, outcome.generations = outcome.fired, after["generation"] - before["generation"]
@@ -84,7 +84,7 @@ def _recovered(now: Status, before: Status) -> bool:
     return bool(now["state"] == "running" and now["recoveries"] != before["recoveries"])
 
 
-def _went_on(now: Status, then: Status) -> bool:
+def _advanced(now: Status, then: Status) -> bool:
     return bool(now["state"] == "running" and (now["trainer"], now["step"]) > (then["trainer"], then["step"]))
 
 
@@ -112,7 +112,7 @@ def _slow(job: JobUnderTest, fault: PlannedFault, before: Status) -> bool:
 
 
 def _preloaded(job: JobUnderTest, number: int, fault: PlannedFault, deadline_s: float) -> bool:
-    """Lasts until a call has met it: a disk that is full between two checkpoints would show nothing."""
+    """Hold the fault until it affects a call. A disk that is full only between two checkpoints would test nothing."""
     value = {"disk-full": 1, "slow-disk": WRITE_DELAY_US, "clock-step": CLOCK_STEP_S * (-1) ** number}[fault.kind]
     pages = [job.pages[host] for host in fault.targets]
     try:
@@ -127,7 +127,7 @@ def _preloaded(job: JobUnderTest, number: int, fault: PlannedFault, deadline_s: 
 
 
 def _fill_descriptors(job: JobUnderTest, fault: PlannedFault) -> bool:
-    """Each process' limit becomes its lowest free descriptor: it can open nothing until it closes something."""
+    """Set each process's limit to its lowest free descriptor, so that it cannot open a file until it closes one."""
     limits: dict[psutil.Process, tuple[int, int]] = {}
     try:
         for process in [one for host in fault.targets for one in job.processes(host)]:
@@ -138,7 +138,7 @@ def _fill_descriptors(job: JobUnderTest, fault: PlannedFault) -> bool:
                 process.rlimit(psutil.RLIMIT_NOFILE, (free, limits[process][1]))
         job.watch(fault.hold_s)
     finally:
-        # Twice: what is started meanwhile inherits a low limit.
+        # Two passes, because a process that starts during the first one inherits the low limit.
         for host in fault.targets * 2 if limits else ():
             for process in job.processes(host):
                 with contextlib.suppress(psutil.NoSuchProcess):
@@ -152,7 +152,8 @@ def _lose_hosts(job: JobUnderTest, fault: PlannedFault, deadline_s: float) -> bo
     if fault.kind == "partition":
         try:
             hosts.partition(set(fault.targets))
-            threading.Event().wait(fault.hold_s)  # a question to a coordinator that is cut off would make it longer
+            # not job.watch(): polling an unreachable coordinator would extend the fault
+            threading.Event().wait(fault.hold_s)
         finally:
             hosts.heal()
         return True
@@ -162,7 +163,7 @@ def _lose_hosts(job: JobUnderTest, fault: PlannedFault, deadline_s: float) -> bo
     codes = [agent.wait() for agent in agents]
     job.watch(fault.hold_s)
     for index in fault.targets:
-        hosts[index].power_off()  # it comes back with nothing in its memory
+        hosts[index].power_off()  # the host comes back with empty memory
         hosts[index].power_on()
     if job.await_status(lambda now: True, deadline_s) is not None:
         for index in fault.targets:

@@ -1,9 +1,9 @@
-"""What must never happen, as far as a job's event record and its status show it. Pure.
+"""Invariants that can be checked from a job's event record and status. No I/O.
 
     event record ──▶ broken_in_record()        losses by step, data ledger ──▶ History, against itself and a reference
 
-Each check returns one line a violation. A record may have gaps (a full disk), so no check asks for an event to be
-there. Not here: what needs processes and files (job.py).
+Each check returns one line per violation. A record may have gaps, for example after a full disk, so no check requires
+an event to be present. Checks that need processes or files are in job.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..observe.summary import percentiles
 
 
 def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Violations in events that are in the order in which they happened."""
+    """Yield the violations in `events`, which must be in chronological order."""
     newest, incarnations = -1, dict[str, int]()
     for event in events:
         if event["event"] == "formed" and not event["solo"]:
@@ -35,31 +35,31 @@ def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             generation, resumed, first = event["generation"], event["resume_step"], event["first_step"]
             if first is not None and first <= resumed:
                 yield f"generation {generation} resumed from step {resumed} and applied step {first} again"
-            if event["exact"] and (rungs := set(INEXACT) & event["sources"].keys()):
-                yield f"generation {generation} is called exact and took state from: {', '.join(sorted(rungs))}"
+            if event["exact"] and (sources := set(INEXACT) & event["sources"].keys()):
+                yield f"generation {generation} is marked exact but took state from: {', '.join(sorted(sources))}"
         elif event["event"] == "replica_mismatch":
             yield f"replicas differ after step {event.get('step')}"
 
 
 @dataclass(slots=True)
 class History:
-    """What a run has computed, as far as it was seen: its status is sampled, so fast steps are missed."""
+    """The observed results of a run. The status is sampled, so fast steps are missed."""
 
     losses: dict[str, float] = field(default_factory=dict)
-    """By "trainer:step", while the run calls itself exact."""
+    """Keyed by "trainer:step". Recorded only while the run reports itself as exact."""
     ledgers: list[int] = field(default_factory=list)
-    """Of each trainer that has ended: a hash of the data of all its steps, in order."""
+    """For each finished trainer, a hash of the data of all its steps in order."""
 
     def saw(self, status: Mapping[str, Any]) -> list[str]:
-        """Note a status. A step that is done again must have the loss that it had before."""
+        """Record a status and return violations. A repeated step must have the same loss as before."""
         step, loss = status["step"], status["loss"]
         if status["state"] != "running" or not math.isfinite(loss) or not status["exactness"]["exact"]:
             return []
         before = self.losses.setdefault(f"{status['trainer']}:{step}", loss)
-        return [] if before == loss else [f"step {step} had loss {before!r}, and {loss!r} when it was done again"]
+        return [] if before == loss else [f"step {step} had loss {before!r}, and {loss!r} when it was repeated"]
 
     def against(self, reference: History) -> Iterator[str]:
-        """The first step that differs from the run without faults, and whether the data did."""
+        """Report the first step whose loss differs from the reference run, and any difference in the data."""
         for key, loss in self.losses.items():
             if (wanted := reference.losses.get(key, loss)) != loss:
                 yield f"step {key.partition(':')[2]} has loss {loss!r}, the reference {wanted!r}"

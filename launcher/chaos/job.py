@@ -1,9 +1,9 @@
-"""The job under test: started on this machine or on emulated hosts, watched from outside, and checked.
+"""The job under test: started on this machine or on emulated hosts, observed from outside, and checked.
 
-    command ──▶ one agent a host ──▶ registry ──▶ the coordinator in charge ──▶ status, orders
-                                             └──▶ event record ──▶ check()
+    command ──▶ one agent per host ──▶ registry ──▶ the leading coordinator ──▶ status, fault requests
+                                                └──▶ event record ──▶ check()
 
-This process is a subreaper, so the job's processes are exactly its descendants: no other process is ever signalled.
+This process is a subreaper, so the job's processes are exactly its descendants. No other process is ever signalled.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from .schedule import events_in
 POLL_S: Final = 0.05
 ANSWER_S: Final = 2.0
 END_S: Final = 30.0
-RENDEZVOUS_PORT: Final = 29400  # in a namespace of our own, where every port is free
+RENDEZVOUS_PORT: Final = 29400  # used in a private network namespace, where every port is free
 Status = dict[str, Any]
 
 
 def with_options(command: Sequence[str], options: Sequence[str]) -> list[str]:
-    """`command` with options after its `run`. Raises ConfigError when it is no `holdfast run`."""
+    """Insert `options` after the `run` in `command`. Raises ConfigError if the command is not `holdfast run`."""
     for index, word in enumerate(command):
         if index and word in ("run", "holdfast.launcher.cli.run"):
             return [*command[: index + 1], *options, *command[index + 1 :]]
@@ -49,7 +49,7 @@ def with_options(command: Sequence[str], options: Sequence[str]) -> list[str]:
 
 
 class JobUnderTest:
-    """See the module's docstring. Without `hosts` the job has one host, number 0: this machine."""
+    """A job that faults are injected into. Without `hosts`, this machine is its only host, with number 0."""
 
     def __init__(
         self, name: str, command: Sequence[str], hosts: EmulatedHosts | None, library: Path | None, rack_size: int
@@ -57,7 +57,7 @@ class JobUnderTest:
         self.name, self.hosts, self.host_count = name, hosts, len(hosts) if hosts else 1
         self.pages = [FaultPage(library, host) for host in range(self.host_count)] if library else []
         self.agents: dict[int, subprocess.Popen[bytes]] = {}
-        """Of the hosts that chaos has not taken down."""
+        """The agents of the hosts that have not been taken down."""
         self.history = History()
         self.violations: list[str] = []
         self.records: set[str] = set()
@@ -65,11 +65,12 @@ class JobUnderTest:
         self._token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
         self._client: ControlClient | None = None
         self._verified = ""
-        self._inherited = psutil.Process().children()  # of a shell that became us: a `tee`, a sidecar
+        # inherited from a shell that exec'd this process, such as a `tee` or a sidecar
+        self._inherited = psutil.Process().children()
         become_subreaper()
 
     def start(self, host: int, *, join: bool = False) -> None:
-        """Run the command on a host; `join`: for the coordinator that answered last. Raises ConfigError."""
+        """Run the command on a host. With `join`, it joins the coordinator that last responded. Raises ConfigError."""
         options, enter = ["--job-id", self.name], []
         environment = {**os.environ, env.TOKEN: self._token, **(self.pages[host].environment() if self.pages else {})}
         if self.hosts is not None:
@@ -78,7 +79,7 @@ class JobUnderTest:
             options += ["--failure-domain", f"rack-{host // self._rack_size}"] if self._rack_size > 1 else []
             options += ["--join", self._client.address] if join and self._client is not None else []
             enter = self.hosts[host].enter()
-            # The user's HOME stays: scripts find their caches and packages there.
+            # Keep the user's HOME, where scripts find their caches and packages.
             environment |= {name: path for name, path in self.hosts[host].environment().items() if name != "HOME"}
         try:
             command = [*enter, *with_options(self._command, options)]
@@ -87,16 +88,16 @@ class JobUnderTest:
             raise ConfigError(f"cannot run {self._command[0]}: {error.strerror}") from None
 
     def exit_code(self) -> int | None:
-        """The first that is not 0 among the hosts; 0 once all have ended well; None until then."""
+        """Return the first non-zero exit code of any host, 0 once all have succeeded, and None until then."""
         codes = [agent.poll() for agent in self.agents.values()]
         return next((code for code in codes if code), None if None in codes else 0 if codes else 1)
 
     def running(self) -> bool:
-        """Whether the command has ended on no host."""
+        """Whether the command is still running on every host."""
         return bool(self.agents) and all(agent.poll() is None for agent in self.agents.values())
 
     def processes(self, host: int | None = None) -> list[psutil.Process]:
-        """Living processes of the job, or of one of its hosts."""
+        """Return the live processes of the job, or of one of its hosts."""
         there = self.hosts[host].pids() if self.hosts is not None and host is not None else None
         ours = [one for one in psutil.Process().children(recursive=True) if there is None or one.pid in there]
         for other in self._inherited:
@@ -105,13 +106,13 @@ class JobUnderTest:
         return [one for one in ours if (stat := read_stat(one.pid)) is not None and not stat.exiting]
 
     def interrupt(self, number: int, frame: object) -> None:
-        """A signal handler that acts as Ctrl-C does: the job hears the signal too, and the present fault is undone."""
+        """Signal handler that behaves like Ctrl-C: the job gets the signal too, and the current fault is reverted."""
         for agent in self.agents.values():
             agent.send_signal(number)
         raise KeyboardInterrupt
 
     def close(self) -> None:
-        """End whatever still runs: in order, then by force."""
+        """Terminate the job gracefully, then kill any remaining processes."""
         for agent in self.agents.values():
             agent.terminate()
         self.await_end(END_S)
@@ -120,16 +121,16 @@ class JobUnderTest:
                 process.kill()
 
     def await_end(self, deadline_s: float) -> None:
-        """Wait until the command has ended on all hosts, or that long."""
+        """Wait up to `deadline_s` for the command to exit on all hosts."""
         until = time.monotonic() + deadline_s
         for agent in self.agents.values():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 agent.wait(max(0.0, until - time.monotonic()))
 
-    # ---- its coordinator ------------------------------------------------------------------------------
+    # ---- coordinator ----------------------------------------------------------------------------------
 
     def _candidates(self) -> Iterator[ControlClient]:
-        """The coordinator that answered last, then whichever each host follows."""
+        """Yield the coordinator that last responded, then the one that each host follows."""
         if self._client is not None:
             yield self._client
         own = registry.path_of(self.name)
@@ -141,7 +142,7 @@ class JobUnderTest:
             yield ControlClient(address, self._token)
 
     def status(self) -> Status | None:
-        """The state of the coordinator in charge; None if none answers."""
+        """Return the leader's status, or None if no leader responds."""
         for client in self._candidates():
             with contextlib.suppress(PeerLost):
                 if not (status := client.status(ANSWER_S)).get("standby"):
@@ -153,14 +154,14 @@ class JobUnderTest:
         return None
 
     def order(self, rank: int, kind: str, number: int) -> bool:
-        """Order a fault of a rank; whether that was accepted."""
+        """Request a fault on a rank, and return whether the request was accepted."""
         try:
             return self._client is not None and self._client.inject(rank, kind, number, END_S)
         except PeerLost:
             return False
 
     def await_status(self, accept: Callable[[Status], object], deadline_s: float) -> Status | None:
-        """First status that `accept` likes; None at the deadline or when the command ends."""
+        """Return the first status that satisfies `accept`, or None at the deadline or when the command exits."""
         until = time.monotonic() + deadline_s
         while self.running() and (left_s := until - time.monotonic()) > 0:
             if (status := self.status()) is not None and accept(status):
@@ -169,23 +170,23 @@ class JobUnderTest:
         return None
 
     def watch(self, seconds: float) -> bool:
-        """Note its steps for that long, or until it ends; whether it still runs."""
+        """Record the job's steps for `seconds` or until it exits. Returns whether it is still running."""
         self.await_status(lambda status: False, seconds)
         return self.running()
 
     # ---- invariants -----------------------------------------------------------------------------------
 
     def note(self, violations: Sequence[str]) -> None:
-        """Keep those that are new."""
+        """Record violations, without duplicates."""
         self.violations = list(dict.fromkeys([*self.violations, *violations]))
 
     def events(self) -> list[dict[str, Any]]:
-        """The record so far, by the machine's monotonic clock."""
+        """Return the events so far, ordered by the machine's monotonic clock."""
         found = [event for path in self.records for event in events_in(Path(path).read_text(errors="replace"))]
         return sorted(found, key=lambda event: int(event["monotonic_ns"]))
 
     def check(self, reference: History) -> None:
-        """Note what the record, the losses, the processes and the newest checkpoint violate."""
+        """Check the event record, the losses, the processes and the newest checkpoint, and record any violations."""
         reap_orphans(agent.pid for agent in self.agents.values())
         events = self.events()
         self.history.ledgers = list(dict.fromkeys(event["ledger"] for event in events if event["event"] == "trained"))
@@ -194,18 +195,18 @@ class JobUnderTest:
         started = {event["pid"]: event for event in events if event["event"] == "rank_started"}
         members = next((event["members"] for event in reversed(events) if event["event"] == "formed"), dict[str, int]())
         if self.records and self.history.losses and not members:
-            self.note(["the event record has lost the generations that were formed"])
+            self.note(["the event record is missing the generations that were formed"])
         for pid in alive & started.keys():
             if started[pid]["incarnation"] < members.get(str(started[pid]["rank"]), 0):
-                self.note([f"process {pid} of rank {started[pid]['rank']} was replaced and still runs"])
+                self.note([f"process {pid} of rank {started[pid]['rank']} was replaced but is still running"])
         newest = next((event["path"] for event in reversed(events) if event["event"] == "checkpoint_written"), "")
         if newest != self._verified:
             self._verified = newest
-            if (damage := verify(newest)) and committed(Path(newest)):  # else it was pruned while we read
+            if (damage := verify(newest)) and committed(Path(newest)):  # otherwise it was pruned during verification
                 self.note([f"the committed checkpoint {newest} is damaged: {damage[0].message}"])
 
     def check_leaks(self) -> None:
-        """Note what a job that has ended left behind."""
+        """Record processes and shared memory files that outlived the job as violations."""
         psutil.wait_procs(self.processes(), END_S)
         self.note([f"process {process.pid} outlived the job" for process in self.processes()])
         for folder in [host.memory for host in self.hosts] if self.hosts else [SHARED_MEMORY]:

@@ -1,16 +1,16 @@
-"""Several hosts on one machine: network namespaces on a switch of their own, to be killed and cut off.
+"""Emulates several hosts on one machine as network namespaces on a private switch, to be killed or partitioned.
 
-    EmulatedHosts(3)   switch: [ bridge g0 ]── p0, p1, p2     a namespace too: nothing appears in the machine's own
+    EmulatedHosts(3)   switch: [ bridge g0 ]── p0, p1, p2     also a namespace, so the machine's own is unchanged
                                   │   │   │    veth pairs
                        hosts[i]: eth0 10.77.R.10+i, loopback, processes, HOME, TMPDIR, XDG_RUNTIME_DIR, /dev/shm
 
-What is cut is silent: neighbours are entered by hand, so that no host learns from an unanswered ARP request that a peer
-is gone. Hosts share the clock, the disk, the process ids and the cores. Needs root, iproute2 and util-linux:
-available() says what is missing. Invariants:
+A disconnected link drops packets silently. Neighbour entries are static, so that an unanswered ARP request cannot
+reveal that a peer is gone. Hosts share the clock, the disk, the process ids and the cores. Emulation requires root,
+iproute2 and util-linux; available() reports what is missing. Invariants:
 
-* Nothing is left after the `with`: no namespace, process or folder; also after an exception, or SIGTERM. Names
-  carry who made them, so what a killed run left behind is removed by the next one.
-* Network and processes of the machine itself are never touched.
+- No namespace, process or folder remains after the `with` block, even after an exception or SIGTERM. Names identify the
+  process that created them, so the next run removes what a killed run left behind.
+- The machine's own network and processes are never touched.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ COMMAND_S: Final = 30.0
 END_S: Final = 20.0
 CLONE_NEWNET: Final = 0x40000000
 OURS: Final = re.compile(r"[a-z][a-z0-9]*-(?P<pid>\d+)-(?P<started>\d+)-[0-9a-f]{4}(-(\d+|switch|probe))?")
-# Own host name, own /dev/shm, and a hosts file, as far as this machine allows; then the program, with the same pid.
+# Sets a private host name, /dev/shm and hosts file where the machine allows it, then execs the program.
 ENTER: Final = """
 echo "$1" > /proc/sys/kernel/hostname
 mount --bind "$2" /dev/shm
@@ -52,7 +52,7 @@ exec "$@"
 
 
 class HostsError(Exception):
-    """A namespace or a link could not be made, changed or removed."""
+    """A namespace or a link could not be created, changed or removed."""
 
 
 def _run(command: Sequence[str], text: str = "") -> str:
@@ -63,24 +63,24 @@ def _run(command: Sequence[str], text: str = "") -> str:
 
 
 def _reason(error: Exception) -> str:
-    """What a tool said, without which command it was."""
+    """Return a tool's error message without the command line."""
     return str(error).splitlines()[0].rpartition(": ")[2]
 
 
 def _ip(lines: Sequence[str], namespace: str = "") -> None:
-    """`ip` with many commands at once: a process costs more than what it does here."""
+    """Run `ip` commands in one batch, because starting a process costs more than the commands do."""
     if lines:
         _run(["ip", *(["-n", namespace] if namespace else []), "-batch", "-"], "\n".join(lines) + "\n")
 
 
 def _started(pid: int) -> int | None:
-    """When that process started, in ticks since boot; None if there is none. With the pid it names one for good."""
+    """Return a process's start time in ticks since boot, or None if it is gone. Pid and start time are unique."""
     stat = read_stat(pid)
     return None if stat is None or stat.state in "ZX" else stat.started
 
 
 def _identity(path: str | Path) -> tuple[int, int] | None:
-    """Which namespace a file stands for."""
+    """Return the identity of the namespace that a file refers to."""
     try:
         stat = os.stat(path)
     except OSError:
@@ -89,13 +89,13 @@ def _identity(path: str | Path) -> tuple[int, int] | None:
 
 
 def _pids_in(namespace: tuple[int, int]) -> list[int]:
-    """Other processes in a network namespace; one that has ended (a zombie) is in none."""
+    """Return the other processes in a network namespace. Zombies belong to none."""
     pids = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal() and int(entry) != os.getpid()]
     return [pid for pid in pids if _identity(f"/proc/{pid}/ns/net") == namespace]
 
 
 def _kill_all(namespace: tuple[int, int] | None) -> None:
-    """SIGKILL to all processes of a namespace, again until there are none: one may fork while we look."""
+    """Kill all processes in a namespace. Repeats until none remain, because one may fork during the scan."""
     end = time.monotonic() + END_S
     while namespace is not None and (pids := _pids_in(namespace)):
         with contextlib.ExitStack() as stack:
@@ -106,7 +106,7 @@ def _kill_all(namespace: tuple[int, int] | None) -> None:
                     stack.callback(os.close, handles[pid])
             poll, watched = select.poll(), set[int]()
             for pid, handle in handles.items():
-                if _identity(f"/proc/{pid}/ns/net") == namespace:  # the handle is of the process that we looked at
+                if _identity(f"/proc/{pid}/ns/net") == namespace:  # the pid was not reused before pidfd_open
                     with contextlib.suppress(ProcessLookupError):
                         signal.pidfd_send_signal(handle, signal.SIGKILL)
                     poll.register(handle, select.POLLIN)
@@ -116,18 +116,18 @@ def _kill_all(namespace: tuple[int, int] | None) -> None:
                     poll.unregister(handle)
                     watched.discard(handle)
         if time.monotonic() > end:
-            raise HostsError(f"processes {pids} do not end")
+            raise HostsError(f"processes {pids} did not exit after SIGKILL")
 
 
 def _remove(name: str) -> None:
-    """A namespace with all that runs in it; nothing if it is not there."""
+    """Remove a namespace, if it exists, and kill its processes."""
     _kill_all(_identity(NAMESPACES / name))
     if (NAMESPACES / name).exists():
         subprocess.run(["ip", "netns", "del", name], capture_output=True, timeout=COMMAND_S, check=False)
 
 
 def sweep(prefix: str = "hf") -> None:
-    """Remove what runs left behind whose process is gone."""
+    """Remove the namespaces and folders of earlier runs whose process has exited."""
     for folder in (NAMESPACES, SHARED_MEMORY, Path(tempfile.gettempdir())):
         for name in os.listdir(folder) if folder.is_dir() else []:
             made = OURS.fullmatch(name) if name.startswith(f"{prefix}-") else None
@@ -144,7 +144,7 @@ def _new_name(prefix: str) -> str:
 
 
 class EmulatedHost:
-    """One namespace. Made by EmulatedHosts."""
+    """One emulated host. Created by EmulatedHosts."""
 
     def __init__(self, hosts: EmulatedHosts, index: int, private: Path, memory: Path) -> None:
         self.index, self.address = index, hosts.address_of(index)
@@ -157,12 +157,12 @@ class EmulatedHost:
         (private / "hosts").write_text("".join(f"{line}\n" for line in ("127.0.0.1 localhost", *hosts.names_of(index))))
 
     def environment(self) -> dict[str, str]:
-        """What a process on this host finds, apart from what it inherits."""
+        """Return the environment variables that are specific to this host."""
         places = {"HOME": "home", "XDG_RUNTIME_DIR": "run", "TMPDIR": "tmp"}
         return {name: str(self._private / place) for name, place in places.items()}
 
     def enter(self) -> list[str]:
-        """The words before a command that make it run on this host."""
+        """Return the prefix that makes a command run on this host."""
         command = ["nsenter", f"--net={NAMESPACES / self.name}"]
         if not self._hosts.own_names:
             return command
@@ -170,16 +170,16 @@ class EmulatedHost:
                 str(self.memory), str(self._private / "hosts")]  # fmt: skip
 
     def pids(self) -> list[int]:
-        """Every process in this namespace, whoever started it."""
+        """Return every process in this namespace, regardless of its parent."""
         identity = _identity(NAMESPACES / self.name)
         return _pids_in(identity) if identity else []
 
     def kill(self) -> None:
-        """SIGKILL to everything that runs here, until nothing does. The kernel then closes the connections."""
+        """Kill every process on this host with SIGKILL. The kernel then closes their connections."""
         _kill_all(_identity(NAMESPACES / self.name))
 
     def power_off(self) -> None:
-        """Cut the link first, so that no FIN and no RST reaches anybody; then end all processes. HOME stays."""
+        """Disconnect the link so that peers get no FIN or RST, then kill all processes. HOME is preserved."""
         if self.is_on:
             self.is_on = False
             self._hosts.wire()
@@ -190,14 +190,14 @@ class EmulatedHost:
                     shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
 
     def power_on(self) -> None:
-        """An empty host at the same address: it answers what belongs to old connections with a reset."""
+        """Bring up an empty host at the same address. It answers packets of old connections with a reset."""
         if not self.is_on:
             self.is_on = True
             self._hosts.make([self.index])
 
 
 class EmulatedHosts:
-    """Some hosts on one switch; a context manager."""
+    """A context manager for a set of emulated hosts on one switch."""
 
     host_class = EmulatedHost
 
@@ -205,7 +205,7 @@ class EmulatedHosts:
         assert 1 <= count <= 200
         self.count = count
         self.name = _new_name(prefix or "hf")
-        assert OURS.fullmatch(self.name), f"a prefix is small letters and digits, got {prefix!r}"
+        assert OURS.fullmatch(self.name), f"a prefix must consist of lowercase letters and digits, got {prefix!r}"
         self.network = random.SystemRandom().randrange(1, 255)
         self.own_names = False
         self._root = Path(tempfile.gettempdir()) / self.name
@@ -218,11 +218,11 @@ class EmulatedHosts:
 
     @property
     def switch(self) -> str:
-        """The namespace in the middle."""
+        """The name of the switch's namespace."""
         return f"{self.name}-switch"
 
     def address_of(self, index: int) -> str:
-        """Where host `index` is reached."""
+        """Return the IP address of host `index`."""
         return f"10.77.{self.network}.{10 + index}"
 
     def names_of(self, index: int) -> list[str]:
@@ -234,12 +234,12 @@ class EmulatedHosts:
 
     @staticmethod
     def available() -> str | None:
-        """Why there can be no hosts on this machine; None if there can."""
+        """Return the reason why this machine cannot emulate hosts, or None if it can."""
         if os.geteuid() != 0:
             return "network namespaces need root"
         missing = [tool for tool in ("ip", "nsenter") if shutil.which(tool) is None]
         if missing:
-            return f"no {' and no '.join(missing)} on this machine (iproute2, util-linux)"
+            return f"{' and '.join(missing)} not found; install iproute2 and util-linux"
         name = f"{_new_name('hf')}-probe"
         try:
             _ip([f"netns add {name}"])
@@ -247,12 +247,12 @@ class EmulatedHosts:
             _ip(["link add name g0 type bridge", pair, "link set dev p0 master g0 up"], name)
             _run(["nsenter", f"--net={NAMESPACES / name}", "true"])
         except (HostsError, OSError, subprocess.TimeoutExpired) as error:
-            return f"no network namespaces: {_reason(error)}"
+            return f"cannot create network namespaces: {_reason(error)}"
         finally:
             _remove(name)
         return None
 
-    # ---- life ----
+    # ---- lifecycle ----
 
     def __enter__(self) -> Self:
         reason = self.available()
@@ -291,7 +291,7 @@ class EmulatedHosts:
         self.make(range(self.count))
 
     def make(self, indices: Sequence[int]) -> None:
-        """Make the namespaces of these hosts and their links."""
+        """Create the namespaces and links of these hosts."""
         _ip([f"netns add {self._hosts[index].name}" for index in indices])
         pairs = []
         for index in indices:
@@ -312,14 +312,14 @@ class EmulatedHosts:
         self.wire()
 
     def forget(self, index: int) -> None:
-        """Take away a host's namespace: connections, ports and all."""
+        """Remove a host's namespace, including its connections and ports."""
         _ip([f"link del dev p{index}"], self.switch)
         self._wired.pop(f"p{index}", None)
         _remove(self._hosts[index].name)
 
     def close(self) -> None:
-        """Remove everything. May be called twice, and in the middle of anything."""
-        with contextlib.ExitStack() as stack:  # last in, first out; one that fails does not keep the others from it
+        """Remove everything. Safe to call twice, and during any other operation."""
+        with contextlib.ExitStack() as stack:  # callbacks run in reverse order, even if one fails
             stack.callback(self._release)
             for folder in (self._root, self._memory):
                 stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -329,7 +329,7 @@ class EmulatedHosts:
                 stack.callback(host.kill)
 
     def _catch(self) -> None:
-        """On SIGTERM clean up, then let it do what it would have done: end the process, or call a handler."""
+        """Install a SIGTERM handler that cleans up, then delivers the signal to the previous handler."""
 
         def stop(number: int, frame: FrameType | None) -> None:
             self.close()
@@ -346,7 +346,7 @@ class EmulatedHosts:
     # ---- the network ----
 
     def partition(self, *groups: set[int]) -> None:
-        """Silently lose packets between the groups; hosts in none of them are one more group."""
+        """Silently drop packets between the groups. Hosts that are in no group form one more group."""
         assert sum(map(len, groups)) == len(set().union(*groups)), "a host is in two groups"
         self._groups = tuple(frozenset(group) for group in groups)
         self.wire()
@@ -357,7 +357,7 @@ class EmulatedHosts:
         self.wire()
 
     def wire(self) -> None:
-        """Put each port on the bridge of its group, or on none. First all that move leave: no group sees another."""
+        """Attach each port to its group's bridge, or to none. Moving ports detach first, so groups never connect."""
         wanted: dict[str, str] = {}
         for host in self._hosts:
             port = self._port(host.index)
@@ -386,7 +386,7 @@ class EmulatedHosts:
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """Inside, this thread and those that it starts reach the hosts that are in no group of a partition."""
+        """Let this thread, and threads that it starts, reach the hosts that are in no partition group."""
         bridge = [f"link set dev g0 address {self._hardware(255)}", f"addr add 10.77.{self.network}.1/24 dev g0"]
         _ip(["link set dev lo up", *bridge], self.switch)
         with open("/proc/thread-self/ns/net", "rb") as home, (NAMESPACES / self.switch).open("rb") as switch:

@@ -1,7 +1,7 @@
-/* A full disk, a slow disk and a stepped wall clock for the processes that preload this, and for no others.
+/* Simulates a full disk, a slow disk and a wall clock step, only in processes that preload this library.
  *
  * HOLDFAST_CHAOS_PAGE names a file of 64-bit words that `holdfast chaos` writes (preload.py). Each call that a fault
- * changes is counted there, which proves that the fault fired. */
+ * affects is counted there, which confirms that the fault fired. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -38,8 +38,8 @@ __attribute__((constructor)) static void map_page(void) {
     if (!stat("/dev/shm", &file)) shared_memory = file.st_dev;
 }
 
-/* Waits as a slow disk does, and says whether the disk is full. Spares the standard streams, and memory: a memfd has
- * no links. */
+/* Sleeps to simulate a slow disk, and returns whether the disk is full. Skips the standard streams and memory-backed
+ * files (a memfd has no links). */
 static int disk_refuses(int fd) {
     struct stat file;
     if (!(page[DISK_FULL] || page[DISK_DELAY_US]) || fd <= 2 || fstat(fd, &file)) return 0;
@@ -87,8 +87,8 @@ time_t time(time_t *out) {
     return out ? (*out = now.tv_sec) : now.tv_sec;
 }
 
-/* The kernel's clock has not moved, so a deadline by the wall clock is moved back. A condition variable does not tell
- * its clock: no monotonic one has counted 30 years. */
+/* The kernel's clock has not moved, so the offset is subtracted from wall clock deadlines. A condition variable does
+ * not expose its clock; a deadline beyond 30 years is assumed to be wall clock time, not monotonic time. */
 static struct timespec for_kernel(const struct timespec *deadline) {
     struct timespec moved = *deadline;
     if (moved.tv_sec > 1000000000 && moved.tv_sec < INT64_MAX / 2) moved.tv_sec -= page[CLOCK_OFFSET_S];
@@ -97,7 +97,7 @@ static struct timespec for_kernel(const struct timespec *deadline) {
 
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline) {
     static __typeof__(pthread_cond_timedwait) *next;
-    if (!next) next = dlvsym(RTLD_NEXT, "pthread_cond_timedwait", "GLIBC_2.3.2"); /* x86-64 has an older one too */
+    if (!next) next = dlvsym(RTLD_NEXT, "pthread_cond_timedwait", "GLIBC_2.3.2"); /* x86-64 also has an older version */
     if (!next) next = dlsym(RTLD_NEXT, "pthread_cond_timedwait");
     struct timespec moved = for_kernel(deadline);
     return next(condition, mutex, &moved);
@@ -109,7 +109,7 @@ int sem_timedwait(sem_t *semaphore, const struct timespec *deadline) {
     return next(semaphore, &moved);
 }
 
-/* Abseil, and with it gRPC, waits on futexes itself. */
+/* Abseil, which gRPC uses, calls futex directly. */
 long syscall(long number, ...) {
     NEXT(syscall);
     long given[6];

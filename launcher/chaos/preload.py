@@ -1,6 +1,6 @@
 """Builds preload.c, and switches its faults on and off for the processes of one host.
 
-Only processes started with FaultPage.environment() see a fault: the machine's disk and clock stay as they are.
+Only processes started with FaultPage.environment() see a fault. The machine's disk and clock are not affected.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.proto.errors import ConfigError
 
 WORDS: Final = ("hits", "disk-full", "slow-disk", "clock-step")
-"""As in preload.c: calls that a fault has changed; 0 or 1; microseconds a write; seconds."""
+"""Same order as in preload.c: number of affected calls, 0 or 1, delay per write in microseconds, offset in seconds."""
 
 
 def build_library(folder: Path) -> Path:
@@ -24,15 +24,17 @@ def build_library(folder: Path) -> Path:
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     except OSError:
-        raise ConfigError("disk-full, slow-disk and clock-step need a C compiler: there is no cc") from None
+        raise ConfigError("disk-full, slow-disk and clock-step need a C compiler, but cc was not found") from None
     if done.returncode:
         reason = next((line for line in done.stderr.splitlines() if "error" in line), done.returncode)
-        raise ConfigError(f"disk-full, slow-disk and clock-step need {source.name} compiled, with glibc: {reason}")
+        raise ConfigError(
+            f"cannot compile {source.name} (needs glibc) for disk-full, slow-disk and clock-step: {reason}"
+        )
     return library
 
 
 class FaultPage:
-    """The words that the library reads in every process of one host."""
+    """The shared 64-bit words that control the library in every process of one host."""
 
     def __init__(self, library: Path, host: int) -> None:
         self._library, self._path = library, library.with_name(f"page-{host}")
@@ -41,7 +43,7 @@ class FaultPage:
             self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
 
     def environment(self) -> dict[str, str]:
-        """What the host's processes are started with."""
+        """Return the environment variables for the host's processes."""
         libraries = f"{self._library} {os.environ.get('LD_PRELOAD', '')}".strip()
         return {"LD_PRELOAD": libraries, "HOLDFAST_CHAOS_PAGE": str(self._path)}
 

@@ -1,9 +1,9 @@
-"""Which fault hits whom when: drawn from a seed, or read from a trace. Pure.
+"""Fault schedules: the time, kind and targets of each fault, drawn from a seed or read from a trace. No I/O.
 
     seed, kinds, interval, burst, racks ──▶ plan_faults() ──┬──▶ PlannedFault ...
     CSV, an event record, a chaos report ──▶ read_trace() ──┘
 
-Not here: how a fault is done (inject.py). Invariant: the same arguments give the same faults.
+The same arguments always produce the same faults.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_duration, parse_number
 
 ORDERED: Final = tuple(member.lower() for member in FaultKind.__members__)
-"""Faults that end a rank's process; its agent or the rank itself does them."""
+"""Faults that terminate a rank's process. The rank or its agent carries them out."""
 OF_RANKS: Final = (*ORDERED, "slow")
 OF_DISKS: Final = ("disk-full", "slow-disk")
 PRELOADED: Final = (*OF_DISKS, "clock-step")
@@ -34,7 +34,7 @@ PRELOADED: Final = (*OF_DISKS, "clock-step")
 HOST_LOSSES: Final = ("host-kill", "power-off", "partition")
 KINDS: Final = (*OF_RANKS, *PRELOADED, "fd-full", *HOST_LOSSES)
 TOGETHER_S: Final = 0.05
-"""Faults of one kind that a trace has within this time are one burst."""
+"""Faults of the same kind within this interval in a trace form one burst."""
 _COLUMNS: Final = (
     ("seconds", "second", "time", "at", "at_s"),
     ("kind", "fault"),
@@ -47,13 +47,13 @@ _Row = tuple[float, str, int, float]
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One fault, `wait_s` after the one before. `targets` are ranks for the kinds OF_RANKS, else hosts."""
+    """One fault, `wait_s` after the previous one. `targets` are ranks for the kinds in OF_RANKS, otherwise hosts."""
 
     wait_s: float
     kind: str
     targets: tuple[int, ...]
     hold_s: float = 0.0
-    """How long it lasts, if it is of a kind that is undone."""
+    """Duration of a temporary fault."""
 
     def __str__(self) -> str:
         what = "rank" if self.kind in OF_RANKS else "host"
@@ -63,19 +63,19 @@ class PlannedFault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultMix:
-    """What faults are drawn from."""
+    """The distribution that faults are drawn from."""
 
     kinds: Sequence[str] = ("kill",)
     mean_s: float = 5.0
     poisson: bool = False
-    """Intervals are exponential; else uniform between half and one and a half `mean_s`."""
+    """If true, intervals are exponential. Otherwise they are uniform from 0.5 to 1.5 times `mean_s`."""
     burst: int = 1
     rack_size: int = 1
     hold_s: float = 5.0
 
 
 def plan_faults(seed: int, mix: FaultMix, *, ranks: int, hosts: int) -> Iterator[PlannedFault]:
-    """Faults without end. Kinds come in shuffled rounds, so that a short run has every one of them."""
+    """Yield faults indefinitely. Kinds are drawn in shuffled rounds, so that even a short run covers all of them."""
     chance = random.Random(seed)
     while True:
         for kind in chance.sample(mix.kinds, len(mix.kinds)):
@@ -96,18 +96,18 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
     try:
         rows = list(islice(_from_json(text, hold_s) if is_json else _from_csv(text, hold_s), limits.TRACE_ROWS + 1))
     except (KeyError, TypeError, ValueError, OverflowError):
-        raise ConfigError("it is neither CSV, nor an event record, nor a report of holdfast chaos --json") from None
+        raise ConfigError("expected CSV, an event record, or a report of holdfast chaos --json") from None
     if len(rows) > limits.TRACE_ROWS:
-        raise ConfigError(f"it has more than the limit of {limits.TRACE_ROWS:,} faults; replay a part of it")
+        raise ConfigError(f"the trace has more than the limit of {limits.TRACE_ROWS:,} faults; replay a part of it")
     if not rows:
-        raise ConfigError("it has no faults")
+        raise ConfigError("the trace has no faults")
     bursts: list[tuple[float, str, set[int], float]] = []
     before_s = 0.0
     for at_s, kind, target, held_s in sorted(rows):
         if kind not in KINDS:
-            raise ConfigError(f"no fault kind {kind!r}; one of {', '.join(KINDS)}")
+            raise ConfigError(f"unknown fault kind {kind!r}; choose from {', '.join(KINDS)}")
         if not all(math.isfinite(number) and number >= 0 for number in (at_s, target, held_s)):
-            raise ConfigError(f"{kind} at {at_s:g} s: times and targets are numbers from 0 up")
+            raise ConfigError(f"{kind} at {at_s:g} s: times and targets must be numbers of at least 0")
         if bursts and bursts[-1][1] == kind and at_s - before_s <= TOGETHER_S:
             bursts[-1][2].add(target)
         else:
@@ -117,14 +117,14 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
 
 
 def events_in(text: str) -> list[dict[str, Any]]:
-    """The events of a record; a line that a crash or a full disk has torn is left out."""
+    """Return the events of a record, skipping lines that a crash or a full disk left incomplete."""
     return [event for line in text.split("\n") if (event := _event(line))]
 
 
 def read_events(text: str) -> list[dict[str, Any]]:
-    """The events of a record that a user names. Raises ConfigError for a line that is no event.
+    """Return the events of a user-supplied record. Raises ConfigError for a line that is not an event.
 
-    A torn line is not an error: the record of a job whose coordinator was killed has one, and it holds no event.
+    An incomplete line is skipped without an error, because a killed coordinator can leave one.
     """
     return [event for _, event in _numbered_events(text)]
 
@@ -138,7 +138,7 @@ def _numbered_events(text: str) -> Iterator[tuple[int, dict[str, Any]]]:
 
 
 def torn_lines(text: str) -> list[int]:
-    """The numbers of the lines that `read_events` leaves out; none if `text` is no event record."""
+    """Return the numbers of the lines that `read_events` skips. Empty if `text` is not an event record."""
     return [number for number, line in enumerate(text.split("\n"), 1) if _is_torn(line)] if _is_record(text) else []
 
 
@@ -169,7 +169,7 @@ def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
         except InputError as error:
             raise row.error(f"expected {error}; a row is seconds,kind,target[,hold] as in 12.5,kill,3") from None
         if kind not in KINDS:
-            raise row.error(f"no fault kind {excerpt(kind)}; one of {', '.join(KINDS)}")
+            raise row.error(f"unknown fault kind {excerpt(kind)}; choose from {', '.join(KINDS)}")
         yield at_s, kind, row.count("target"), held_s
 
 

@@ -1,1 +1,1 @@
-"""`holdfast check`: runs a short job twice unbroken and once with kills, and compares the traces of its ranks."""
+"""`holdfast check`: runs a short job twice uninterrupted and once with kills, and compares the ranks' traces."""

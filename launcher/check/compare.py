@@ -1,8 +1,9 @@
-"""Compares the traces of two unbroken runs and of a run with kills. Pure.
+"""Compares the traces of two uninterrupted runs and a run with kills. No I/O.
 
-The first unbroken run is the reference. A value other than a weight, a buffer or optimizer state that differs in the
-second one, at any step on any rank, is volatile (a wall-clock time, an unused generator) and is not compared further.
-Every computation of a step in the run with kills is compared, also those that a later recovery discards.
+The first uninterrupted run is the reference. A value other than a weight, a buffer or optimizer state is *volatile* if
+it differs in the second run at any step on any rank. Examples are wall-clock times and unused generators. Volatile
+values are not compared further. In the run with kills, every execution of a step is compared, including those that a
+later recovery discards.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ RESULTS: Final = ("weights", "optimizer")
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """The first step at which some values differ, and their names on the lowest rank where they do."""
+    """The first step at which values differ, with their names on the lowest affected rank."""
 
     trainer: int
     step: int
@@ -31,7 +32,7 @@ class Divergence:
 
 @dataclass(frozen=True, slots=True)
 class LostVariable:
-    """A variable that a restarted process holds with another value than the unbroken run had."""
+    """A variable whose value in a restarted process differs from its value in the uninterrupted run."""
 
     scope: str
     name: str
@@ -41,20 +42,20 @@ class LostVariable:
     """The step that the process resumed from."""
     unbroken: str | None
     restarted: str | None
-    """Both values, if they are numbers."""
+    """`unbroken` and `restarted` hold the two values if they are numbers."""
     own: bool
     lasting: bool
-    """Whether it still differs after the next step, which a variable that each step overwrites does not."""
+    """Whether it still differs after the next step. False for a variable that every step overwrites."""
 
     @property
     def key(self) -> str:
-        """Its name in TraceRecord.variables."""
+        """The variable's key in TraceRecord.variables."""
         return f"{self.scope}:{self.name}"
 
 
 @dataclass(frozen=True, slots=True)
 class Determinism:
-    """The comparison of the two unbroken runs."""
+    """The comparison of the two uninterrupted runs."""
 
     tensors: Divergence | None
     last_steps: tuple[int, int]
@@ -65,7 +66,7 @@ class Determinism:
 
     @property
     def holds(self) -> bool:
-        """Whether both runs trained alike."""
+        """Whether both runs trained identically."""
         return self.tensors is None and len(set(self.last_steps)) == 1
 
 
@@ -76,17 +77,17 @@ class Reproduction:
     tensors: Divergence | None
     state: Divergence | None
     logged: tuple[str, ...]
-    """Values that differ but decide nothing."""
+    """Values that differ but do not affect the verdict."""
     lost: tuple[LostVariable, ...]
     """Most likely cause first."""
     lost_results: tuple[LostVariable, ...]
-    """Unprotected weights and optimizers that differ from a restart to the end."""
+    """Unprotected weights and optimizers that differ from a restart until the end of the run."""
     last_steps: tuple[int, int]
     resumed_from: tuple[int, ...]
 
     @property
     def holds(self) -> bool:
-        """Whether the run with kills equals the unbroken one."""
+        """Whether the run with kills equals the uninterrupted run."""
         return not (self.tensors or self.state or self.lost_results) and len(set(self.last_steps)) == 1
 
 
@@ -131,7 +132,7 @@ def compare_recovered(reference: Trace, killed: Trace, determinism: Determinism)
         _all_differing(pairs, lambda record: record.state) & constant
     )
     resumes = {(one.rank, one.incarnation, one.trainer): one for one in killed if one.event == "resume"}
-    # After training has diverged every variable differs, as a consequence.
+    # Once training has diverged every variable differs, so only earlier restarts can show the cause.
     diverged = min(((one.trainer, one.step) for one in (tensors, state) if one is not None), default=None)
     before = [one for one in resumes.values() if one.step and (diverged is None or one.position < diverged)]
     lost: dict[str, LostVariable] = {}
@@ -155,7 +156,7 @@ Pairs = Sequence[tuple[TraceRecord, TraceRecord]]
 
 
 def _pairs(reference: Trace, other: Trace) -> Pairs:
-    """Each commit of `other`, after the reference's commit of the same rank and step."""
+    """Pair each commit of `other` with the reference's commit of the same rank and step, reference first."""
     known = {(record.position, record.rank): record for record in commits(reference)}
     return [(known[key], record) for record in commits(other) if (key := (record.position, record.rank)) in known]
 
@@ -176,7 +177,7 @@ def _first_divergence(pairs: Pairs, digests: Digests, ignored: Collection[str] =
 
 
 def _constant_numbers(reference: Trace) -> set[str]:
-    """Numbers in the loop's memory that no step of an unbroken run changes: a count of restarts, whole minutes."""
+    """Find numbers in `run.memory` that are constant in an uninterrupted run, such as restarts or elapsed minutes."""
     values: dict[str, set[str]] = {}
     for record in commits(reference):
         for name, digest in record.state.items():
@@ -204,7 +205,7 @@ def _lost_at(resume: TraceRecord, pairs: Pairs, reference: Trace, volatile: Coll
         if key in volatile or (now is not None and now.digest == was.digest):
             continue
         if now is None and not _is_missing_attribute(key, was, resume.variables):
-            continue  # a variable of the loop's body
+            continue  # a variable that is assigned in the loop body
         then, restarted = (record.variables.get(key) for record in following)
         if now is not None and now == then:
             continue  # already set for the next step
@@ -214,7 +215,7 @@ def _lost_at(resume: TraceRecord, pairs: Pairs, reference: Trace, volatile: Coll
 
 
 def _ranked(lost: Iterable[LostVariable], reference: Trace) -> list[LostVariable]:
-    """Most likely cause first: what stays different, belongs to the user's code, and changes during training."""
+    """Sort by likelihood: first variables that stay different, belong to user code, and change during training."""
 
     def unlikeliness(one: LostVariable) -> tuple[bool, ...]:
         values = {record.variables.get(one.key) for record in reference if record.rank == one.rank}
@@ -235,13 +236,13 @@ def _of_process(pairs: Pairs, resume: TraceRecord) -> Iterator[tuple[TraceRecord
 
 
 def _never_recovers(lost: LostVariable, pairs: Pairs) -> bool:
-    """Whether it differs at every later step. A scratch copy of the weights is equal again once it is refilled."""
+    """Whether the variable differs at every later step. A scratch copy of the weights matches again once refilled."""
     later = [(one.variables.get(lost.key), other.variables.get(lost.key)) for one, other in _after(pairs, lost)]
     return bool(later) and None not in later[-1] and all(one != other for one, other in later)
 
 
 def _after(pairs: Pairs, lost: LostVariable) -> Iterable[tuple[TraceRecord, TraceRecord]]:
-    """The steps of the variable's rank, from the process that lost it on."""
+    """Return the later steps of the variable's rank, starting with the process that lost the variable."""
     own = [pair for pair in pairs if pair[1].rank == lost.rank]
     firsts = [other.incarnation for _, other in own if other.step == lost.step + 1]
     return [pair for pair in own if pair[1].incarnation >= max(firsts, default=0) and pair[1].step > lost.step]

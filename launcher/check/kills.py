@@ -1,4 +1,4 @@
-"""Chooses the steps and ranks of the kills, and finds them in the event record. Pure."""
+"""Chooses the steps and ranks of the kills, and finds them in the event record. No I/O."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Any, Final
 from holdfast.proto.faults import FaultKind, ScriptedFault
 
 STEPS_BEFORE: Final = 3
-"""Steps from the first snapshot to the first kill: a recovery may go back a few, and needs a snapshot to restore."""
+"""Steps from the first snapshot to the first kill. A recovery may roll back a few steps and needs a snapshot."""
 STEPS_AFTER: Final = 2
-"""Steps after the last kill, in which its effect can show."""
+"""Steps after the last kill, so that its effect can appear."""
 PERIODS: Final = (2, 3, 4, 5)
 
 
 def steps_needed(snapshot_every: int = 1) -> int:
-    """The length of the shortest job that has room for a kill."""
+    """Return the length of the shortest job in which a kill fits."""
     return snapshot_every + STEPS_BEFORE + STEPS_AFTER
 
 
 def plan_kills(steps: int, count: int, ranks: int, snapshot_every: int = 1) -> tuple[ScriptedFault, ...]:
-    """Up to `count` kills, spread over a job of `steps` steps, on the ranks in turn.
+    """Plan up to `count` kills, spread over a job of `steps` steps and rotating through the ranks.
 
-    State that is renewed every few steps is lost only by a kill in the middle of its period. So each kill takes, near
-    its evenly spaced position, the step with the most remainders that no other kill has.
+    State that is reset every few steps is lost only by a kill in the middle of its period. Each kill therefore takes a
+    step near its evenly spaced position, preferring one whose remainders modulo PERIODS no other kill has.
     """
     first = snapshot_every + STEPS_BEFORE
     free = list(range(first, steps - STEPS_AFTER + 1))

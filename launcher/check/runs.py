@@ -1,4 +1,4 @@
-"""Starts one traced `holdfast run` in a folder of its own, waits for it, and reads what it leaves."""
+"""Starts one traced `holdfast run` in its own folder, waits for it, and reads its output."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ ISOLATED: Final = (
     *(f"--{name}=" for name in ("resume", "job-id", "metrics", "coordinator-bind", "rdzv-endpoint")),
     *(f"--preemption-{name}=" for name in ("file", "command")),
 )
-"""Overrides of the user's options: the real job may be running, with its checkpoints, ports and rendezvous."""
+"""Overrides that keep the check away from the checkpoints, ports and rendezvous of a real job that may be running."""
 
 
 @dataclass(frozen=True, slots=True)
 class TracedRun:
-    """What a run has left."""
+    """The output of a finished run."""
 
     exit_code: int | None
     """None if it was stopped because it committed no step in time."""
     protects: bool
-    """Whether any rank called protect() or made a Trainer."""
+    """Whether any rank called protect() or created a Trainer."""
     trace: list[TraceRecord]
     events: list[dict[str, Any]]
     log_tail: str
@@ -51,7 +51,7 @@ class TracedRun:
 
 @dataclass(frozen=True, slots=True)
 class TracedJob:
-    """The user's command line, split where the script is named."""
+    """The user's command line, split into launcher options and the script with its arguments."""
 
     options: Sequence[str]
     program: Sequence[str]
@@ -59,14 +59,14 @@ class TracedJob:
     start_deadline_s: float
 
     def command(self, folder: Path, kills: Sequence[ScriptedFault]) -> list[str]:
-        """The command of one run. Of an option that is given twice, the last value counts."""
+        """Return the command of one run. If an option appears twice, the last value applies."""
         own = [*ISOLATED, f"--log-dir={folder}", f"--events={folder / 'events.jsonl'}"]
-        # A run that recovers from a failure of the script's own is not an unbroken one.
+        # A run that recovers from the script's own failure would not be uninterrupted.
         own += [f"--max-restarts={MANAGED_BUDGET if kills else 0}", f"--faults={';'.join(map(str, kills))}"]
         return [sys.executable, "-m", "holdfast.launcher.cli", "run", *self.options, *own, *self.program]
 
     def run(self, folder: Path, kills: Sequence[ScriptedFault] = ()) -> TracedRun:
-        """Run the job to its end. An exception, such as KeyboardInterrupt, stops the job before it is passed on."""
+        """Run the job to completion. An exception such as KeyboardInterrupt stops the job before it propagates."""
         traces, log = folder / "trace", folder / "log.txt"
         traces.mkdir(parents=True)
         environment = {**os.environ, env.TRACE: f"{self.steps}:{traces}", env.REPORT: "0"}
@@ -89,7 +89,7 @@ class TracedJob:
         return TracedRun(code, bool(files), trace, events, _tail(log))
 
     def _wait(self, process: Popen[bytes], traces: Path) -> int | None:
-        """A script that commits nothing is never ended by its trace, and might train for a month."""
+        """Return the exit code, or None if no step is committed in time: tracing never stops such a script."""
         deadline = time.monotonic() + self.start_deadline_s
         while not any(path.stat().st_size for path in traces.iterdir()):
             with contextlib.suppress(TimeoutExpired):
@@ -100,7 +100,7 @@ class TracedJob:
 
 
 def _stop(process: Popen[bytes]) -> None:
-    """Ask the agent to end its job, and kill it after a while or at a second Ctrl-C: its ranks then end too."""
+    """Send SIGTERM to the agent, then kill it after STOP_S or on a second Ctrl-C. Its ranks exit with it."""
     try:
         process.send_signal(signal.SIGTERM)
         with contextlib.suppress(TimeoutExpired):
@@ -111,7 +111,7 @@ def _stop(process: Popen[bytes]) -> None:
 
 
 def _complete_lines(path: Path) -> Iterator[str]:
-    """A process that is ended while it writes leaves a partial last line."""
+    """Yield the complete lines. A process that is killed while it writes leaves a partial last line."""
     with contextlib.suppress(FileNotFoundError), path.open(encoding="utf-8", errors="replace") as file:
         yield from (line for line in file if line.endswith("\n"))
 

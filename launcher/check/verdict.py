@@ -1,4 +1,4 @@
-"""The result of `holdfast check`, as text and as JSON. Pure."""
+"""The result of `holdfast check`, as text and as JSON. No I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KINDS: Final = {
 }
 GENERATORS: Final = {"python": "Python's random", "numpy": "numpy.random", "torch": "torch's default generator"}
 SEED_ADVICE: Final = (
-    "Seed every generator that training uses, and call torch.use_deterministic_algorithms(True) on a GPU. Look also "
+    "Seed every generator that training uses, and call torch.use_deterministic_algorithms(True) on a GPU. Also look "
     "for a dependence on the time, on the order of a set, or on files that an earlier run has written."
 )
 PROTECT_ADVICE: Final = (
@@ -37,14 +37,14 @@ NO_CAUSE: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckVerdict:
-    """What the runs have shown."""
+    """The combined result of the runs."""
 
     ranks: int
     determinism: Determinism
     kills: Sequence[ScriptedFault] = ()
-    """Those that fired."""
+    """The kills that fired."""
     reproduction: Reproduction | None = None
-    """None if the script is not deterministic: then there is nothing to compare a recovery with."""
+    """None if the script is not deterministic, because a recovery then has no reference."""
     failure: str = ""
     """The end of the log, if the run with kills failed."""
 
@@ -67,7 +67,7 @@ class CheckVerdict:
         found, notes = self.reproduction, []
         volatile = sorted(name for name in self.determinism.volatile if not name.startswith(f"{GENERATORS_NAME}."))
         if self.determinism.holds and volatile:
-            notes.append(f"not compared, because the two unbroken runs differ in them: {_listed(volatile)}")
+            notes.append(f"not compared, because the two uninterrupted runs differ in them: {_listed(volatile)}")
         if self.determinism.holds and self.determinism.unseeded:
             notes.append(f"not seeded, without effect on these steps: {_generators(self.determinism)}")
         if found is None or found.tensors is not None or found.state is not None:
@@ -82,7 +82,7 @@ class CheckVerdict:
         return notes
 
     def lines(self) -> Iterator[str]:
-        """The report for people."""
+        """Yield the report as lines of text."""
         yield from self._determinism_lines()
         yield from self._recovery_lines()
         yield from (f"note: {note}" for note in self.notes())
@@ -91,13 +91,13 @@ class CheckVerdict:
         found = self.determinism
         if found.holds:
             ranks = f"{self.ranks} rank{'s' * (self.ranks != 1)}"
-            yield f"deterministic: yes (two unbroken runs of {found.last_steps[0]} steps on {ranks} are equal)"
+            yield f"deterministic: yes (two uninterrupted runs of {found.last_steps[0]} steps on {ranks} are equal)"
             return
         yield "deterministic: NO"
         if found.tensors is not None:
-            yield f"  Two unbroken runs differ {_where(found.tensors)}"
+            yield f"  Two uninterrupted runs differ {_where(found.tensors)}"
         else:
-            yield "  One unbroken run ended after {} steps, the other after {}.".format(*found.last_steps)
+            yield "  One uninterrupted run ended after {} steps, the other after {}.".format(*found.last_steps)
         if found.unseeded:
             yield f"  Not seeded: {_generators(found)}"
         yield f"  {SEED_ADVICE}"
@@ -119,9 +119,9 @@ class CheckVerdict:
             yield "  The run with kills failed. Its log ends with:"
             yield from (f"    | {line}" for line in self.failure.splitlines())
         elif len(set(found.last_steps)) > 1:
-            yield "  The unbroken run ended after {} steps, the run with kills after {}.".format(*found.last_steps)
+            yield "  The uninterrupted run ended after {} steps, the run with kills after {}.".format(*found.last_steps)
         elif found.tensors is None and found.state is None:
-            yield "  The protected state is equal, but weights or optimizer state outside of it end different."
+            yield "  The protected state is equal, but unprotected weights or optimizer state differ at the end."
         if causes := self.causes():
             yield "  Likely cause: a restart loses these variables."
             yield from (f"    {_described(one)}" for one in causes[:CAUSES_SHOWN])
@@ -132,7 +132,7 @@ class CheckVerdict:
             yield f"  {NO_CAUSE}"
 
     def as_json(self) -> dict[str, Any]:
-        """The report for programs."""
+        """Return the report as JSON-compatible values."""
         found = self.reproduction
         first = self.determinism.tensors if found is None else found.tensors or found.state
         fields = ("name", "scope", "kind", "rank", "step", "unbroken", "restarted")

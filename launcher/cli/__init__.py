@@ -1,6 +1,7 @@
-"""The `holdfast` command: finds the subcommand and calls it. Imports nothing heavy before it knows which.
+"""The `holdfast` command: finds the subcommand and calls it. Heavy imports wait until the subcommand is known.
 
-A subcommand is a module with `main(argv) -> int`. Bad arguments are one line and exit code 2: nothing was done.
+A subcommand is a module with `main(argv) -> int`. Invalid arguments produce a one-line error and exit code 2 before any
+work is done.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
 
 COMMANDS: Final = {
-    "run": ("holdfast.launcher.cli.run", "run a training script; torchrun's arguments, and ours"),
+    "run": ("holdfast.launcher.cli.run", "run a training script (accepts torchrun's arguments)"),
     "check": ("holdfast.launcher.cli.check", "test that a script is deterministic, and that recovery reproduces it"),
-    "status": ("holdfast.launcher.cli.status", "what a running job does now"),
+    "status": ("holdfast.launcher.cli.status", "show the current state of a running job"),
     "top": ("holdfast.launcher.cli.top", "watch a job live: ranks, loss, throughput, recoveries"),
-    "report": ("holdfast.launcher.cli.report", "one HTML page of a run, or of two side by side"),
-    "export": ("holdfast.launcher.cli.export", "a run as TensorBoard scalars, a Perfetto trace, or CSV"),
-    "drain": ("holdfast.launcher.cli.drain", "have a rank or a host leave a running job, which goes on without it"),
-    "plan": ("holdfast.launcher.cli.plan", "who trains which layers when ranks are lost, and how fast that is"),
-    "chaos": ("holdfast.launcher.cli.chaos", "hurt a running job on purpose"),
-    "advise": ("holdfast.launcher.cli.advise", "which redundancy and intervals give a cluster the best goodput"),
+    "report": ("holdfast.launcher.cli.report", "write an HTML report of a run, or compare two runs"),
+    "export": ("holdfast.launcher.cli.export", "export a run as TensorBoard scalars, a Perfetto trace, or CSV"),
+    "drain": ("holdfast.launcher.cli.drain", "remove a rank or a host from a running job without stopping it"),
+    "plan": ("holdfast.launcher.cli.plan", "preview the layer partition and throughput after losing ranks"),
+    "chaos": ("holdfast.launcher.cli.chaos", "run a job and inject faults into it"),
+    "advise": ("holdfast.launcher.cli.advise", "recommend the redundancy and intervals with the best goodput"),
     "bench": ("holdfast.launcher.cli.bench", "measure recovery and overhead"),
-    "ckpt": ("holdfast.ckpt.cli", "look at, verify, convert, merge checkpoints of any framework"),
+    "ckpt": ("holdfast.ckpt.cli", "inspect, verify, convert and merge checkpoints of any framework"),
     "version": ("", "print the version"),
 }
 
@@ -46,14 +47,14 @@ examples:
 
 
 def usage() -> str:
-    """The text of `holdfast --help`."""
+    """Return the text of `holdfast --help`."""
     lines = "\n".join(f"  {name:<9} {text}" for name, (_, text) in COMMANDS.items())
     about = "Fault-tolerant distributed training for PyTorch."
     return f"usage: holdfast COMMAND ...\n\n{about}\n\ncommands:\n{lines}\n\n{EXAMPLES}\n{exits.HELP}"
 
 
 def version(argv: Sequence[str]) -> int:
-    """`holdfast version`."""
+    """Entry point of `holdfast version`; returns the exit code."""
     import importlib.metadata
 
     from .values import OneLineParser
@@ -74,13 +75,13 @@ def _find(command: str) -> Callable[[Sequence[str]], int]:
 
         near = difflib.get_close_matches(command, COMMANDS, n=1)
         hint = f"; did you mean {near[0]}?" if near else ""
-        raise ConfigError(f"no command {command!r}{hint} (see holdfast --help)")
+        raise ConfigError(f"unknown command {command!r}{hint} (see holdfast --help)")
     found: Callable[[Sequence[str]], int] = importlib.import_module(COMMANDS[command][0]).main
     return found
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Do what these arguments of the `holdfast` command say; returns the exit code."""
+    """Run the `holdfast` command with these arguments and return the exit code."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(usage(), end="")
@@ -91,13 +92,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"holdfast: error: {printable(str(error))}", file=sys.stderr)
         return error.exit_code
     except OSError as error:
-        if arguments[0] == "run":  # it names every failure that it expects
+        if arguments[0] == "run":  # `holdfast run` reports every expected failure itself
             raise
         return _failed(error)
 
 
 def _failed(error: OSError) -> int:
-    """Report a file or stream that the system refused."""
+    """Report an operating system error on a file or stream, and return the exit code."""
     with contextlib.suppress(OSError):
         where = f"{error.filename}: " if error.filename else ""
         print(printable(f"holdfast: error: {where}{error.strerror or error}"), file=sys.stderr)
@@ -107,15 +108,16 @@ def _failed(error: OSError) -> int:
 def command() -> NoReturn:
     """Entry point of the `holdfast` command.
 
-    An agent ends without the interpreter's teardown. That stops daemon threads wherever they ask for the GIL, which in
-    C++ code aborts the process: a scheduler would see SIGABRT in place of the job's exit code.
+    An agent exits without interpreter finalization. Finalization stops daemon threads wherever they request the GIL,
+    which aborts the process if that happens in C++ code. A scheduler would then see SIGABRT instead of the job's exit
+    code.
     """
     prepare_streams()
     code = main()
     if sys.argv[1:2] != ["run"]:
         try:
             sys.stdout.flush()
-        except OSError as error:  # a full disk: the result is lost
+        except OSError as error:  # for example a full disk: the output is lost
             discard(sys.stdout.fileno())
             code = code or _failed(error)
         sys.exit(code)
@@ -123,6 +125,6 @@ def command() -> NoReturn:
     internals._shutdown()
     atexit._run_exitfuncs()
     for stream in filter(None, (sys.stdout, sys.stderr)):
-        with contextlib.suppress(OSError):  # nobody reads it any more, and the job's code is what counts
+        with contextlib.suppress(OSError):  # the reader has exited; keep the job's exit code
             stream.flush()
     os._exit(code)

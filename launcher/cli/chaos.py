@@ -1,9 +1,9 @@
-"""`holdfast chaos`: runs a job, injects faults while it trains, and checks the invariants after each.
+"""`holdfast chaos`: runs a job, injects faults while it trains, and checks the invariants after each fault.
 
     seed or trace ──▶ schedule ──▶ for each fault: wait ──▶ inject ──▶ fired? survived? ──▶ invariants ──▶ verdict
 
-Exit code: the job's if it failed; 3 if a fault did not fire or an invariant was violated; 2 for bad arguments.
-For faults at an exact point of a step use `holdfast run --faults`.
+The exit code is the job's if the job failed, 3 if a fault did not fire or an invariant was violated, and 2 for invalid
+arguments. To inject a fault at an exact point of a step, use `holdfast run --faults`.
 """
 
 from __future__ import annotations
@@ -64,60 +64,69 @@ EXAMPLES: Final = """examples:
   holdfast chaos --every 5s -- holdfast run --nproc-per-node 4 train.py
   holdfast chaos --seed 7 --mtbf 20s --kinds kill,hang,slow,oom --burst 2 -- holdfast run --nproc-per-node 4 train.py
   holdfast chaos --hosts 4 --kinds all --duration 10m -- holdfast run --lost-host wait --checkpoint-dir ckpt train.py
-  holdfast chaos --count 0 --json unbroken.json -- holdfast run --nproc-per-node 4 train.py
-  holdfast chaos --trace events.jsonl --speedup 60 --reference unbroken.json -- holdfast run --nproc-per-node 4 train.py
+  holdfast chaos --count 0 --json clean.json -- holdfast run --nproc-per-node 4 train.py
+  holdfast chaos --trace events.jsonl --speedup 60 --reference clean.json -- holdfast run --nproc-per-node 4 train.py
 """
 
 
 def _parser() -> argparse.ArgumentParser:
     about = "Run a job and inject faults into it while it trains."
     parser = OneLineParser("holdfast chaos", about, EXAMPLES, abbreviations=False)
-    add = parser.add_argument_group("when (one of)").add_mutually_exclusive_group().add_argument
-    add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (5s)")
-    add("--mtbf", type=parse_seconds, help="mean time between failures of a Poisson process")
-    add("--trace", metavar="FILE", help="replay an event record, a --json report, or CSV: seconds,kind,target[,hold]")
-    add = parser.add_argument_group("what").add_argument
-    add("--seed", type=int, default=0, help="decides times, targets and kinds (0)")
-    add("--kinds", default="kill", help=f"comma-separated, or 'all' (default kill): {', '.join(KINDS)}")
-    add("--hold", type=parse_seconds, default=5.0, help="mean duration of faults that are undone (5s)")
-    add("--burst", type=at_least(1), default=1, metavar="N", help="a fault hits 1 to N targets at once (1)")
-    add("--hosts", type=at_least(1), default=1, metavar="N", help="run the command on N emulated hosts; needs root")
-    add("--rack-size", type=at_least(1), default=1, metavar="N", help="hosts are lost in racks of N (1)")
-    add("--speedup", type=positive, default=1.0, metavar="X", help="divide the intervals of --trace by X (1)")
-    add("--count", type=at_least(0, sys.maxsize), default=1000, help="at most so many faults (1000)")
-    add("--duration", type=parse_seconds, default=math.inf, help="no more faults after this time; the job goes on")
+    add = parser.add_argument_group("fault timing (choose one)").add_mutually_exclusive_group().add_argument
+    add("--every", type=parse_seconds, default=5.0, help="mean time from a recovery to the next fault (default: 5s)")
+    add("--mtbf", type=parse_seconds, help="mean time between failures, drawn from a Poisson process")
+    add(
+        "--trace",
+        metavar="FILE",
+        help="replay the faults in an event record, a --json report, or a CSV file (seconds,kind,target[,hold])",
+    )
+    add = parser.add_argument_group("faults").add_argument
+    add("--seed", type=int, default=0, help="random seed for times, targets and kinds (default: 0)")
+    add("--kinds", default="kill", help=f"'all', or a comma-separated list of: {', '.join(KINDS)} (default: kill)")
+    add("--hold", type=parse_seconds, default=5.0, help="mean duration of temporary faults (default: 5s)")
+    add("--burst", type=at_least(1), default=1, metavar="N", help="each fault hits 1 to N targets (default: 1)")
+    add("--hosts", type=at_least(1), default=1, metavar="N", help="run the job on N emulated hosts (requires root)")
+    add("--rack-size", type=at_least(1), default=1, metavar="N", help="hosts fail in racks of N (default: 1)")
+    add("--speedup", type=positive, default=1.0, metavar="X", help="divide the intervals of --trace by X (default: 1)")
+    add("--count", type=at_least(0, sys.maxsize), default=1000, help="maximum number of faults (default: 1000)")
+    add("--duration", type=parse_seconds, default=math.inf, help="stop injecting after this time; the job continues")
     add = parser.add_argument_group("checks").add_argument
     add(
         "--reference",
         type=path_argument,
         metavar="FILE",
-        help="--json of a run without faults: losses and data must equal its",
+        help="--json report of a run without faults; losses and data order must match it",
     )
-    add("--deadline", type=parse_seconds, default=180.0, help="for a fault to fire, and to be survived (3m)")
-    add("--start-deadline", type=parse_seconds, default=600.0, help="for the first step (10m)")
-    add("--json", type=path_argument, metavar="FILE", help="write what became of every fault there")
-    parser.add_argument("command", nargs=argparse.REMAINDER, metavar="-- holdfast run ...")
+    add(
+        "--deadline",
+        type=parse_seconds,
+        default=180.0,
+        help="time limit for a fault to fire, and for the recovery (default: 3m)",
+    )
+    add("--start-deadline", type=parse_seconds, default=600.0, help="time limit for the first step (default: 10m)")
+    add("--json", type=path_argument, metavar="FILE", help="write the outcome of every fault to FILE")
+    parser.add_argument("command", nargs=argparse.REMAINDER, metavar="-- holdfast run ...", help="the job to run")
     return parser
 
 
 def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
-    """The kinds that `text` names. Raises ConfigError for one that is unknown, or that this job cannot have."""
+    """Parse a --kinds value. Raises ConfigError for a kind that is unknown or does not apply to this job."""
     needs = dict.fromkeys(HOST_LOSSES, "--hosts 2 or more") if hosts < 2 else {}
     if not any(word.startswith("--checkpoint-dir") for word in command):
-        needs |= dict.fromkeys(OF_DISKS, "a job that writes: give holdfast run a --checkpoint-dir")
+        needs |= dict.fromkeys(OF_DISKS, "a job that writes to disk: pass --checkpoint-dir to holdfast run")
     if text.strip().lower() == "all":
-        return [kind for kind in KINDS if kind not in (*needs, "gone")]  # a device that is gone never comes back
+        return [kind for kind in KINDS if kind not in (*needs, "gone")]  # a lost device never comes back
     kinds = [kind.strip().lower() for kind in text.split(",")]
     for kind in kinds:
         if kind not in KINDS:
-            raise ConfigError(f"no fault kind {kind!r}; one of {', '.join(KINDS)}")
+            raise ConfigError(f"unknown fault kind {kind!r}; choose from {', '.join(KINDS)}")
         if kind in needs:
             raise ConfigError(f"the fault kind {kind} needs {needs[kind]}")
     return kinds
 
 
 class Campaign:
-    """One run of `holdfast chaos`. The constructor checks the arguments, raises ConfigError, and starts nothing."""
+    """One run of `holdfast chaos`. The constructor only validates the arguments, and raises ConfigError."""
 
     def __init__(self, arguments: argparse.Namespace, given: Collection[str] = ()) -> None:
         self._arguments = arguments
@@ -144,26 +153,26 @@ class Campaign:
         if arguments.hosts > 1 and (reason := EmulatedHosts.available()):
             raise ConfigError(f"--hosts: {reason}")
         if arguments.json and (arguments.json.is_dir() or not os.access(arguments.json.parent, os.W_OK)):
-            raise ConfigError(f"--json {arguments.json}: name a file in a folder that can be written")
+            raise ConfigError(f"--json {arguments.json}: expected a file in a writable folder")
 
     def _unused(self) -> dict[str, str | None]:
-        """The rules for `refuse_unused`."""
+        """Return the rules for `refuse_unused`."""
         arguments, kinds = self._arguments, set(self._mix.kinds)
         held = any(fault.kind not in ORDERED and fault.hold_s == arguments.hold for fault in self._trace)
         one_target = arguments.hosts == 1 and kinds.isdisjoint(OF_RANKS)
         faults = "--every --mtbf --trace --seed --kinds --hold --burst --speedup --duration"
         return {
             faults: "with --count 0, which injects no fault" if arguments.count == 0 else None,
-            "--seed --kinds --burst": "with --trace, which states every fault" if self._trace else None,
+            "--seed --kinds --burst": "with --trace, which defines every fault" if self._trace else None,
             "--speedup": None if self._trace else "without --trace",
-            "--burst": "on faults of hosts while there is one host" if one_target else None,
-            "--hold": "on these faults: they end a process, or the trace states how long they last"
+            "--burst": "on host faults when there is only one host" if one_target else None,
+            "--hold": "on these faults: they terminate a process, or the trace defines their duration"
             if kinds.issubset(ORDERED) or (self._trace and not held)
             else None,
         }
 
     def run(self) -> dict[str, Any]:
-        """Start the job, inject, wait for its end. Returns the report."""
+        """Start the job, inject the faults, wait for the job to end, and return the report."""
         arguments = self._arguments
         with contextlib.ExitStack() as stack:
             hosts = library = None
@@ -175,7 +184,7 @@ class Campaign:
             name = f"chaos-{arguments.seed}-{os.getpid()}"
             job = JobUnderTest(name, self._command, hosts, library, arguments.rack_size)
             stack.callback(job.close)
-            # Emulated hosts are sessions of their own, which the terminal's signals do not reach.
+            # Emulated hosts run in their own sessions, so signals from the terminal do not reach them.
             for number in (signal.SIGTERM, *((signal.SIGINT, signal.SIGHUP) if hosts else ())):
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     stack.callback(signal.signal, number, signal.signal(number, job.interrupt))
@@ -185,7 +194,7 @@ class Campaign:
                 self._inject_all(job)
                 self._finish(job)
             except KeyboardInterrupt:
-                job.await_end(END_S)  # it was told too, and a second signal would cut its last save short
+                job.await_end(END_S)  # the job got the signal too; a second one would interrupt its final save
                 return self._report(job, 130)
             return self._report(job, job.exit_code())
 
@@ -208,7 +217,7 @@ class Campaign:
             inject(job, number, outcome, before, arguments.deadline)
             if outcome.fired or job.running():
                 self._outcomes.append(outcome)
-                say(f"fault {number}: {outcome.fault} at step {outcome.step}: {_became(outcome, job)}")
+                _log(f"fault {number}: {outcome.fault} at step {outcome.step}: {_describe_outcome(outcome, job)}")
             if outcome.fired and not outcome.survived and job.running():
                 job.note([f"no step within {arguments.deadline:g} s of fault {number}"])
             elif outcome.survived and (after := _await_health(job, arguments.deadline, f"of fault {number}")):
@@ -218,11 +227,11 @@ class Campaign:
                 return
 
     def _finish(self, job: JobUnderTest) -> None:
-        """Let the job run to its end, unless an invariant is violated already."""
+        """Let the job run to completion, unless an invariant has already been violated."""
         if job.violations:
             return
         if job.running():
-            say("no more faults; the job runs to its end")
+            _log("no more faults; waiting for the job to finish")
         job.watch(math.inf)
         job.await_end(self._arguments.deadline)
         job.check(self._reference)
@@ -247,11 +256,11 @@ class Campaign:
 def _await_health(job: JobUnderTest, deadline_s: float, when: str) -> dict[str, Any] | None:
     status = job.await_status(lambda now: is_healthy(now, job.host_count), deadline_s)
     if status is None and job.running():
-        job.note([f"the job was not training with all hosts and its parity within {deadline_s:g} s {when}"])
+        job.note([f"the job was not training with all hosts and parity within {deadline_s:g} s {when}"])
     return status
 
 
-def _became(outcome: FaultOutcome, job: JobUnderTest) -> str:
+def _describe_outcome(outcome: FaultOutcome, job: JobUnderTest) -> str:
     if outcome.survived:
         after = f"next step after {outcome.lost_s * 1e3:.0f} ms" if outcome.generations else "no recovery was needed"
         return f"survived, {after}"
@@ -274,13 +283,13 @@ def _reference(path: Path | None) -> History:
         found = parse_json(text)["history"]
         return History(dict(found["losses"]), list(found["ledgers"]))
     except ConfigError as error:
-        raise ConfigError(f"--reference {path} is no report of holdfast chaos --json: {error}") from None
+        raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json: {error}") from None
     except (ValueError, KeyError, TypeError):
-        raise ConfigError(f"--reference {path} is no report of holdfast chaos --json") from None
+        raise ConfigError(f"--reference {path} is not a report of holdfast chaos --json") from None
 
 
-def say(line: str) -> None:
-    """One line for the operator, in one write: the job prints to the same place."""
+def _log(line: str) -> None:
+    """Print one line in a single write, because the job prints to the same stream."""
     print(f"[chaos] {printable(line)}\n", end="", file=sys.stderr, flush=True)
 
 
@@ -292,15 +301,15 @@ def main(argv: Sequence[str]) -> int:
     if arguments.json:
         arguments.json.write_text(json.dumps(report, indent=1) + "\n")
     for span, values in report["spans_ms"].items():
-        say(f"{span:<8}" + "".join(f"  {name} {value:6.0f} ms" for name, value in values.items()))
+        _log(f"{span:<8}" + "".join(f"  {name} {value:6.0f} ms" for name, value in values.items()))
     for violation in report["violations"]:
-        say(f"INVARIANT VIOLATED: {violation}")
+        _log(f"INVARIANT VIOLATED: {violation}")
     if not report["records"]:
-        say("the job had no event record: generations, exactness and checkpoints were not checked")
+        _log("the job has no event record: generations, exactness and checkpoints were not checked")
     if arguments.reference:
-        say(f"losses of {report['steps_compared']} steps were compared with the reference")
+        _log(f"losses of {report['steps_compared']} steps were compared with the reference")
     fired, survived = (sum(one[what] for one in report["faults"]) for what in ("fired", "survived"))
     code = report["exit_code"]
     ended = "the job was stopped" if code is None else f"exit code of the job: {code}"
-    say(f"seed {arguments.seed}: {fired} faults fired, {survived} survived, {ended}")
+    _log(f"seed {arguments.seed}: {fired} faults fired, {survived} survived, {ended}")
     return int(code or (FAILED if report["violations"] or survived < len(report["faults"]) else 0))

@@ -1,8 +1,8 @@
-"""`holdfast check`: tests in a short job that a script is deterministic and that recovery reproduces it.
+"""`holdfast check`: uses a short job to test that a script is deterministic and that recovery reproduces it.
 
-    unbroken run, unbroken run ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
+    two uninterrupted runs ──▶ deterministic? ──▶ run with kills ──▶ equal at every step? ──▶ verdict
 
-Exit code 0 if both hold, 1 if not, 2 if the check could not be made.
+The exit code is 0 if both properties hold, 1 if one does not, and 2 if the check could not be completed.
 """
 
 from __future__ import annotations
@@ -42,26 +42,43 @@ The script runs three times and writes its own files each time. Holdfast's check
 
 exit codes:
   0   the script is deterministic, and recovery reproduces it
-  1   one of the two does not hold
-  2   not checked: wrong arguments, or the script fails, protects nothing or is too short
+  1   the script is not deterministic, or recovery does not reproduce it
+  2   not checked: invalid arguments, or the script fails, protects nothing or is too short
 """
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Run the first steps of a job twice unbroken and once with kills, and compare its state after each step."
+    about = "Run a job's first steps twice uninterrupted and once with kills, and compare the state after each step."
     parser = OneLineParser("holdfast check", about, EXAMPLES, abbreviations=False)
     add = parser.add_argument
-    add("--steps", type=at_least(steps_needed()), default=24, metavar="N", help="end each run after N steps (24)")
-    add("--kills", type=at_least(1), default=4, metavar="K", help="kill a rank at K different steps (4)")
+    add(
+        "--steps",
+        type=at_least(steps_needed()),
+        default=24,
+        metavar="N",
+        help="stop each run after N steps (default: 24)",
+    )
+    add("--kills", type=at_least(1), default=4, metavar="K", help="kill a rank at K different steps (default: 4)")
     add("--json", action="store_true", help="print the result as JSON")
     add("--keep", type=path_argument, metavar="DIR", help="keep the runs' logs and event records in this new folder")
-    add("--start-deadline", type=duration_argument, default=600.0, metavar="TIME", help="for the first step (10m)")
-    add("command", nargs=argparse.REMAINDER, metavar="-- [arguments of holdfast run] SCRIPT ...")
+    add(
+        "--start-deadline",
+        type=duration_argument,
+        default=600.0,
+        metavar="TIME",
+        help="time limit for the first step (default: 10m)",
+    )
+    add(
+        "command",
+        nargs=argparse.REMAINDER,
+        metavar="-- [arguments of holdfast run] SCRIPT ...",
+        help="the job to check",
+    )
     return parser
 
 
 def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The options of `holdfast run`, and the script with its arguments. Raises ConfigError."""
+    """Split a command into the options of `holdfast run` and the script with its arguments. Raises ConfigError."""
     words = list(words)
     for prefix in (["--"], ["holdfast", "run"]):
         words = words[len(prefix) :] if words[: len(prefix)] == prefix else words
@@ -72,31 +89,32 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     except run.Stopped as stopped:
         raise ConfigError(stopped.message) from None
     if arguments.nnodes not in ("1", "1:1") or arguments.join or arguments.spare:
-        raise ConfigError("holdfast check runs on one host: give --nnodes 1, without --join and --spare")
+        raise ConfigError("holdfast check runs on one host: use --nnodes 1, without --join or --spare")
     if arguments.faults:
-        raise ConfigError("holdfast check chooses the faults itself: leave out --faults, and set --kills")
+        raise ConfigError("holdfast check chooses the faults itself: remove --faults and use --kills")
     at = len(words) - len(arguments.training_script_args) - 1
-    at -= words[at] == "--"  # torchrun's parser drops one after the script
+    at -= words[at] == "--"  # torchrun's parser drops a "--" that follows the script
     at -= words[at - 1 : at] == ["--"]
-    options = [*words[:at], *(["--rdzv-file="] if arguments.rdzv_file else [])]  # it excludes --standalone
+    # a rendezvous file conflicts with --standalone
+    options = [*words[:at], *(["--rdzv-file="] if arguments.rdzv_file else [])]
     with contextlib.redirect_stderr(io.StringIO()):  # warnings would be about the options that the check overrides
         run.parse([*options, *ISOLATED, *words[at:]])
     return options, words[at:]
 
 
 def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
-    """Make the runs in `folder`, and compare them. Raises ConfigError if they allow no verdict."""
-    _progress(f"run 1 of 3: unbroken, up to {job.steps} steps")
-    reference = _unbroken(job, folder / "unbroken-1")
+    """Execute the three runs in `folder` and compare them. Raises ConfigError if they are inconclusive."""
+    _progress(f"run 1 of 3: uninterrupted, up to {job.steps} steps")
+    reference = _run_uninterrupted(job, folder / "unbroken-1")
     records = commits(reference.trace)
     steps, ranks = max(record.step for record in records), len({record.rank for record in records})
     every = records[0].snapshot_every
     if steps < (needed := steps_needed(every)):
-        advice = f"give --steps {needed} or more" if steps == job.steps else f"let it run at least {needed}"
+        advice = f"pass --steps {needed} or more" if steps == job.steps else f"let it run at least {needed}"
         interval = f" with a snapshot every {every} steps" if every > 1 else ""
         raise ConfigError(f"the job ends after {steps} steps, too few to kill and recover it{interval}: {advice}")
-    _progress("run 2 of 3: unbroken again")
-    determinism = compare_unbroken(reference.trace, _unbroken(job, folder / "unbroken-2").trace)
+    _progress("run 2 of 3: uninterrupted again")
+    determinism = compare_unbroken(reference.trace, _run_uninterrupted(job, folder / "unbroken-2").trace)
     if not determinism.holds:
         return CheckVerdict(ranks=ranks, determinism=determinism)
     kills = plan_kills(steps, kill_count, ranks, every)
@@ -116,11 +134,11 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
     if verdict.passed and missing:
         raise ConfigError(f"rank {missing[0].rank} was not killed in step {missing[0].step}{_quoted(killed)}")
     if verdict.passed and not any(reproduction.resumed_from):
-        raise ConfigError("every restart began at step 0, so no state was restored: give more --steps")
+        raise ConfigError("every restart began at step 0, so no state was restored: increase --steps")
     return verdict
 
 
-def _unbroken(job: TracedJob, folder: Path) -> TracedRun:
+def _run_uninterrupted(job: TracedJob, folder: Path) -> TracedRun:
     ended = job.run(folder)
     if ended.exit_code:
         raise ConfigError(f"the job fails without any kill (exit code {ended.exit_code}){_quoted(ended)}")
@@ -138,7 +156,7 @@ def _unbroken(job: TracedJob, folder: Path) -> TracedRun:
 
 
 def _quoted(ended: TracedRun) -> str:
-    """Print the end of a run's log, and return the words that refer to it."""
+    """Print the end of a run's log, and return a suffix for the error message that refers to it."""
     for line in ended.log_tail.splitlines():
         print(f"  | {printable(line)}", file=sys.stderr)
     return ": the end of its log is above" if ended.log_tail else ""
@@ -157,7 +175,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
     try:
         keep.mkdir(parents=True, exist_ok=True)
         if any(keep.iterdir()):
-            raise ConfigError(f"--keep {keep} is not empty: name a new folder")
+            raise ConfigError(f"--keep {keep} is not empty: choose a new folder")
         tempfile.TemporaryFile(dir=keep).close()
     except OSError as error:
         raise ConfigError(f"--keep {keep} cannot be written: {error.strerror}") from None
@@ -166,7 +184,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _interruptible() -> Iterator[None]:
-    """Treat other requests to stop as Ctrl-C, so that the job ends with this process. Not SIGHUP under nohup."""
+    """Handle SIGTERM and SIGHUP like Ctrl-C, so that the job exits with this process. Respects nohup."""
     numbers = [signal.SIGINT, signal.SIGTERM]
     numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN else []
     before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
@@ -181,7 +199,7 @@ def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast check`; returns the exit code. Raises ConfigError."""
     arguments = _parser().parse_args(argv)
     if arguments.kills > KILLS_MAX:
-        raise ConfigError(f"--kills is at most {KILLS_MAX}, got {arguments.kills}")
+        raise ConfigError(f"--kills must be at most {KILLS_MAX}, got {arguments.kills}")
     try:
         job = TracedJob(*split_command(arguments.command), arguments.steps, arguments.start_deadline)
         with _interruptible(), _folder(arguments.keep) as folder:

@@ -1,4 +1,4 @@
-"""`holdfast export`: a run as TensorBoard scalars, a Perfetto trace, or CSV."""
+"""`holdfast export`: writes a run as TensorBoard scalars, a Perfetto trace, or CSV."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from .values import OneLineParser, refuse_overwriting
 
 FOLLOW_S: Final = 2.0
 PATIENCE_S: Final = 120.0
-"""Records may pause for so long, on a slow disk say, before --follow takes the job for killed."""
+"""How long records may pause, for example on a slow disk, before --follow assumes that the job was killed."""
 EXAMPLES: Final = """\
 examples:
-  holdfast export --tensorboard tb/llama --follow      until the job ends; then: tensorboard --logdir tb
+  holdfast export --tensorboard tb/llama --follow      follow the job; view with: tensorboard --logdir tb
   holdfast export runs/a --trace a.json                open it at ui.perfetto.dev
   holdfast export runs/a --trace a.json --steps 5000:6000
   holdfast export runs/a --csv steps.csv --steps ::100
@@ -37,16 +37,16 @@ examples:
 
 
 def parse_steps(text: str) -> range:
-    """FIRST:LAST[:EVERY], LAST included; each may be left out. Raises ConfigError."""
+    """Parse FIRST:LAST[:EVERY]. LAST is inclusive and each part is optional. Raises ConfigError."""
     found = re.fullmatch(r"(\d{0,15}):(\d{0,15})(?::([1-9]\d{0,14}))?", text)
     steps = range(int(found[1] or 0), int(found[2] or 1 << 62) + 1, int(found[3] or 1)) if found else None
     if not steps:
-        raise ConfigError(f"--steps is FIRST:LAST[:EVERY], such as 100:200 or ::10, got {text!r}")
+        raise ConfigError(f"--steps must be FIRST:LAST[:EVERY], such as 100:200 or ::10, got {text!r}")
     return steps
 
 
 def _chosen(run: RunRecords, steps: range, read: dict[Path, int]) -> Iterator[Commits]:
-    """The commits after `read` that are among `steps`; with a progress bar if they are many."""
+    """Yield the commits after `read` that are in `steps`. Shows a progress bar for long runs."""
     quiet = bool(read) or run.model.steps.count <= PORTION or not sys.stderr.isatty()
     with Progress(console=Console(stderr=True, quiet=quiet), transient=True, disable=quiet) as progress:
         task = progress.add_task("steps", total=run.model.steps.count)
@@ -60,7 +60,7 @@ def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> No
     read: dict[Path, int] = {}
     with contextlib.closing(ScalarWriter(folder)) as writer:
         while True:
-            now = time.time()  # before reading: however long the export takes, the job has not been silent for it
+            now = time.time()  # taken before reading, so that export time does not count as silence of the job
             writer.add(run.refresh(), _chosen(run, steps, read))
             if not follow or run.model.outcome(now - PATIENCE_S) not in LIVE:
                 return
@@ -69,21 +69,31 @@ def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> No
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast export`; returns the exit code."""
-    about = "Write a run's steps and recoveries for other tools."
+    about = "Export a run's steps and recoveries for use in other tools."
     parser = OneLineParser("holdfast export", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
     parser.add_argument(
-        "--tensorboard", type=path_argument, metavar="DIR", help="scalars: loss, step time, recovery spans"
+        "--tensorboard",
+        type=path_argument,
+        metavar="DIR",
+        help="write loss, step time and recovery times as TensorBoard scalars",
     )
     parser.add_argument(
-        "--trace", type=path_argument, metavar="FILE", help="steps, recoveries, ranks and hosts for Perfetto"
+        "--trace",
+        type=path_argument,
+        metavar="FILE",
+        help="write a Perfetto trace of steps, recoveries, ranks and hosts",
     )
-    parser.add_argument("--csv", type=path_argument, metavar="FILE", help="one row for each committed step")
-    parser.add_argument("--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="only these steps (default: all)")
+    parser.add_argument(
+        "--csv", type=path_argument, metavar="FILE", help="write a CSV file with one row per committed step"
+    )
+    parser.add_argument(
+        "--steps", default=":", metavar="FIRST:LAST[:EVERY]", help="export only these steps (default: all)"
+    )
     parser.add_argument("--follow", action="store_true", help="keep writing --tensorboard until the job ends")
     arguments = parser.parse_args(list(argv))
     if not (arguments.tensorboard or arguments.trace or arguments.csv):
-        raise ConfigError("nothing to write: give --tensorboard DIR, --trace FILE or --csv FILE")
+        raise ConfigError("nothing to write: pass --tensorboard DIR, --trace FILE or --csv FILE")
     if arguments.follow and not arguments.tensorboard:
         raise ConfigError("--follow needs --tensorboard DIR")
     steps, run, path = parse_steps(arguments.steps), open_run(arguments.run), arguments.tensorboard

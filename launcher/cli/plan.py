@@ -1,6 +1,7 @@
-"""`holdfast plan`: who would train which layers if ranks were lost or came. It starts nothing and asks nobody.
+"""`holdfast plan`: previews which ranks would train which layers after ranks are lost or added.
 
-the full job, who is lost, costs ──▶ proto/elastic_planner.py ──▶ the same layers without the lost, and layers cut anew
+The command runs proto/elastic_planner.py and contacts no job. It compares keeping the layer partition with
+repartitioning.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from .values import OneLineParser, naming, positive
 Number = TypeVar("Number", int, float)
 
 MICROBATCHES: Final = 8
-"""By replica, if none are given."""
+"""Default number of microbatches per replica."""
 ROOM: Final = 2.0
 RANKS_MAX: Final = 1 << 15
 SPEED_MAX: Final = 1e6
-"""The smallest speed is the inverse of this."""
+"""The minimum speed is the inverse of this."""
 MICROBATCHES_MAX: Final = 1 << 20
 PASSES_MAX: Final = 1 << 25
-"""Layers times microbatches."""
+"""Limit on layers x microbatches."""
 TABLE_MAX: Final = 1 << 25
-"""Layers squared, times stages and distinct speeds: the planner's memory."""
+"""Limits the planner's memory: layers squared x (stages + distinct speeds)."""
 SEARCH_MAX: Final = 1 << 29
-"""Layers squared, times ranks, times distinct speeds: the planner's time."""
+"""Limits the planner's time: layers squared x ranks x distinct speeds."""
 
 EXAMPLES: Final = """\
 examples:
@@ -47,8 +48,8 @@ examples:
   holdfast plan --layers 32 --stages 4 --replicas 2 --ranks 7 --microbatches 32
   holdfast plan --costs costs.json --stages 8 --replicas 8 --lost 3,5 --speeds 12=0.5 --json
 
-costs.json, a number for each layer: {"seconds": [0.1, 0.4, 0.4, 0.2], "nbytes": [800, 1200, 1200, 800]}
-seconds: forward and backward of one microbatch; nbytes: state (weights, moments), optional
+costs.json has one number per layer: {"seconds": [0.1, 0.4, 0.4, 0.2], "nbytes": [800, 1200, 1200, 800]}
+seconds: forward and backward time of one microbatch; nbytes (optional): size of weights and optimizer state
 """
 
 
@@ -61,31 +62,41 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Show how a job would go on with fewer ranks: who has which layers, what moves, how fast it is."
+    about = "Show how a job would continue with fewer ranks: layer partition, state to move, and throughput."
     parser = OneLineParser("holdfast plan", about, EXAMPLES)
-    add = parser.add_argument_group("the full job").add_argument
-    add("--layers", type=int, metavar="L", help="how many; all cost the same")
-    add("--costs", type=path_argument, metavar="FILE", help="JSON with the costs of each layer, instead of --layers")
-    add("--stages", type=int, metavar="S", help="pipeline stages (default: a rank each)")
+    add = parser.add_argument_group("original job").add_argument
+    add("--layers", type=int, metavar="L", help="number of layers, all with the same cost")
+    add(
+        "--costs",
+        type=path_argument,
+        metavar="FILE",
+        help="JSON file with the costs of each layer, instead of --layers",
+    )
+    add("--stages", type=int, metavar="S", help="pipeline stages (default: one per rank)")
     add("--replicas", type=int, metavar="R", help="copies of the pipeline (default: 1)")
-    add("--microbatches", type=int, metavar="M", help=f"of a step, over all replicas (default: {MICROBATCHES} each)")
-    add = parser.add_argument_group("what has become of it").add_argument
-    add("--ranks", type=int, metavar="N", help="ranks 0 to N-1 are there")
-    add("--lost", default="", metavar="RANK,...", help="these ranks are not there")
-    add("--speeds", default="", metavar="RANK=X,...", help="speeds of ranks that are slower or faster than 1")
+    add(
+        "--microbatches",
+        type=int,
+        metavar="M",
+        help=f"microbatches per step over all replicas (default: {MICROBATCHES} per replica)",
+    )
+    add = parser.add_argument_group("membership change").add_argument
+    add("--ranks", type=int, metavar="N", help="ranks 0 to N-1 are available")
+    add("--lost", default="", metavar="RANK,...", help="ranks that are lost")
+    add("--speeds", default="", metavar="RANK=X,...", help="relative speeds of individual ranks (default: 1)")
     add(
         "--room",
         type=positive,
         default=ROOM,
         metavar="X",
-        help="state that a rank can hold, in times of what the fullest rank of the full job has (default %(default)g)",
+        help="memory limit per rank, as a multiple of the largest state in the original job (default: %(default)g)",
     )
-    parser.add_argument("--json", action="store_true", help="all there is, for programs")
+    parser.add_argument("--json", action="store_true", help="print the complete result as JSON")
     return parser
 
 
 def explain(arguments: argparse.Namespace) -> dict[str, Any]:
-    """The full job and both ways to go on, as plain values. Raises ConfigError."""
+    """Return the original plan and both ways to continue, as JSON-compatible values. Raises ConfigError."""
     costs = _costs(arguments)
     speeds = _speeds(arguments.speeds)
     full = _full(arguments, len(costs.seconds), len({1.0, *speeds.values()}))
@@ -93,7 +104,7 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
     lost = _ranks(arguments.lost)
     there = range(world if arguments.ranks is None else arguments.ranks)
     if unknown := lost.difference(there):
-        raise ConfigError(f"--lost names rank {min(unknown)}, the ranks are 0 to {len(there) - 1}")
+        raise ConfigError(f"--lost names rank {min(unknown)}, but the ranks are 0 to {len(there) - 1}")
     members = set(there) - lost
     if not members:
         raise ConfigError("no rank is left")
@@ -112,11 +123,11 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
         "came": sorted(members.difference(range(world))),
         "microbatches": sum(full[0].microbatches),
         "measured": arguments.costs is not None,
-        **{way: stages and _told(full, stages, costs, speeds, before) for way, stages in ways.items()},
+        **{way: stages and _plan_summary(full, stages, costs, speeds, before) for way, stages in ways.items()},
     }
 
 
-def _told(
+def _plan_summary(
     full: Sequence[Stage], stages: Sequence[Stage], costs: Costs, speeds: Mapping[int, float], before: float
 ) -> dict[str, Any]:
     seconds = step_seconds(stages, costs, speeds=speeds)
@@ -130,29 +141,29 @@ def _told(
 
 
 def describe(found: Mapping[str, Any]) -> list[str]:
-    """The same for people."""
+    """Format the result of `explain` as lines of text."""
     measured = found["measured"]
 
     def state(nbytes: int) -> str:
         return human(nbytes) if measured else f"{nbytes} layer{'s' * (nbytes != 1)}"
 
     rows: list[tuple[object, ...]] = []
-    for way, name in (("full", "full job"), ("same_layers", "same layers"), ("cut_anew", "layers cut anew")):
+    for way, name in (("full", "full job"), ("same_layers", "same layers"), ("cut_anew", "repartitioned")):
         if (plan := found[way]) is None:
             rows.append((name, "-", "-", "-", "-"))
             continue
         ranks = sum(len(stage["ranks"]) for stage in plan["stages"])
         step = f"{plan['step_seconds']:.4g}" + " s" * measured
         rows.append((name, ranks, step, f"{plan['throughput']:.0%}", state(sum(plan["moved_bytes"].values()))))
-    step = "step" if measured else "step (1: a layer's microbatch)"
+    step = "step" if measured else "step (in layer passes)"
     lines = [
-        f"lost: {_listed(found['lost'])}" + (f"; came: {_listed(found['came'])}" if found["came"] else ""),
+        f"lost: {_listed(found['lost'])}" + (f"; added: {_listed(found['came'])}" if found["came"] else ""),
         "",
-        *table(("", "ranks", step, "throughput", "moves"), rows),
+        *table(("", "ranks", step, "throughput", "state moved"), rows),
         "",
     ]
     if (plan := found["cut_anew"]) is None:
-        return [*lines, "The layers have no room on the ranks that are left (--room)."]
+        return [*lines, "The layers do not fit on the remaining ranks (see --room)."]
     stages = [
         (
             at,
@@ -162,13 +173,13 @@ def describe(found: Mapping[str, Any]) -> list[str]:
         )
         for at, stage in enumerate(plan["stages"])
     ]
-    lines += table(("stage", "layers", "ranks", "microbatches of each"), stages)
+    lines += table(("stage", "layers", "ranks", "microbatches per rank"), stages)
     moved = [(rank, state(nbytes)) for rank, nbytes in sorted(plan["moved_bytes"].items())]
-    return [*lines, "", *(table(("rank", "gets"), moved) if moved else ["Nothing moves."])]
+    return [*lines, "", *(table(("rank", "receives"), moved) if moved else ["No state moves."])]
 
 
 def _listed(numbers: Sequence[int]) -> str:
-    """0-3, 7: runs of numbers in a row, or the same one so many times."""
+    """Format numbers with consecutive runs as ranges, as in "0-3, 7"."""
     runs: list[list[int]] = []
     for number in numbers:
         if runs and number == runs[-1][-1] + 1:
@@ -180,7 +191,7 @@ def _listed(numbers: Sequence[int]) -> str:
 
 def _costs(arguments: argparse.Namespace) -> Costs:
     if (arguments.layers is None) == (arguments.costs is None):
-        raise ConfigError("give --layers or --costs")
+        raise ConfigError("pass exactly one of --layers and --costs")
     if arguments.costs is None:
         if arguments.layers < 1:
             raise ConfigError(f"--layers must be at least 1, not {arguments.layers}")
@@ -198,7 +209,7 @@ def _costs(arguments: argparse.Namespace) -> Costs:
 
 def _column(name: str, values: object, kind: Callable[[Any], Number]) -> tuple[Number, ...]:
     if not isinstance(values, list) or not values:
-        raise ConfigError(f'it needs "{name}": a list with a number for each layer, as `holdfast plan --help` shows')
+        raise ConfigError(f'"{name}" must be a list with one number per layer (see holdfast plan --help)')
     _within("the number of layers", len(values), limits.LAYERS)
     for layer, value in enumerate(values):
         with contextlib.suppress(ValueError, TypeError, OverflowError):
@@ -214,11 +225,11 @@ def _within(what: str, value: int, limit: int) -> None:
 
 
 def _full(arguments: argparse.Namespace, layers: int, speeds: int) -> tuple[Stage, ...]:
-    """The stages of the full job, if the planner can handle its size with so many distinct speeds."""
+    """Return the original job's stages. Raises ConfigError if it is too large to plan with `speeds` distinct speeds."""
     stages, replicas = arguments.stages, arguments.replicas
     if stages is None and replicas is None:
         if arguments.ranks is None:
-            raise ConfigError("give --stages and --replicas, or --ranks")
+            raise ConfigError("pass --stages and --replicas, or --ranks")
         stages, replicas = choose_grid(arguments.ranks, None, None)
     stages, replicas = 1 if stages is None else stages, 1 if replicas is None else replicas
     microbatches = arguments.microbatches if arguments.microbatches is not None else MICROBATCHES * replicas
@@ -235,15 +246,15 @@ def _ranks(text: str) -> set[int]:
     try:
         return {int(word) for word in text.split(",") if word}
     except ValueError:
-        raise ConfigError(f"--lost {text!r}: ranks with commas between them are needed, as in 3,5") from None
+        raise ConfigError(f"--lost {text!r}: expected comma-separated ranks, as in 3,5") from None
 
 
 def _speeds(text: str) -> dict[int, float]:
     try:
         speeds = {int(rank): float(speed) for rank, speed in (word.split("=") for word in text.split(",") if word)}
     except ValueError:
-        raise ConfigError(f"--speeds {text!r}: RANK=X with commas between them is needed, as in 3=0.5,7=0.8") from None
+        raise ConfigError(f"--speeds {text!r}: expected comma-separated RANK=X pairs, as in 3=0.5,7=0.8") from None
     for rank, speed in speeds.items():
         if not 1 / SPEED_MAX <= speed <= SPEED_MAX:
-            raise ConfigError(f"--speeds: that of rank {rank} must be above 0 (from 1e-6 to 1e6), not {speed:g}")
+            raise ConfigError(f"--speeds: the speed of rank {rank} must be from 1e-6 to 1e6, got {speed:g}")
     return speeds

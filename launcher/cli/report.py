@@ -1,4 +1,4 @@
-"""`holdfast report`: one HTML page of a run, or of two side by side; or their figures as JSON."""
+"""`holdfast report`: writes an HTML report of one run or a comparison of two, or prints their summaries as JSON."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from .values import OneLineParser, refuse_overwriting
 
 EXAMPLES: Final = """\
 examples:
-  holdfast report                               the job that runs, so far; else the newest run
+  holdfast report                               the running job, or else the newest run
   holdfast report holdfast-runs/llama -o a.html
-  holdfast report runs/a runs/b                 both in comparison.html
+  holdfast report runs/a runs/b                 compare two runs in comparison.html
   holdfast report runs/a --json | jq .goodput
 
 A job writes its own report when it ends, unless HOLDFAST_REPORT=0.
@@ -31,15 +31,15 @@ A job writes its own report when it ends, unless HOLDFAST_REPORT=0.
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast report`; returns the exit code."""
-    about = "Write one HTML page of a run: loss, failures, recoveries, goodput. It opens offline."
+    about = "Write a self-contained HTML report of a run: loss, failures, recoveries and goodput."
     parser = OneLineParser("holdfast report", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
-    parser.add_argument("other", nargs="?", metavar="OTHER", help="a run to compare it with")
+    parser.add_argument("other", nargs="?", metavar="OTHER", help="a second run to compare with")
     output = parser.add_mutually_exclusive_group()
     output.add_argument(
-        "-o", "--out", type=path_argument, metavar="FILE", help="default: report.html in the run's folder"
+        "-o", "--out", type=path_argument, metavar="FILE", help="output file (default: report.html in the run's folder)"
     )
-    output.add_argument("--json", action="store_true", help="print the figures instead, one line for each run")
+    output.add_argument("--json", action="store_true", help="print a JSON summary instead, one line per run")
     arguments = parser.parse_args(list(argv))
     runs = [open_run(arguments.run), *([open_run(arguments.other)] if arguments.other else [])]
     if arguments.json:
@@ -53,6 +53,6 @@ def main(argv: Sequence[str]) -> int:
     except BrokenPipeError:  # --out /dev/stdout | head
         return 0
     except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}; give another file with --out") from None
+        raise ConfigError(f"cannot write {path}: {error.strerror}; choose another file with --out") from None
     print(printable(str(path.absolute())))
     return 0

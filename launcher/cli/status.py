@@ -1,4 +1,4 @@
-"""`holdfast status`: what a running job does now, as its coordinator says."""
+"""`holdfast status`: prints the current state of a running job, as reported by its coordinator."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ ANSWER_S: Final = 5.0
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast status`; returns the exit code."""
-    parser = OneLineParser("holdfast status", "What a running job does now.")
-    parser.add_argument("--job", help="which job; needed if several run")
+    parser = OneLineParser("holdfast status", "Show the current state of a running job.")
+    parser.add_argument("--job", help="job name; required if several jobs are running")
     parser.add_argument(
-        "--json", action="store_true", help="all there is, for programs; docs/guides/monitoring.md has the fields"
+        "--json", action="store_true", help="print the complete status as JSON (see docs/guides/monitoring.md)"
     )
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
@@ -31,22 +31,22 @@ def main(argv: Sequence[str]) -> int:
         try:
             state = client.status(ANSWER_S)
         except PeerLost as error:
-            raise ConfigError(f"the coordinator of {job.job} does not answer: {error}") from None
+            raise ConfigError(f"the coordinator of {job.job} is not responding: {error}") from None
     lines = [] if arguments.json else describe(job.job, job.events, state)
     print(as_json(job.events, state) if arguments.json else "\n".join(map(printable, lines)))
     return 0
 
 
 def as_json(events: str, state: dict[str, Any]) -> str:
-    """A status reply for programs (docs/guides/monitoring.md). JSON has no NaN: a loss that is not finite is null."""
+    """Format a status reply as JSON (see docs/guides/monitoring.md). JSON has no NaN, so a non-finite loss is null."""
     unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
     return json.dumps(state | unknown | {"events": events or None})
 
 
 def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
-    """A status reply for people: what the job does, then one line per rank."""
+    """Format a status reply as text: the state of the job, then one line per rank."""
     if state.get("standby"):
-        return [f"{job}: its coordinator is not in charge any more, and no other one is known here yet"]
+        return [f"{job}: its coordinator is no longer the leader, and this host has not found the new leader yet"]
     step = "no step yet" if state["step"] < 0 else f"step {state['step']}"
     step = f"trainer {state['trainer']}, {step}" if state.get("trainer", 1) > 1 else step
     loss = f", loss {state['loss']:.4f}" if math.isfinite(state["loss"]) else ""
@@ -60,36 +60,36 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
             "slow: rank {rank} on {host}, by a factor of {slowdown}".format(**row)
             for row in state.get("stragglers", [])
         ),
-        f"{'rank':>4}  {'pid':>8}  {'process':>7}  {'host':<20}  does",
+        f"{'rank':>4}  {'pid':>8}  {'process':>7}  {'host':<20}  state",
     ]
     for row in state["ranks"]:
-        does = (
+        activity = (
             "finished"
             if row["finished"]
             else "being replaced"
             if not row["alive"]
-            else "starts"
+            else "starting"
             if not row["connected"]
-            else "joined, waits for others"
+            else "joined, waiting for other ranks"
             if row["joined"]
-            else "trains"
+            else "training"
             if state["state"] == "running"
-            else "is joining"
+            else "joining"
         )
-        lines.append(f"{row['rank']:>4}  {row['pid']:>8}  {row['incarnation']:>7}  {row['host']:<20}  {does}")
+        lines.append(f"{row['rank']:>4}  {row['pid']:>8}  {row['incarnation']:>7}  {row['host']:<20}  {activity}")
     return lines
 
 
 def _describe_exactness(found: dict[str, Any]) -> list[str]:
-    """That the run is no longer what an unbroken one would be."""
+    """Return a warning line if the run may differ from an uninterrupted run."""
     if not found.get("inexact_since"):
         return []
     last = f"; last: {found['last']}" if found["last"] else ""
-    return [f"NOT exact since step {found['inexact_since']} ({found['inexact_recoveries']} such recoveries{last})"]
+    return [f"NOT exact since step {found['inexact_since']} ({found['inexact_recoveries']} inexact recoveries{last})"]
 
 
 def _describe_stages(state: dict[str, Any]) -> list[str]:
-    """Who trains what."""
+    """Return one line per stage with its layers and ranks."""
     return [
         f"layers {row['layers']}: rank "
         + ", ".join(map("{} ({} microbatches, load {:.0%})".format, row["ranks"], row["microbatches"], row["load"]))
@@ -98,7 +98,7 @@ def _describe_stages(state: dict[str, Any]) -> list[str]:
 
 
 def _describe_hosts(state: dict[str, Any]) -> list[str]:
-    """What a job of several hosts can lose, and which hosts it has."""
+    """Describe the redundancy and the hosts of a multi-host job."""
     hosts = state.get("hosts", [])
     if len(hosts) < 2:
         return []
@@ -118,8 +118,8 @@ def _describe_hosts(state: dict[str, Any]) -> list[str]:
         lines += [f"warning: {warning}" for warning in redundancy["warnings"]]
     for host in hosts:
         ranks = ", ".join(map(str, host["ranks"])) or "none (spare)"
-        does = f"lost: {host['lost']}" if host["lost"] else f"ranks {ranks}" if host["connected"] else "silent"
-        lines.append(f"host {host['host']}  {host['name']:<16} {host['address']:<15} {host['domain']:<12} {does}")
+        detail = f"lost: {host['lost']}" if host["lost"] else f"ranks {ranks}" if host["connected"] else "silent"
+        lines.append(f"host {host['host']}  {host['name']:<16} {host['address']:<15} {host['domain']:<12} {detail}")
     if state.get("waiting"):
-        lines.append(f"ranks {', '.join(map(str, state['waiting']))} wait for a host")
+        lines.append(f"ranks {', '.join(map(str, state['waiting']))} are waiting for a host")
     return lines

@@ -1,4 +1,4 @@
-"""`holdfast top`: a job live in the terminal. It reads the run's records, and never calls the job."""
+"""`holdfast top`: a live terminal view of a job. It reads the run's records and never connects to the job."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ KEYS: Final = " ↑↓ rank   PgUp PgDn 16 ranks   l log   s stack   Esc back   
 MOVES: Final = {"[A": -1, "[D": -1, "k": -1, "[B": 1, "[C": 1, "j": 1, "[5~": -16, "[6~": 16}
 EXAMPLES: Final = f"""\
 examples:
-  holdfast top                       the job that runs on this machine
-  holdfast top /shared/runs/llama    from any machine that sees the run's folder
-  holdfast top --once                print one picture
+  holdfast top                       the job running on this machine
+  holdfast top /shared/runs/llama    from any machine that can read the run's folder
+  holdfast top --once                print one frame and exit
 
 keys:{KEYS}
 """
@@ -45,13 +45,13 @@ keys:{KEYS}
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What the user looks at: `view` is "ranks", "log", "stack" or "quit"."""
+    """The selected rank and view. `view` is "ranks", "log", "stack" or "quit"."""
 
     rank: int = 0
     view: str = "ranks"
 
     def after(self, typed: str, ranks: Sequence[int]) -> Selection:
-        """The selection after these keys; `ranks` in the order in which they are shown."""
+        """Return the selection after the keys in `typed`. `ranks` is in display order."""
         at, view = ranks.index(self.rank) if self.rank in ranks else 0, self.view
         for key in re.findall(r"\x1b\[[\d;]*[A-Z~]|.", typed.replace("\x1bO", "\x1b[")):
             if key == "q":
@@ -64,7 +64,7 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class _Printable:
-    """A picture without the control characters that names, messages and logs may hold. Its styles stay."""
+    """Renders its content with styles intact, but without control characters from names, messages and logs."""
 
     picture: RenderableType
 
@@ -83,7 +83,7 @@ def _log(row: RankState, width: int, height: int) -> list[Text]:
                 file.seek(max(0, path.stat().st_size - TAIL_BYTES))
                 tail = Text.from_ansi(file.read(TAIL_BYTES).decode(errors="replace")).plain.splitlines()
         except OSError as error:
-            tail = [f"cannot be read from here: {error.strerror}"]
+            tail = [f"cannot be read from this machine: {error.strerror}"]
         tail = [text[at : at + width] for text in tail for at in range(0, len(text), width)]
         lines += [line((path.name, GREY)), *map(line, tail[-max(1, height // len(row.logs) - 1) :])]
     return lines
@@ -91,21 +91,21 @@ def _log(row: RankState, width: int, height: int) -> list[Text]:
 
 def _stack(run: RunRecords, host: int, row: RankState) -> list[Text]:
     if row.lease_age_s is None:
-        return [line("This rank does not run, or its host's records are not here.")]
+        return [line("This rank is not running, or its host's records are not in this folder.")]
     try:
         run.ask_for_stacks(host)
     except OSError as error:
-        return [line(f"Cannot ask for it in the run's folder: {error.strerror}")]
+        return [line(f"Cannot write the stack request to the run's folder: {error.strerror}")]
     frames = (entry.partition("\t") for entry in row.stack.splitlines())
     lines = [
         line(f"{name.replace('<locals>.', ''):<32} ", ("/".join(place.split("/")[-3:]), GREY))
         for name, _, place in frames
     ]
-    return lines or [line("Asked. A rank that is stopped, or holds the GIL, cannot answer.")]
+    return lines or [line("Stack requested. A rank that is stopped or holds the GIL cannot respond.")]
 
 
 def picture(run: RunRecords, chosen: Selection, width: int, height: int) -> RenderableType:
-    """What is on the screen, but for the line of keys."""
+    """Return the screen content, without the line of key bindings."""
     now = time.time()
     found = [one for one in ranks_now(run.model, now) if one[1].rank == chosen.rank]
     if chosen.view == "ranks" or not found:
@@ -119,7 +119,7 @@ def picture(run: RunRecords, chosen: Selection, width: int, height: int) -> Rend
 @contextlib.contextmanager
 def _single_keys(descriptor: int) -> Iterator[None]:
     before = termios.tcgetattr(descriptor)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the terminal is restored then, too
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # restore the terminal on SIGTERM too
     try:
         tty.setcbreak(descriptor)
         yield
@@ -132,7 +132,7 @@ def main(argv: Sequence[str]) -> int:
     about = "Watch a job: ranks, loss, throughput, recoveries, and a rank's log or stack."
     parser = OneLineParser("holdfast top", about, EXAMPLES)
     parser.add_argument("run", nargs="?", metavar="RUN", help=RUN_HELP)
-    parser.add_argument("--once", action="store_true", help="print one picture; the default without a terminal")
+    parser.add_argument("--once", action="store_true", help="print one frame and exit (the default without a terminal)")
     arguments = parser.parse_args(list(argv))
     run, console, chosen = open_run(arguments.run), Console(), Selection()
     if arguments.once or not console.is_interactive or not sys.stdin.isatty():

@@ -1,4 +1,4 @@
-"""The argument parser of every command, and the types of its numeric options. Each refusal is one line."""
+"""The argument parser shared by the commands, and the types of their numeric options. Every error is one line."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ parse_seconds: Final = duration_argument
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """A parser with examples under its help, which refuses without printing the usage."""
+    """A parser that shows examples below its help and reports errors without the usage text."""
 
     def __init__(self, prog: str, description: str, examples: str = "", *, abbreviations: bool = True) -> None:
         raw = argparse.RawDescriptionHelpFormatter
         super().__init__(prog, None, description, examples, formatter_class=raw, allow_abbrev=abbreviations)
 
     def error(self, message: str) -> NoReturn:
-        """Raises ConfigError."""
+        """Raise ConfigError instead of exiting."""
         raise ConfigError(f"{message} (see {self.prog} --help)")
 
 
 def given_options(parser: argparse.ArgumentParser, argv: Sequence[str]) -> set[str]:
-    """The options that a valid `argv` sets, even to their default, each by its first long name."""
+    """Return the first long name of each option that a valid `argv` sets, even to its default value."""
     options = [action for action in parser._actions if action.option_strings]
     parsed = parser.parse_args(list(argv), argparse.Namespace(**{action.dest: None for action in options}))
     given = (action.option_strings for action in options if getattr(parsed, action.dest) is not None)
@@ -46,7 +46,7 @@ def unused_options(given: Collection[str], rules: Mapping[str, str | None]) -> l
 
     Args:
         given: The result of `given_options`.
-        rules: Options, separated by blanks, and the circumstance that makes them useless here; None if there is none.
+        rules: Maps space-separated option names to the reason why they have no effect, or to None if they have one.
     """
     found, reported = [], set[str]()
     for names, circumstance in rules.items():
@@ -60,7 +60,7 @@ def unused_options(given: Collection[str], rules: Mapping[str, str | None]) -> l
 def refuse_unused(given: Collection[str], rules: Mapping[str, str | None]) -> None:
     """Raise ConfigError if `unused_options` finds any."""
     if found := unused_options(given, rules):
-        raise ConfigError(f"{'; '.join(found)}; remove what is not needed")
+        raise ConfigError(f"{'; '.join(found)}; remove the unused options")
 
 
 def refuse_overwriting(outputs: Mapping[str, Path | None], inputs: Collection[Path]) -> None:
@@ -70,12 +70,12 @@ def refuse_overwriting(outputs: Mapping[str, Path | None], inputs: Collection[Pa
         if path is None or (file := _identity(path)) is None:
             continue
         if file in taken:
-            raise ConfigError(f"cannot write {path}: {option} would overwrite {taken[file]}; give another name")
+            raise ConfigError(f"cannot write {path}: {option} would overwrite {taken[file]}; choose another name")
         taken[file] = f"the output of {option}"
 
 
 def _identity(path: Path) -> Path | None:
-    """None for what writing does not replace, such as a pipe."""
+    """Return the resolved path, or None if writing does not replace its content, as with a pipe."""
     try:
         return path.resolve() if path.is_file() or not path.exists() else None
     except (OSError, RuntimeError):
@@ -83,13 +83,13 @@ def _identity(path: Path) -> Path | None:
 
 
 def positive(text: str) -> float:
-    """A number above 0. Raises argparse.ArgumentTypeError."""
+    """Parse a number above 0. Raises argparse.ArgumentTypeError."""
     return _number(text, 1 / limits.NUMBER, "above 0")
 
 
 def not_negative(text: str) -> float:
-    """A number from 0 up. Raises argparse.ArgumentTypeError."""
-    return _number(text, 0.0, "from 0 up")
+    """Parse a number of at least 0. Raises argparse.ArgumentTypeError."""
+    return _number(text, 0.0, "of at least 0")
 
 
 def _number(text: str, least: float, wanted: str) -> float:
@@ -100,15 +100,15 @@ def _number(text: str, least: float, wanted: str) -> float:
     if least <= value <= limits.NUMBER:
         return value
     bounds = f"from {least:g} to {limits.NUMBER:g}" if value > 0 else wanted
-    raise argparse.ArgumentTypeError(f"a number {bounds}, not {excerpt(text)}")
+    raise argparse.ArgumentTypeError(f"expected a number {bounds}, got {excerpt(text)}")
 
 
 def at_least(least: int, most: int = limits.COUNT) -> Callable[[str], int]:
-    """The type of an option that counts."""
+    """Return an argparse type for integers from `least` to `most`."""
 
     def count(text: str) -> int:
         if not text.isdecimal() or len(text) > limits.VALUE_CHARS or int(text) < least:
-            raise argparse.ArgumentTypeError(f"a whole number from {least} up, not {excerpt(text)}")
+            raise argparse.ArgumentTypeError(f"expected an integer of at least {least}, got {excerpt(text)}")
         if int(text) > most:
             raise argparse.ArgumentTypeError(f"{text} is above the limit of {most:,}")
         return int(text)
@@ -122,18 +122,18 @@ def read_text(option: str, path: str | Path) -> str:
 
 
 def read_record(option: str, path: str | Path) -> str:
-    """As `read_text`, with a warning if the file is an event record with lines that were not completely written."""
+    """Like `read_text`, but warn if the file is an event record with partially written lines."""
     text = read_text(option, path)
     if torn := torn_lines(text):
         others = f" and {len(torn) - 1} more are" if torn[1:] else " is"
-        warning = f"{option} {path}: line {torn[0]}{others} incomplete, as after a crash or a full disk, and left out"
+        warning = f"{option} {path}: line {torn[0]}{others} incomplete (crash or full disk?) and will be skipped"
         print(f"holdfast: warning: {printable(warning)}", file=sys.stderr)
     return text
 
 
 @contextlib.contextmanager
 def naming(option: str, value: object) -> Iterator[None]:
-    """Put an option and its value in front of any ConfigError that the block raises."""
+    """Prefix any ConfigError that the block raises with an option and its value."""
     try:
         yield
     except ConfigError as error:

@@ -1,8 +1,8 @@
-"""What a run looks like from outside: one model, built from the run's records, and the views of it.
+"""Observability: a model of a run, built from its records, and the views of that model.
 
-    coordinator ─▶ events.jsonl ──────────────────┐                                        ┌─▶ report.py   HTML
-    lease pages ─▶ agent/recorder.py ─▶ steps, ───┴▶ records.py ─▶ model.py ─▶ summary.py ─┼─▶ screen.py   top, demo
-                                        host states                steps.py    goodput.py  └─▶ exports.py
+    coordinator ─────▶ events.jsonl ──────┐                                        ┌─▶ report.py   HTML
+    agent's recorder ▶ steps, host states ┴▶ records.py ─▶ model.py ─▶ summary.py ─┼─▶ screen.py   top, demo
+                                                           steps.py    goodput.py  └─▶ exports.py
 
-Nothing here has any effect on a job.
+Nothing in this package affects a job.
 """

@@ -1,7 +1,7 @@
-"""A run in the formats of other tools: TensorBoard scalars, a trace for Perfetto, CSV.
+"""Exports a run as TensorBoard scalars, a Perfetto trace, or CSV.
 
-Each takes the model and the commits in portions, and writes as it reads: memory does not grow with the run. The trace
-is in the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing open.
+Each writer takes the model and batches of commits and streams its output, so memory does not grow with the length of
+the run. The trace uses the JSON Trace Event Format, which ui.perfetto.dev and chrome://tracing can open.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from .model import SPANS, RunModel
 from .steps import Commits
 
 JOB, RANKS, HOSTS = 1, 2, 3
-"""The trace's processes."""
+"""Process ids in the trace."""
 STEPS, OUTAGES, NOTICES = 4, 5, 6
-"""Threads of the first. Perfetto wants the numbers of threads to differ over all processes."""
+"""Thread ids within JOB. Perfetto requires thread ids to be unique across all processes."""
 THREADS: Final = 1_000_000
 
 
 def _each(model: RunModel, portions: Iterable[Commits]) -> Iterator[tuple[StepCommit, bool]]:
-    """Every commit, and whether it was kept."""
+    """Yield every commit with a flag that is false if it was rolled back."""
     for commits in portions:
         yield from zip(map(StepCommit._make, commits.tolist()), model.steps.kept(commits).tolist(), strict=True)
 
@@ -40,7 +40,7 @@ def write_csv(model: RunModel, portions: Iterable[Commits], file: TextIO) -> Non
 
 
 def write_trace(model: RunModel, portions: Iterable[Commits], file: TextIO) -> None:
-    """Steps, recoveries with their spans, the lives of ranks and hosts; in microseconds since the run began."""
+    """Write steps, recovery spans, and rank and host lifetimes. Times are microseconds since the run began."""
     file.write('{"displayTimeUnit":"ms","traceEvents":[\n')
     for count, event in enumerate(_Trace(model).events(portions)):
         file.write((",\n" if count else "") + json.dumps(event, separators=(",", ":")))
@@ -58,7 +58,7 @@ class _Trace:
         for tid, name in ((STEPS, "steps"), (OUTAGES, "recoveries"), (NOTICES, "events")):
             yield self._event("M", "thread_name", tid, model.start, {"name": name})
         for commit, kept in _each(model, portions):
-            # Perfetto drops slices that overlap on a track, if only by a microsecond.
+            # Perfetto drops slices that overlap on a track, even by one microsecond.
             start, free = max(free, commit.time - commit.seconds), max(free, commit.time)
             facts = {"step": commit.step, "generation": commit.generation}
             yield self._slice("step" if kept else "step, rolled back", STEPS, start, free, facts)
@@ -111,7 +111,7 @@ class _Trace:
 
 
 class ScalarWriter:
-    """A new event file for TensorBoard in `folder`. Raises ConfigError without tensorboard, and OSError."""
+    """Writes a new TensorBoard event file in `folder`. Raises OSError, or ConfigError if tensorboard is missing."""
 
     def __init__(self, folder: Path) -> None:
         try:
@@ -146,5 +146,5 @@ class ScalarWriter:
         self._writer.add_event(self._event(wall_time=time, step=step, summary=summary))
 
     def close(self) -> None:
-        """Finish the file."""
+        """Flush and close the file."""
         self._writer.close()

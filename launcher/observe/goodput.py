@@ -1,11 +1,11 @@
-"""Where a run's wall time went. Pure.
+"""Breaks down a run's wall time. No I/O.
 
     start-up │ steps ........ rolled back │ detect reform restore resume │ steps ........ │ shutdown
              └─ a generation's segment ───┘ the gap between two segments
 
-Goodput is the share of "committed steps". A generation's first step counts as at most a mean step; the rest of it, and
-the step that the failure broke off, are "resume". Rolled-back steps count with their segment's mean. Invariant: no part
-is negative, and the parts add up to the wall time unless a clock was set back.
+Goodput is the share of "committed steps". A generation's first step counts as at most one mean step. Its remainder, and
+the step that the failure interrupted, count as "resume". Rolled-back steps are counted at their segment's mean.
+Invariant: no part is negative, and the parts add up to the wall time unless a clock was set back.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def time_spent(model: RunModel) -> dict[str, float]:
         spent["rolled back"] += (first_s + later_s) * (1 - kept)
         gap_s = segment.first_time - first_s - (before.last_time if before else model.start)
         if before is None:
-            # Steps may have been made, on a host whose record is not here, before a recovery brought rank 0 here.
+            # Before a recovery moved rank 0 here, steps may have run on a host whose record is not available.
             elsewhere = segment.first > 1 and bisect_right(generations, segment.generation)
             spent["start-up"] += 0.0 if elsewhere else max(0.0, gap_s)
             continue
@@ -50,11 +50,11 @@ def time_spent(model: RunModel) -> dict[str, float]:
 
 def _divide(spent: dict[str, float], gap_s: float, outages: Sequence[Outage]) -> None:
     if not outages:
-        spent["start-up"] += gap_s  # of the script's next trainer
+        spent["start-up"] += gap_s  # start-up of the script's next trainer
     elif all(outage.planned for outage in outages):
         spent["plan changes"] += gap_s
     else:
-        # Detect comes last: it begins at the last sign of life, which may lie before the last commit.
+        # Detection is assigned last, because it starts at the last sign of progress, possibly before the last commit.
         for span in ("reform", "restore", "detect"):
             part_s = min(gap_s, sum(outage.spans[SPANS.index(span)] for outage in outages))
             spent[span] += part_s

@@ -1,7 +1,7 @@
-"""One run as its records tell it. Pure: events, commits and host states go in, in portions of any size.
+"""The model of one run, built from events, commits and host states in batches of any size. No I/O.
 
-Times are seconds since the epoch, by the clock of the host that recorded them. Memory grows with ranks and recoveries,
-not with steps. Events of unknown kinds are ignored. Not here: files (records.py), derived figures (summary.py).
+Times are seconds since the epoch on the clock of the host that recorded them. Memory grows with the number of ranks and
+recoveries, not with the number of steps. Events of unknown kinds are ignored.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from .steps import Commits, StepHistory
 SPANS: Final = ("detect", "reform", "restore", "resume")
 NO_HOST: Final = -1
 KEPT: Final = 500
-"""So many of the newest checkpoints, notices and changes of redundancy are kept."""
+"""Number of most recent checkpoints and notices to retain. Also scales the retained redundancy history."""
 LIVES: Final = 48
-"""Of one rank; beyond that, the shortest interruptions are closed."""
+"""Maximum number of lifetimes per rank. Beyond it, lifetimes are merged across the shortest gaps."""
 KINDS: Final = {
     "host lost": r"^host .* lost",
     "out of memory": r"out of memory",
@@ -30,13 +30,13 @@ KINDS: Final = {
     "crashed": r"^(SIG|signal |exit )",
     "other": r"",
 }
-"""Kinds of failures, by the reason that was recorded; the first that matches."""
+"""Failure kinds, matched against the recorded reason. The first match applies."""
 Fields = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class RankState:
-    """A rank's lease page at one moment. Steps are -1, and `layers` (first and last) empty, where there are none."""
+    """A sample of a rank's lease page. Unknown steps are -1. `layers` is (first, last), or empty if there are none."""
 
     rank: int
     pid: int
@@ -53,7 +53,7 @@ class RankState:
 
 @dataclass(frozen=True, slots=True)
 class HostState:
-    """What an agent wrote last. It writes again within `every_s`, unless there is an `outcome`."""
+    """An agent's latest report. The agent writes another within `every_s`, unless `outcome` is set."""
 
     job: str
     host: int
@@ -63,10 +63,10 @@ class HostState:
     outcome: str
     ranks: tuple[RankState, ...]
     stop_time: float | None = None
-    """When it was told to stop."""
+    """When the agent was asked to stop."""
 
     def is_current(self, now: float) -> bool:
-        """Whether its agent seems to run; generous, since clocks differ and network file systems cache."""
+        """Whether the agent appears to be running. The margin allows for clock skew and file system caches."""
         return not self.outcome and now - self.time < 10 + 3 * self.every_s
 
 
@@ -84,27 +84,27 @@ class Outage:
     sources: tuple[str, ...]
     exact: bool
     outcome: str = ""
-    """As in the event record; empty in records of releases that had none."""
+    """The outcome in the event record. Empty in records of releases without that field."""
 
     @property
     def verdict(self) -> str:
-        """In a word or two: "exact", "verified", "restored" or "NOT exact"."""
+        """One of "exact", "verified", "restored" or "NOT exact"."""
         return (self.outcome or "exact") if self.exact else "NOT exact"
 
     @property
     def planned(self) -> bool:
-        """Whether nothing had failed."""
+        """Whether this was a planned change and not a failure."""
         return self.kind == "planned"
 
     @property
     def seconds(self) -> float:
-        """From the last sign of life to the next committed step."""
+        """Time from the last sign of progress to the next committed step."""
         return sum(self.spans)
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """The loss of a rank or a host, survived or not; `generation` is the last one that stood before it."""
+    """The loss of a rank or a host, survived or not. `generation` is the last one formed before the loss."""
 
     time: float
     generation: int
@@ -115,7 +115,7 @@ class Incident:
 
 @dataclass(frozen=True, slots=True)
 class LogLine:
-    """Something else that happened, in words."""
+    """A text entry for any other notable event."""
 
     time: float
     topic: str
@@ -124,7 +124,7 @@ class LogLine:
 
 @dataclass(slots=True)
 class Life:
-    """A rank's process, or a host, from start to end; no end: it was there when the record ended."""
+    """The lifetime of a rank's process or of a host. `end` is None if it was alive when the record ended."""
 
     host: int
     start: float
@@ -134,14 +134,14 @@ class Life:
 
 @dataclass(slots=True)
 class Lane:
-    """When one rank or host was there."""
+    """The lifetimes of one rank or host."""
 
     lives: list[Life] = field(default_factory=list)
     losses: int = 0
     state: str = "running"
 
     def begin(self, life: Life) -> None:
-        """It is there, in the place of whatever was before."""
+        """Start a new lifetime, ending the previous one."""
         self.end(life.start, "running")
         lives = self.lives
         lives.append(life)
@@ -150,7 +150,7 @@ class Lane:
             lives[at].end = lives.pop(at + 1).end
 
     def end(self, time: float, state: str) -> None:
-        """It is not there any more."""
+        """End the current lifetime."""
         self.state = state
         self.losses += state == "lost"
         if self.lives and self.lives[-1].end is None:
@@ -158,7 +158,7 @@ class Lane:
 
 
 def kind_of(cause: Fields) -> str:
-    """One of KINDS, or "planned"."""
+    """Classify a cause as one of KINDS, or as "planned"."""
     if cause.get("planned"):
         return "planned"
     return next(kind for kind, pattern in KINDS.items() if re.search(pattern, cause["reason"]))
@@ -171,7 +171,7 @@ def _in_words(cause: Fields) -> str:
 
 
 class RunModel:
-    """See the module's docstring."""
+    """The state and history of one run, updated incrementally from its records."""
 
     def __init__(self) -> None:
         self.job = ""
@@ -190,33 +190,33 @@ class RunModel:
         """(since when, how many hosts may be lost at once)."""
         self.code = ""
         self.generation = 0
-        """The newest that stood."""
+        """The newest generation that was formed."""
         self._fenced = 0
         self.inexact: dict[int, int] = {}
         """Trainer -> its first step that was not exact."""
         self.outcomes: set[str] = set()
-        """Of all recoveries, and of a start from a checkpoint."""
+        """Outcomes of all recoveries, and of a start from a checkpoint."""
         self.stop_reason = ""
         self.from_start = False
         """Whether the event record has the job's beginning."""
         self.damaged = 0
-        """Entries of the records that could not be read."""
+        """Number of record entries that could not be read."""
         self._stages: object = None
 
     def add_commits(self, commits: Commits) -> None:
-        """The next steps of the record."""
+        """Add the next commits of the record."""
         if len(commits):
             self.steps.add(commits)
             self._saw(float(commits["time"][0] - commits["seconds"][0]))
             self._saw(float(commits["time"][-1]))
 
     def add_state(self, state: HostState) -> None:
-        """What an agent says of its host now."""
+        """Add an agent's latest report on its host."""
         self._saw(state.time)
         self.states[state.host], self.names[state.host], self.job = state, state.name, self.job or state.job
 
     def add_event(self, event: Fields) -> None:
-        """The next line of the event record; one that lacks what its kind must have is counted as damaged."""
+        """Add the next event. An event that lacks a required field is counted as damaged."""
         try:
             time = float(event["time"])
             for part in (self._membership, self._training, self._protection):
@@ -236,7 +236,7 @@ class RunModel:
             case "coordinator_started":
                 self.job, self.from_start = str(event["job"]), True
             case "coordinator_restarted" | "coordinator_took_over":
-                words = "restarted" if kind == "coordinator_restarted" else "another one took over"
+                words = "restarted" if kind == "coordinator_restarted" else "a follower became the leader"
                 self.log.append(LogLine(time, "coordinator", words))
             case "host_joined":
                 host = int(event["host"])
@@ -274,7 +274,7 @@ class RunModel:
             case "stop_notice":
                 self.log.append(LogLine(time, "stop notice", f"{event['name']}: {event['state']}"))
             case "trainer":
-                self.log.append(LogLine(time, "trainer", f"trainer {trainer} of the script begins"))
+                self.log.append(LogLine(time, "trainer", f"trainer {trainer} of the script started"))
             case "stop":
                 self.stop_reason = str(event["reason"])
                 self.log.append(LogLine(time, "stop", self.stop_reason))
@@ -285,14 +285,14 @@ class RunModel:
         if event.get("inexact_since"):
             self.inexact[trainer] = int(event["inexact_since"])
         elif step < self.inexact.get(trainer, 0):
-            del self.inexact[trainer]  # every rank is back at a state from before
+            del self.inexact[trainer]  # every rank has rolled back to before the inexact step
         if event.get("inexact"):
             self.log.append(LogLine(time, "not exact", str(event["inexact"])))
         if event.get("solo"):
             return
         lanes = [self._rank(rank) for rank in event["members"]]
         for lane, incarnation in zip(lanes, event["members"].values(), strict=True):
-            if not lane.lives or lane.lives[-1].incarnation < incarnation:  # it started while nobody was in charge
+            if not lane.lives or lane.lives[-1].incarnation < incarnation:  # it started while there was no leader
                 lane.begin(Life(NO_HOST, time, None, incarnation))
         if all(lane.lives[-1].host != NO_HOST for lane in lanes):
             self._tolerate(time, min(self.tolerated, len({lane.lives[-1].host for lane in lanes}) - 1))
@@ -357,19 +357,19 @@ class RunModel:
 
     @property
     def tolerated(self) -> int:
-        """How many hosts parity can make up for now."""
+        """Number of host losses that parity can currently tolerate."""
         return self.tolerance[-1][1] if self.tolerance else 0
 
     def _remaining(self) -> list[HostState]:
         return [state for host, state in self.states.items() if self.hosts.get(host, Lane()).state != "lost"]
 
     def _stop_time(self) -> float:
-        """When the last host was told to stop; infinite unless all were."""
+        """Return when the last host was asked to stop, or infinity unless all of them were."""
         return max((state.stop_time or math.inf for state in self._remaining()), default=math.inf)
 
     @property
     def incidents(self) -> list[Incident]:
-        """Without the hosts of a stopped job, which leave one by one and look lost to each other."""
+        """All incidents except host losses after a stop, when hosts exit one by one and appear lost to each other."""
         until = self._stop_time()
         return [one for one in self._incidents if one.time < until or one.kind != "host lost"]
 
@@ -385,19 +385,19 @@ class RunModel:
 
     @property
     def wall_s(self) -> float:
-        """From the first record to the last."""
+        """Seconds from the first record to the last."""
         return max(0.0, self.end - self.start)
 
     def outcome(self, now: float) -> str:
-        """starting, running, recovering; finished, stopped, failed; or "cut off": the records end without a word."""
+        """Return starting, running, recovering, finished, stopped, failed, or "cut off" if the records just end."""
         states = self._remaining()
-        said, lanes = {state.outcome for state in states}, {lane.state for lane in self.ranks.values()}
-        if "finished" in said or lanes - {"retired"} == {"finished"}:
+        reported, lanes = {state.outcome for state in states}, {lane.state for lane in self.ranks.values()}
+        if "finished" in reported or lanes - {"retired"} == {"finished"}:
             return "finished"
         if self._stop_time() < math.inf and any(state.outcome == "stopped" for state in self.states.values()):
-            return "stopped"  # the host that writes the report need not be the last to end
+            return "stopped"  # the host that writes the report may not be the last to exit
         newest = max(states, key=lambda state: state.time, default=None)
-        # A host may leave a job that goes on: its word counts only if no other one has written since.
+        # A host may leave a job that continues, so its outcome counts only if no other host has written since.
         if newest is not None and newest.outcome:
             return newest.outcome
         if self.stop_reason:

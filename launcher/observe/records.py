@@ -1,12 +1,12 @@
-"""The files of a run, read as far as they have been written, and read on from there.
+"""Finds the record files of a run and reads them incrementally.
 
-    events.jsonl                the coordinator in charge appends to it
-    events.d/steps-N.bin        commits (proto/lease.py) of rank 0's process number N; its agent appends
-    events.d/host-N.json        a HostState; its agent replaces it
-    events.d/host-N.stack       a request for the stacks of that host's ranks; its agent removes it
+    events.jsonl                events; the leading coordinator appends to it
+    events.d/steps-N.bin        commits (proto/lease.py) of incarnation N of rank 0; its agent appends to it
+    events.d/host-N.json        a HostState; the host's agent replaces it
+    events.d/host-N.stack       a request for the stacks of that host's ranks; the host's agent removes it
 
-Every file in the folder has one writer, so it may lie on a network file system. A line or a commit that is not whole is
-left for the next reading. Hosts without a common file system each have a part; parts are merged by time.
+Every file has one writer, so the folder may be on a network file system. A partial line or commit is left for the next
+read. Hosts without a shared file system each have a part of the records, and the parts are merged by time.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from .steps import STEP, Commits
 EVENTS: Final = "events.jsonl"
 RUNS: Final = Path("holdfast-runs")
 PORTION: Final = 1 << 16
-"""Commits in memory at a time."""
+"""Number of commits held in memory at a time."""
 LAST_TIME: Final = 1e11
-"""No clock shows more seconds since the epoch."""
-RUN_HELP: Final = "a run's folder, its event record, or a job's name (default: the job that runs, else the newest run)"
+"""Upper bound on a plausible timestamp, in seconds since the epoch."""
+RUN_HELP: Final = "run folder, event record, or job name (default: the running job, or else the newest run)"
 
 
 class RunRecords:
@@ -48,34 +48,35 @@ class RunRecords:
     def __init__(self, events: Sequence[Path]) -> None:
         self.events = list(events)
         self.model = RunModel()
-        self._read: dict[Path, int] = {}  # bytes of each event record
-        self._steps: dict[Path, int] = {}  # commits of each step record
+        self._read: dict[Path, int] = {}  # bytes read from each event record
+        self._steps: dict[Path, int] = {}  # commits read from each step record
 
     def refresh(self) -> RunModel:
-        """Read what is new. Raises ConfigError if a file cannot be read."""
+        """Read new records and return the model. Raises ConfigError if a file cannot be read."""
         try:
             there = {path: path.stat().st_size // STEP.itemsize for path in self._files("steps-*.bin")}
-            for commits in _portions(self._steps, there):  # first: the events of their generation are there by then
-                self.model.add_commits(sound := _sound(commits))
-                self.model.damaged += len(commits) - len(sound)
+            # commits first, so that their generation's events are already written
+            for commits in _portions(self._steps, there):
+                self.model.add_commits(valid := _valid(commits))
+                self.model.damaged += len(commits) - len(valid)
             for event in heapq.merge(*map(self._events, self.events), key=lambda event: event["time"]):
                 self.model.add_event(event)
             for path in self._files("host-*.json"):
                 # A network file system may show it missing while it is replaced; a power cut may leave it empty.
                 with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-                    told = json.loads(path.read_bytes())
-                    ranks = tuple(RankState(**row | {"layers": tuple(row["layers"])}) for row in told["ranks"])
-                    self.model.add_state(HostState(**told | {"ranks": ranks}))
+                    state = json.loads(path.read_bytes())
+                    ranks = tuple(RankState(**row | {"layers": tuple(row["layers"])}) for row in state["ranks"])
+                    self.model.add_state(HostState(**state | {"ranks": ranks}))
         except OSError as error:
             raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from None
         return self.model
 
     def commits(self, read: dict[Path, int]) -> Iterator[Commits]:
-        """Portions of the commits that the model has, after `read` (file -> commits), which is moved on; {}: all."""
-        return map(_sound, _portions(read, self._steps))
+        """Yield the model's commits in batches, and advance `read` (file -> commits read). Pass {} to get all."""
+        return map(_valid, _portions(read, self._steps))
 
     def ask_for_stacks(self, host: int) -> None:
-        """Have the next states of a host carry its ranks' stacks. Raises OSError."""
+        """Ask a host's agent to include its ranks' stacks in its next reports. Raises OSError."""
         for path in self._files(f"host-{host}.json"):
             path.with_suffix(".stack").touch()
 
@@ -91,7 +92,7 @@ class RunRecords:
             while line := file.readline(TEXT_BYTES):
                 if len(line) == TEXT_BYTES:
                     raise ConfigError(
-                        f"{path} has a line above the limit of {TEXT_BYTES >> 20} MiB: it is no event record"
+                        f"{path} has a line above the limit of {TEXT_BYTES >> 20} MiB: it is not an event record"
                     )
                 if not line.endswith(b"\n"):
                     return
@@ -103,11 +104,11 @@ class RunRecords:
 
 
 def _as_utf8(path: Path) -> BinaryIO:
-    """The file itself, as a job writes it; or its text, if a copy was saved in UTF-16 or with CR line endings."""
+    """Open a record as UTF-8. A copy that was saved as UTF-16 or with CR line endings is converted in memory."""
     with path.open("rb") as file:
         head = file.read(4096)
     if (b"\0" in head[:4] and any(head[:4])) or (b"\r" in head and b"\n" not in head):
-        with contextlib.suppress(InputError):  # open_run names what it is
+        with contextlib.suppress(InputError):  # open_run reports the file's type
             return io.BytesIO(read_text(path, limit_bytes=RECORD_BYTES).encode())
     return path.open("rb")
 
@@ -119,14 +120,14 @@ def _portions(read: dict[Path, int], until: dict[Path, int]) -> Iterator[Commits
             yield np.fromfile(path, STEP, read[path] - first, offset=first * STEP.itemsize)
 
 
-def _sound(commits: Commits) -> Commits:
-    """Without what cannot be a commit: a power cut leaves zeros."""
-    sound = (commits["seconds"] > 0) & (commits["seconds"] < commits["time"]) & (commits["time"] < LAST_TIME)
-    return commits if sound.all() else commits[sound]
+def _valid(commits: Commits) -> Commits:
+    """Drop entries that cannot be commits, such as the zeros that a power cut leaves."""
+    valid = (commits["seconds"] > 0) & (commits["seconds"] < commits["time"]) & (commits["time"] < LAST_TIME)
+    return commits if valid.all() else commits[valid]
 
 
 def _event(line: bytes) -> dict[str, Any]:
-    """Empty if the line is none."""
+    """Parse one event. Returns an empty dict if the line is not an event."""
     try:
         event: dict[str, Any] = json.loads(line)
         return event if 0 < event["time"] < LAST_TIME else {}
@@ -135,12 +136,12 @@ def _event(line: bytes) -> dict[str, Any]:
 
 
 def open_run(name: str | None) -> RunRecords:
-    """The run that a user means (RUN_HELP), read. Raises ConfigError if there is none, or more than one."""
+    """Find and read the run that `name` refers to (see RUN_HELP). Raises ConfigError unless exactly one matches."""
     records = RunRecords(_find(name))
     model = records.refresh()
     if model.end < model.start:
         cause = cause_of(records.events[0])
-        advice = f": it is {cause}" if cause else "; give the folder that `holdfast run` wrote"
+        advice = f": it is {cause}" if cause else "; pass the folder that `holdfast run` wrote"
         raise ConfigError(f"{records.events[0]} has no records of a run{advice}")
     return records
 
@@ -150,15 +151,15 @@ def _find(name: str | None) -> list[Path]:
         return _within(path)
     running = [job for job in registry.list_jobs() if name in (None, job.job)]
     if len(running) > 1:
-        raise ConfigError(f"several jobs run: {', '.join(job.job for job in running)}; name one")
+        raise ConfigError(f"several jobs are running: {', '.join(job.job for job in running)}; name one")
     if running and not running[0].events:
         raise ConfigError(f"{running[0].job} keeps no records: it was started with --events none")
     if running:
         return [Path(running[0].events)]
     past = [path for path in RUNS.glob(f"*/{EVENTS}") if name in (None, path.parent.name)]
     if not past:
-        what = f"no run {name!r}: no such file or running job" if name else "no job runs"
-        raise ConfigError(f"{what}, and there is none in {RUNS}/; give a run's folder")
+        what = f"no run {name!r}: no such file or running job" if name else "no job is running"
+        raise ConfigError(f"{what}, and {RUNS}/ has no matching run; pass a run folder")
     return [max(past, key=lambda path: path.stat().st_mtime)]
 
 
@@ -167,17 +168,17 @@ def _within(path: Path) -> list[Path]:
         return [path]
     found = list(path.glob(EVENTS)) or sorted(path.glob(f"*/{EVENTS}"))
     if not found:
-        raise ConfigError(f"no {EVENTS} in {path} or its subfolders; give a run's folder, or the file of --events")
+        raise ConfigError(f"no {EVENTS} in {path} or its subfolders; pass a run folder or the --events file")
     if len(found) > 1:
         parts = [RunRecords([events]).refresh() for events in found]
         if sum(part.from_start for part in parts) > 1 or len({part.job for part in parts} - {""}) > 1:
-            raise ConfigError(f"{path} holds several runs; give one, such as {found[-1].parent}")
+            raise ConfigError(f"{path} contains several runs; pass one, such as {found[-1].parent}")
     return found
 
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[TextIO]:
-    """A text file that takes the place of `path` when it is whole, and is removed otherwise. Raises OSError."""
+    """Open a temporary text file that replaces `path` on success and is removed on failure. Raises OSError."""
     if path.exists() and not path.is_file():  # a pipe or a device is written to, not replaced
         with path.open("w", encoding="utf-8") as file:
             yield file

@@ -1,9 +1,9 @@
-"""The report: one HTML file of one run, or of two side by side, that needs no other file and no network.
+"""The report: a self-contained HTML file for one run or two side by side. It needs no network.
 
-    RunModel ──▶ tables (page/report.html), figures as JSON ──▶ page/report.js draws them with plotly.js, embedded
+    RunModel ──▶ tables (page/report.html), chart data as JSON ──▶ page/report.js draws it with the embedded plotly.js
 
-Invariants: the size has a bound whatever the run's length, and the page says what it leaves out; text from the records
-is escaped.
+Invariants: the file size is bounded regardless of the run's length, the page states what it omits, and text from the
+records is escaped.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ CURVE: Final = ("position", "loss", "loss_min", "loss_max", "seconds", "seconds_
 
 
 def report_path(events: Path) -> Path:
-    """Where a run's report lies unless the user says otherwise."""
+    """Return the default path of a run's report."""
     return events.with_name("report.html" if events.name == EVENTS else f"{events.name}.html")
 
 
 def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
-    """Write the page of one or two runs, whole or not at all. Raises OSError; ConfigError without plotly."""
+    """Write the report of one or two runs atomically. Raises OSError, or ConfigError if plotly is missing."""
     plotly = importlib.util.find_spec("plotly")  # only its JavaScript is needed
     if plotly is None or plotly.origin is None:
         raise ConfigError("a report needs plotly: pip install plotly")
@@ -63,11 +63,11 @@ def write_report(models: Sequence[RunModel], path: Path, now: float) -> None:
 
 
 def compare_losses(one: RunModel, other: RunModel) -> str:
-    """A sentence on whether two runs had the same losses, as far as their models keep single steps."""
+    """Describe in one sentence whether two runs had the same losses, over the individual steps that both retain."""
     left, right = _losses(one), _losses(other)
     common = sorted(left.keys() & right.keys())
     if not common:
-        return "The runs have no single steps with a loss in common; compare the curves."
+        return "The runs have no individual steps with a loss in common; compare the curves."
     steps = f"{counted(len(common), 'step')} compared ({common[0]:,} to {common[-1]:,})"
     different = [step for step in common if left[step] != right[step]]
     if not different:
@@ -80,7 +80,7 @@ def _losses(model: RunModel) -> dict[int, float]:
     steps = model.steps
     curve, recent = steps.curve(), steps.recent[steps.kept(steps.recent)]
     columns = (curve["position"], curve["loss"]) if steps.width == 1 else (steps.positions(recent), recent["loss"])
-    # A loss that is not finite differs from any that is, unless the script reports none at all.
+    # A non-finite loss differs from every finite one, unless the script reports no loss at all.
     pairs = zip(*columns, strict=True) if curve["losses"].any() else ()
     return {int(step): float(loss) if math.isfinite(loss) else math.inf for step, loss in pairs}
 
@@ -97,7 +97,7 @@ def _tables(model: RunModel, now: float) -> dict[str, Any]:
 
 
 def _figures(model: RunModel) -> dict[str, Any]:
-    """What report.js draws; times are seconds since the run began."""
+    """Return the data that report.js draws. Times are seconds since the run began."""
 
     def since(time: float | None) -> float:
         return round((model.end if time is None else time) - model.start, 3)

@@ -1,8 +1,8 @@
-"""The picture that `holdfast top` and the demo show, for a terminal of a given size. Pure.
+"""The dashboard that `holdfast top` and the demo show, laid out for a given terminal size. No I/O.
 
-    state and progress │ loss, throughput │ ranks: a table, or a grid by stage when that does not fit │ recoveries
+    state and progress │ loss, throughput │ ranks: a table, or a grid by stage if a table does not fit │ recoveries
 
-Colours are mid-tones, readable on light and dark backgrounds, and never the only sign of anything.
+Colours are mid-tones that are readable on light and dark backgrounds. No information is conveyed by colour alone.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ PHASES: Final = {
 SHORT: Final = {"forward": "fwd", "backward": "bwd", "optimizer": "opt", "finished": "done", "no data": "?"}
 UNKNOWN: Final = ("?", GREY)
 FLASH_S: Final = 3.0
-"""A failure stays highlighted for so long: most recoveries are over before the next picture."""
+"""How long a failure stays highlighted. Most recoveries finish before the next frame."""
 BLOCKS: Final = " ▁▂▃▄▅▆▇█"
 Row = tuple[int, RankState]
-"""A rank, after the number of its host."""
+"""A host number and the state of a rank on that host."""
 
 
 def ranks_now(model: RunModel, now: float) -> list[Row]:
-    """Every rank's newest process, by stage and rank. The events overrule what a host wrote before it fell silent."""
+    """Return each rank's newest process, ordered by stage and rank. Events override a silent host's last report."""
     found = {
         rank: (life.host, RankState(rank, 0, life.incarnation, "no data"))
         for rank, lane in model.ranks.items()
@@ -74,7 +74,7 @@ def ranks_now(model: RunModel, now: float) -> list[Row]:
 
 
 def dashboard(model: RunModel, now: float, width: int, height: int, selected: int | None = None) -> RenderableType:
-    """The whole picture, for 80 columns and 23 lines or more. `selected`: the rank to point at."""
+    """Return the dashboard, which needs at least 80 columns and 23 lines. `selected` is the rank to highlight."""
     summary, rows = summarize(model, now), ranks_now(model, now)
     head = heading(model, summary, width)
     chart_lines = 5 if height >= 34 else 3 if height >= 27 else 2
@@ -99,7 +99,7 @@ def dashboard(model: RunModel, now: float, width: int, height: int, selected: in
 
 
 def line(*parts: str | tuple[str, str]) -> Text:
-    """One line that never wraps; control characters from records and logs do not reach the terminal."""
+    """Build a line that never wraps. Control characters from records and logs are replaced with spaces."""
     text = Text.assemble(*parts, no_wrap=True, overflow="ellipsis")
     text.plain = "".join(char if char.isprintable() else " " for char in text.plain)
     return text
@@ -139,7 +139,7 @@ def heading(model: RunModel, summary: RunSummary, width: int) -> list[Text]:
 
 
 def sparkline(values: Column, width: int, height: int, floor: float | None = None) -> list[str]:
-    """Lines of blocks, top first; values are averaged or stretched to `width`. `floor`: the value at the bottom."""
+    """Draw `values` as lines of blocks, top first, resampled to `width`. `floor` is the value at the bottom."""
     values = values[np.isfinite(values)]
     if not len(values) or width < 1:
         return [""] * height
@@ -153,13 +153,13 @@ def sparkline(values: Column, width: int, height: int, floor: float | None = Non
 def _charts(model: RunModel, summary: RunSummary, width: int, height: int) -> Table:
     inner, losses = width // 2 - 4, model.steps.curve()["loss"]
     recent = model.steps.recent[-inner - 1 :]
-    # By the time between commits, so that a recovery shows as a dip.
+    # Use the time between commits, so that a recovery shows as a dip.
     between = np.maximum(np.diff(recent["time"]), recent["seconds"][1:])
     rates = np.maximum(1, recent["tokens"][1:]) / between
     rate = float(np.median(rates[-9:])) if len(rates) else None
     speed = f"{number(rate, ',.0f')} tokens/s" if summary.tokens_per_s else f"{number(rate, ',.2f')} steps/s"
     known = losses[np.isfinite(losses)]
-    span = f"whole run, from {known[0]:.3f}" if len(known) else "not reported, or NaN" if len(losses) else ""
+    span = f"entire run, from {known[0]:.3f}" if len(known) else "not reported, or NaN" if len(losses) else ""
     charts = (
         (sparkline(losses, inner, height), BLUE, f"loss {number(summary.loss, '.4f')}", span),
         (sparkline(rates, inner, height, 0.0), GREEN, speed, f"last {counted(len(rates), 'step')}"),
@@ -203,7 +203,7 @@ def _rank_table(model: RunModel, rows: Sequence[Row], hit: dict[int, str], selec
 def _rank_grid(
     rows: Sequence[Row], hit: dict[int, str], selected: int | None, width: int, height: int
 ) -> tuple[list[Text], Text]:
-    """Lines for each stage, or those around the selected rank if not all fit; and a legend."""
+    """Return the grid's lines, by stage, and a legend. If not all fit, show those around the selected rank."""
     digits, lines, at = len(str(max(row.rank for _, row in rows))), list[Text](), 0
     stages = [(layers, list(group)) for layers, group in groupby((row for _, row in rows), _layers)]
     widest = max(len(stage) for _, stage in stages)

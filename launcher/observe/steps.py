@@ -1,11 +1,11 @@
-"""The steps of a run in memory that does not grow with their number. Pure.
+"""The step history of a run, in memory that does not grow with the number of steps. No I/O.
 
-    commits, in order ─┬─▶ buckets: mean, least and greatest; twice as wide whenever there are too many
-                       ├─▶ one segment for each generation
-                       └─▶ the newest ones, as they are
+    commits, in order ─┬─▶ buckets with mean, minimum and maximum; their width doubles when there are too many
+                       ├─▶ one segment per generation
+                       └─▶ the most recent commits, unchanged
 
 A step's *position* is its number plus the steps of the script's earlier trainers. Invariant: the result does not depend
-on the portions in which commits are added.
+on how the commits are batched.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ class Segment:
 
 
 class StepHistory:
-    """See the module's docstring."""
+    """The buckets, segments and most recent commits of a run."""
 
     def __init__(self) -> None:
         self.segments: list[Segment] = []
         self.recent: Commits = np.empty(0, STEP)
         self.count = 0
         self.width = 1
-        """Commits in a bucket."""
+        """Number of commits per bucket."""
         self._buckets: dict[str, Column] = {name: np.empty(0) for name in _MERGE}
         self._offsets: dict[int, int] = {}
 
     def add(self, commits: Commits) -> None:
-        """The next commits of the record."""
+        """Add the next commits of the record."""
         if not len(commits):
             return
         for part in np.split(commits, np.flatnonzero(np.diff(commits["generation"])) + 1):
@@ -94,18 +94,18 @@ class StepHistory:
         self._buckets = {name: merge.reduceat(both[name], starts) for name, merge in _MERGE.items()}
 
     def position(self, trainer: int, step: int) -> int:
-        """Where a trainer's step lies on the axis of the whole run."""
+        """Return the position of a trainer's step within the entire run."""
         return self._offsets.get(trainer, 0) + step
 
     def positions(self, commits: Commits) -> NDArray[np.int64]:
-        """The same for commits that were added."""
+        """Return the positions of commits that have been added."""
         found = commits["step"].astype(np.int64)
         for trainer, offset in self._offsets.items():
             found[commits["trainer"] == trainer] += offset
         return found
 
     def kept_until(self) -> dict[int, int]:
-        """Generation -> the last of its positions that no later generation did again."""
+        """Map each generation to its last position that no later generation repeated."""
         found: dict[int, int] = {}
         limit = self.segments[-1].last if self.segments else 0
         for segment in reversed(self.segments):
@@ -114,7 +114,7 @@ class StepHistory:
         return found
 
     def kept(self, commits: Commits) -> NDArray[np.bool_]:
-        """Which of these commits were not rolled back."""
+        """Return a mask of the commits that were not rolled back."""
         until = self.kept_until()
         generations, where = np.unique(commits["generation"], return_inverse=True)
         limits = np.array([until.get(int(generation), -1) for generation in generations])
@@ -122,7 +122,7 @@ class StepHistory:
         return kept
 
     def curve(self) -> dict[str, Column]:
-        """Columns by rising position, without buckets that were rolled back; loss, seconds and tokens are means."""
+        """Return columns by position, without rolled-back buckets. Loss, seconds and tokens are means."""
         position = self._buckets["position"]
         later = np.minimum.accumulate(np.append(position, np.inf)[::-1])[::-1][1:]
         found = {name: column[position < later] for name, column in self._buckets.items()}

@@ -1,4 +1,4 @@
-"""The figures of a run that every view shows, and how they are written. Pure."""
+"""The summary figures of a run that all views share, and their formatting. No I/O."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ NONE: Final = "\N{EN DASH}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """What `holdfast report --json` prints; docs/guides/monitoring.md explains each field. None: the records do not
-    tell."""
+    """The output of `holdfast report --json`; see docs/guides/monitoring.md. None means that a value is unknown."""
 
     job: str
     outcome: str
@@ -47,7 +46,7 @@ class RunSummary:
 
     @property
     def exactness(self) -> str:
-        """In words."""
+        """The run's exactness as a short phrase."""
         if self.exact is None:
             return "exactness unknown"
         if not self.exact:
@@ -56,7 +55,7 @@ class RunSummary:
 
 
 def summarize(model: RunModel, now: float) -> RunSummary:
-    """The figures at `now` (seconds since the epoch)."""
+    """Summarize a run as of `now`, in seconds since the epoch."""
     recent, curve, spent, outcome = model.steps.recent, model.steps.curve(), time_spent(model), model.outcome(now)
     rows = [row for state in sorted(model.states.values(), key=lambda one: one.time) for row in state.ranks]
     until = next((row.until for row in reversed(rows) if row.until), None)
@@ -85,7 +84,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         spent_s=spent,
         recoveries=len(times),
         spans_s={name: percentiles([row[i] for row in times]) for i, name in enumerate((*SPANS, "total")) if times},
-        # Each generation's record repeats what is not exact, so the newest one is enough.
+        # Each generation's event repeats any earlier inexactness, so the newest one is sufficient.
         exact=False if since is not None else True if model.generation and not _events_lag(model) else None,
         inexact_since=since,
         checkpoints=model.checkpoint_count,
@@ -95,7 +94,7 @@ def summarize(model: RunModel, now: float) -> RunSummary:
 
 
 def verdicts(outages: Iterable[Outage]) -> str:
-    """How many ended in which way: "3 verified, 1 restored"."""
+    """Count the outages by verdict, as in "3 verified, 1 restored"."""
     return ", ".join(f"{count:,} {verdict}" for verdict, count in Counter(one.verdict for one in outages).items())
 
 
@@ -104,7 +103,7 @@ def _events_lag(model: RunModel) -> bool:
 
 
 def _gaps(model: RunModel, outcome: str) -> list[str]:
-    """What the records lack."""
+    """Describe what is missing from the records."""
     segments, found = model.steps.segments, []
     if outcome == "cut off":
         found.append("The records end without an outcome: the job was killed, or continued on other hosts.")
@@ -129,7 +128,7 @@ def percentiles(values: Sequence[float]) -> dict[str, float]:
 
 
 def duration(seconds: float | None) -> str:
-    """For people: 340 ms, 2.41 s, 3 min 20 s, 5 h 2 min, 30 d 4 h."""
+    """Format a duration, as in 340 ms, 2.41 s, 3 min 20 s, 5 h 2 min or 30 d 4 h."""
     if seconds is None:
         return NONE
     if seconds < 0.9995:
@@ -143,11 +142,11 @@ def duration(seconds: float | None) -> str:
 
 
 def number(value: float | None, form: str = ",") -> str:
-    """Formatted, or a dash."""
+    """Format a number, or return a dash for None."""
     return NONE if value is None else format(value, form)
 
 
 def counted(count: int, noun: str) -> str:
-    """1 rank, 4 ranks, 2 recoveries."""
+    """Format a count with its noun, as in 1 rank, 4 ranks or 2 recoveries."""
     plural = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
     return f"{count:,} {noun if count == 1 else plural}"

@@ -1,4 +1,4 @@
-// Draws the charts of the report from the figures that report.py embeds. It computes no figure of its own.
+// Draws the charts of the report from the data that report.py embeds. All statistics are computed in Python.
 "use strict";
 const runs = JSON.parse(document.getElementById("figures").textContent);
 const root = document.documentElement;
@@ -10,7 +10,7 @@ const SYMBOLS = {
 const HOSTS = ["#5b8def", "#35b394", "#9d86e9", "#d1a54a", "#4db5d6", "#8fb356", "#d98aa8", "#8a97ad"];
 
 const color = name => getComputedStyle(root).getPropertyValue("--" + name.replaceAll(" ", "-")).trim();
-// Plotly reads tags in labels.
+// Plotly interprets HTML tags in labels, so they are escaped.
 const plain = text => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;");
 const axis = (text, more) => ({
   title: {text, standoff: 10, font: {size: 12}}, gridcolor: color("line"), zeroline: false, automargin: true, ...more,
@@ -53,7 +53,7 @@ function curve(run, index, column, yaxis, scale, showlegend) {
     x, y: values(column), yaxis, mode: x.length > 1 ? "lines" : "markers", showlegend, legendgroup: own,
     name: `${"AB"[index]}: ${plain(run.job)}`, hovertemplate: "step %{x:,}: %{y:.5~g}<extra></extra>",
     fill: isLoss || run.width > 1 ? "none" : "tozeroy", fillcolor: own + "1c",
-    // Dotted, so that a curve that is the same does not hide the first one.
+    // Dotted, so that an identical second curve does not hide the first one.
     line: {color: own, width: isLoss ? 2.2 : 1.4, dash: index && isLoss ? "4px,4px" : "solid"},
   }];
 }
@@ -77,7 +77,7 @@ function drawSteps() {
       label: {text: `${two ? "AB"[index] + ": " : ""}not exact`, textposition: "top left", font: {color: color("bad")}},
     });
   });
-  // Many marks would hide the curve: they get a strip above it, with a row for each kind.
+  // Many markers would hide the curve, so they move to a strip above it with one row per kind.
   const strip = points.length > 40, top = strip ? .86 : 1;
   if (strip) points.forEach(point => { point.y = point.kind; });
   else shapes.push(...points.map(({x, kind}) => ({

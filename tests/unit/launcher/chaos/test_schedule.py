@@ -30,7 +30,7 @@ def planned(count: int, seed: int = 0, **mix: Any) -> list[PlannedFault]:
     return list(islice(plan_faults(seed, FaultMix(**mix), ranks=16, hosts=5), count))
 
 
-def test_a_seed_replays_and_has_every_kind_before_any_comes_again() -> None:
+def test_a_seed_is_reproducible_and_covers_every_kind_before_repeating_one() -> None:
     assert planned(50, kinds=KINDS) == planned(50, kinds=KINDS) != planned(50, 1, kinds=KINDS)
     assert {fault.kind for fault in planned(len(KINDS), kinds=KINDS)} == set(KINDS)
 
@@ -40,7 +40,7 @@ def test_intervals_by_mtbf_are_exponential() -> None:
     assert (statistics.mean(waits), statistics.stdev(waits)) == pytest.approx((10, 10), rel=0.06)
 
 
-def test_bursts_hit_several_targets_and_racks_are_lost_whole() -> None:
+def test_bursts_hit_several_targets_and_entire_racks_fail_together() -> None:
     assert {len(fault.targets) for fault in planned(60, burst=3)} == {1, 2, 3}
     assert {fault.targets for fault in planned(60, kinds=["power-off"], rack_size=2)} == {(0, 1), (2, 3), (4,)}
 
@@ -66,7 +66,7 @@ def test_a_bad_trace_is_refused(text: str) -> None:
         read_trace(text, hold_s=1.0)
 
 
-def test_a_target_that_is_not_there_becomes_the_next_one_that_is() -> None:
+def test_a_missing_target_maps_to_the_next_existing_one() -> None:
     status = {"ranks": [{"rank": rank, "alive": rank != 1} for rank in range(4)]}
     assert aimed(PlannedFault(0, "kill", (1, 7)), status, 2).targets == (2, 3)
     assert aimed(PlannedFault(0, "partition", (5,)), status, 2).targets == (1,)
@@ -82,7 +82,7 @@ RECOVERY = {"event": "recovery", "generation": 2, "resume_step": 4, "first_step"
         (FORMED, "formed after"),
         (FORMED | {"generation": 3, "members": {"0": 0}}, "had been replaced"),
         (RECOVERY | {"first_step": 4}, "applied step 4 again"),
-        (RECOVERY | {"sources": {"stale": {}}}, "called exact"),
+        (RECOVERY | {"sources": {"stale": {}}}, "marked exact"),
         ({"event": "replica_mismatch", "step": 3}, "replicas differ"),
     ],
 )
@@ -109,14 +109,14 @@ def test_percentiles_are_by_nearest_rank() -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--kinds melt", "no fault kind"),
+        ("--kinds melt", "unknown fault kind"),
         ("--kinds partition", "needs --hosts"),
         ("--kinds disk-full", "--checkpoint-dir"),
         ("--every 1s --mtbf 1s", "not allowed with"),
         ("--mtbf nan", "a time such as"),
         ("--trace /no/such", "No such file"),
-        ("--reference /dev/null", "is no report"),
-        ("--json /no/such/file", "can be written"),
+        ("--reference /dev/null", "is not a report"),
+        ("--json /no/such/file", "writable folder"),
     ],
 )
 def test_bad_arguments_are_one_line(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -137,7 +137,7 @@ except OSError as error:
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-def test_disk_and_clock_faults_are_seen_by_who_preloads_them_and_by_nobody_else(tmp_path: Path) -> None:
+def test_disk_and_clock_faults_affect_only_processes_that_preload_the_library(tmp_path: Path) -> None:
     page, before = FaultPage(build_library(tmp_path), 0), time.time()
     page["disk-full"], page["slow-disk"], page["clock-step"] = 1, 100_000, -3600
     command = [sys.executable, "-SB", "-c", PROBE, tmp_path / "file"]
@@ -149,7 +149,7 @@ def test_disk_and_clock_faults_are_seen_by_who_preloads_them_and_by_nobody_else(
     assert subprocess.check_output(command) == b""
 
 
-def test_children_that_chaos_inherited_are_not_the_jobs_and_neither_are_theirs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inherited_children_and_their_descendants_are_not_part_of_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast.launcher.chaos.job.become_subreaper", lambda: None)  # it would outlast the test
     forks_later = ["sh", "-c", "read go; (echo forked; exec cat); true"]
     with subprocess.Popen(forks_later, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as sidecar:

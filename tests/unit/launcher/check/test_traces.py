@@ -40,7 +40,7 @@ def test_four_kills_meet_every_phase_of_short_periods_and_reach_the_end(steps):
 
 
 @pytest.mark.parametrize(("every", "more", "count"), [*itertools.product((1, 7), (0, 1, 5, 90), (1, 4, 64))])
-def test_kills_are_distinct_and_lie_between_the_first_snapshot_and_the_end(every, more, count):
+def test_kills_are_distinct_and_fall_between_the_first_snapshot_and_the_end(every, more, count):
     steps = steps_needed(every) + more
     chosen = [kill.step for kill in plan_kills(steps, count, 2, every)]
     assert len(set(chosen)) == len(chosen) == min(count, more + 1)
@@ -102,7 +102,7 @@ def test_equal_runs_pass_without_a_note():
     assert (result.passed, result.notes(), result.as_json()["resumed_from"]) == (True, [], [RESUME])
 
 
-def test_weights_that_differ_between_unbroken_runs_are_not_deterministic():
+def test_weights_that_differ_between_uninterrupted_runs_are_not_deterministic():
     result = verdict(second=trace(tensors=lambda step, _: {"w": f"#{step + (step > 2)}"})).as_json()
     assert (result["passed"], result["deterministic"], result["reproduced"]) == (False, False, None)
     assert result["difference"] == {"trainer": 1, "step": 3, "rank": 0, "names": ("w",)}
@@ -119,7 +119,7 @@ def test_a_step_that_differs_once_and_is_later_computed_correctly_fails():
     assert verdict(killed=[wrong, *trace(killed=True)]).reproduction.tensors.step == 6
 
 
-def test_a_value_that_differs_between_unbroken_runs_at_any_step_is_not_compared():
+def test_a_value_that_differs_between_uninterrupted_runs_at_any_step_is_not_compared():
     def times(*seconds):
         return lambda step, restarted: {"memory.seconds": str(step + (step in seconds) + restarted)}
 
@@ -171,7 +171,7 @@ def test_the_cause_is_what_differs_on_resuming_and_not_what_follows_from_it():
     assert "    count: 0 instead of 4 after step 4" in list(result.lines())
 
 
-def test_a_record_survives_its_file():
+def test_a_record_round_trips_through_its_encoding():
     (record, *_) = trace(variables=lambda step, restarted: {":é\n": counter(step, restarted)})
     assert TraceRecord.decode(record.encode()) == record
 
@@ -197,7 +197,7 @@ def test_bookkeeping_is_left_out_and_the_items_of_a_list_share_a_name():
 
 @pytest.fixture
 def script(monkeypatch):
-    """Runs source text as the only code of the user's; `look()` in it returns the variables."""
+    """Runs source text as the only user code; `look()` in it returns the variables."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr("holdfast.runtime.trace.variables._is_own", lambda name: name == "__main__")

@@ -1,4 +1,4 @@
-"""The model of `holdfast advise` against failures that are drawn one by one, and what the command says."""
+"""Tests the model of `holdfast advise` against simulated failures, and the command's output."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JOB = ["advise", "--hosts", "64", "--state", "1T", "--step", "10s", "--host-fail
 
 
 @pytest.mark.parametrize("every", [1, 16])
-def test_goodput_is_that_of_failures_drawn_one_by_one(every: int) -> None:
+def test_goodput_matches_a_simulation_of_failures(every: int) -> None:
     chance = random.Random(0)
     lives = [chance.expovariate(1 / 20) for _ in range(50_000)]
     drawn = sum(max(0.0, life - 3.0) // every * every for life in lives) / sum(lives)
@@ -29,7 +29,7 @@ def test_goodput_is_that_of_failures_drawn_one_by_one(every: int) -> None:
 
 
 @pytest.mark.parametrize("code", [Redundancy(1, 1), Redundancy(6, 2)], ids=str)
-def test_returns_to_disk_are_those_of_host_losses_drawn_over_the_real_placement(code: Redundancy) -> None:
+def test_disk_restores_match_simulated_host_losses_on_the_real_placement(code: Redundancy) -> None:
     placement = place([SlotInfo(h, h, 1 << 17) for h in range(8)], [HostInfo(h, str(h)) for h in range(8)], code, 0)
     chance, now, lost_at, fatal = random.Random(0), 0.0, dict[int, float](), 0
     spares = cache(partial(survivable, placement))
@@ -44,8 +44,8 @@ def test_returns_to_disk_are_those_of_host_losses_drawn_over_the_real_placement(
     assert found.disk_restores == pytest.approx(fatal, rel=0.15)
 
 
-def test_hosts_that_are_away_for_repair_cost_what_the_planner_says() -> None:
-    """One of 8 replicas is away 1 % of the time, and then the fullest has 10 of the 64 microbatches instead of 8."""
+def test_the_cost_of_hosts_under_repair_matches_the_planner() -> None:
+    """One of 8 replicas is absent 1 % of the time; the busiest one then has 10 of the 64 microbatches instead of 8."""
     work = replace(SMALL, host_failures=0.3, repair_s=86400.0, layers=1)
     assert estimate(work, COSTS, NONE, 1, 10).lost["missing hosts"] == pytest.approx(0.01 * 0.2, rel=0.01)
 

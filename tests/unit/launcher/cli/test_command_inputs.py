@@ -1,4 +1,4 @@
-"""What every command does with paths, files, limits, useless options, and hostile surroundings. No job is started."""
+"""How the commands handle paths, files, limits, unused options and broken environments. No job is started."""
 
 from __future__ import annotations
 

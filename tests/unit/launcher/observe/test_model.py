@@ -34,7 +34,7 @@ from holdfast.benchmarks.scale.long_report import SyntheticRun  # noqa: E402
 
 @pytest.fixture
 def run(tmp_path: Path) -> SyntheticRun:
-    """20 steps of a second; steps 8 to 10 are done twice."""
+    """20 steps of one second each; steps 8 to 10 are repeated."""
     made = SyntheticRun(tmp_path / "run")
     made.train(10)
     made.fail(2, back=3)
@@ -50,7 +50,7 @@ def summary_of(run: SyntheticRun) -> RunSummary:
     return summarize(model_of(run), run.now)
 
 
-def test_every_second_of_the_wall_time_has_one_place(run: SyntheticRun) -> None:
+def test_every_second_of_wall_time_is_counted_once(run: SyntheticRun) -> None:
     summary = summary_of(run)
     lost = {"start-up": 5, "detect": 0.25, "reform": 2, "restore": 1, "resume": 0.5, "rolled back": 3}
     assert {part: s for part, s in summary.spent_s.items() if s > 1e-6} == pytest.approx(
@@ -65,7 +65,7 @@ def test_a_rollback_past_an_earlier_recovery_takes_steps_from_both_generations(r
     assert summary_of(run).spent_s["committed steps"] == pytest.approx(5)
 
 
-def test_steps_without_a_record_are_said_and_are_not_counted_as_recovery(run: SyntheticRun) -> None:
+def test_steps_without_a_record_are_reported_and_are_not_counted_as_recovery(run: SyntheticRun) -> None:
     run.step, run.now = run.step + 7, run.now + 7
     run.fail(0)
     summary = summary_of(run)
@@ -73,7 +73,7 @@ def test_steps_without_a_record_are_said_and_are_not_counted_as_recovery(run: Sy
     assert "No record of 7 steps" in summary.gaps[0]
 
 
-def test_percentiles_are_of_all_recoveries_while_a_rank_keeps_few_lives(tmp_path: Path) -> None:
+def test_percentiles_cover_all_recoveries_while_lifetimes_are_bounded(tmp_path: Path) -> None:
     run = SyntheticRun(tmp_path)
     for seconds in range(200, 0, -1):
         run.fail(1, reform_s=seconds)
@@ -96,7 +96,7 @@ def test_a_long_run_keeps_few_points_and_its_one_spike_in_portions_of_any_size(r
         np.testing.assert_allclose(column, curve[name])
 
 
-def test_records_cut_off_anywhere_are_read_and_read_on(run: SyntheticRun) -> None:
+def test_records_truncated_anywhere_are_read_incrementally(run: SyntheticRun) -> None:
     whole, expected = {path: path.read_bytes() for path in (run.events, run.steps)}, summary_of(run)
     follower = RunRecords([run.events])
     for part in range(54):
@@ -131,7 +131,7 @@ def test_a_run_is_called_exact_only_if_the_records_show_it(run: SyntheticRun) ->
     assert summary_of(run).exactness == "NOT exact since step 4"
 
 
-def test_failures_are_told_apart() -> None:
+def test_failures_are_classified() -> None:
     reasons = ("SIGKILL", "SIGSEGV", "exit 69", "hung in backward", "killed by the kernel: out of memory", "unknown")
     kinds = ["killed", "crashed", "device gone", "hung", "out of memory", "other"]
     assert [kind_of({"reason": reason}) for reason in reasons] == kinds
@@ -232,13 +232,13 @@ def test_trace_and_csv_have_the_chosen_steps_and_mark_those_rolled_back(run: Syn
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        ("report", "no job runs"),
+        ("report", "no job is running"),
         ("top nowhere", "no run 'nowhere'"),
-        ("report .", "holds several runs"),
+        ("report .", "contains several runs"),
         ("report run/events.d/steps-00000000.bin", "has no records"),
         ("report run -o no/a.html", "cannot write no/a.html"),
         ("export run", "nothing to write"),
-        ("export run --csv a --steps 9:3", "--steps is FIRST:LAST"),
+        ("export run --csv a --steps 9:3", "--steps must be FIRST:LAST"),
         ("export run --tensorboard run/events.jsonl", "cannot write"),
     ],
 )
@@ -264,9 +264,7 @@ def test_status_is_strict_json_and_every_field_is_documented() -> None:
 
 
 @pytest.mark.parametrize(("other_stop_time", "stopped"), [(10.1, True), (None, False)])
-def test_the_first_host_to_leave_a_job_that_is_stopped_as_a_whole_is_no_failure(
-    other_stop_time: float | None, stopped: bool
-) -> None:
+def test_the_first_host_to_leave_a_stopped_job_is_not_a_failure(other_stop_time: float | None, stopped: bool) -> None:
     model = RunModel()
     model.add_event({"time": 11, "event": "host_lost", "host": 0, "ranks": [0], "reason": "host a lost: it is gone"})
     model.add_state(HostState("j", 0, "a", 11.1, 0.5, "stopped", (), 10.0))
