@@ -1,7 +1,10 @@
-"""The protector: keeps parity of every host's snapshots on other hosts, and brings back what was lost.
+"""The parity service (`protector`): stores parity of each host's snapshots on other hosts and rebuilds lost ones.
 
-    rank ─▶ SMP (memory) ◀─ protector ◀── TCP ──▶ protectors of the other hosts
-                               ▲ control (unix): topology, reserve, rebuild, keep, page, status
+    rank ─▶ snapshot manager ◀─ protector ◀── TCP ──▶ protectors of the other hosts
+                                    ▲ control (Unix socket): topology, reserve, rebuild, keep, page, status
 
-One process per host, no torch. `client` is what agents and ranks use; `service` is the process.
+Each host runs one process, which does not import torch. Agents and ranks use `client`; `service` is the process.
+
+In this package, the identifier `half` means one of a slot's two snapshot buffers, and a *fill* is one write of a
+snapshot into a buffer. placement/redundancy.py defines slot, image, chunk and stripe.
 """

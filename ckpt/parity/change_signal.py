@@ -1,9 +1,10 @@
-"""A counter that threads wait on: something changed, look again. Nothing more is said, so nothing is lost.
+"""A counter that threads wait on for changes of shared state. It carries no data, so no update can be lost.
 
-    writer  change the state ▸ bump()          reader  seen = changes.count ▸ look ▸ wait(seen, s) ▸ look again
+    writer:  change the state ▸ bump()
+    reader:  seen = changes.count ▸ read the state ▸ wait(seen, timeout) ▸ repeat
 
-Two of them form a chain: what this host holds is news for its peers and for itself, what peers hold is news
-for itself only. Were it one, each host's echo would wake all others for ever.
+The service chains two counters. Local changes wake both peers and local threads, while changes on peers wake only local
+threads. With a single counter, hosts would keep waking each other forever.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import threading
 
 
 class ChangeCounter:
-    """Whoever waits for any change of a shared state."""
+    """Wakes threads that wait for a change. Each bump is forwarded to the counter `also`."""
 
     def __init__(self, also: ChangeCounter | None = None) -> None:
         self._condition = threading.Condition()
@@ -21,11 +22,11 @@ class ChangeCounter:
 
     @property
     def count(self) -> int:
-        """Take it before looking at the state."""
+        """The current count. Read it before reading the state."""
         return self._count
 
     def bump(self) -> None:
-        """The state has changed already."""
+        """Wake all waiters. Call it after changing the state."""
         with self._condition:
             self._count += 1
             self._condition.notify_all()
@@ -33,7 +34,7 @@ class ChangeCounter:
             self._also.bump()
 
     def wait(self, seen: int, timeout_s: float) -> int:
-        """Until the count is not `seen`, or `timeout_s` has passed; the count."""
+        """Wait up to `timeout_s` for the count to differ from `seen`, and return the count."""
         with self._condition:
             self._condition.wait_for(lambda: self._count != seen, timeout_s)
             return self._count

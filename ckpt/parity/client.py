@@ -1,12 +1,11 @@
-"""The client of a host's protector: blocking calls with a deadline, for agents, ranks and tests.
+"""The client of a host's parity service: blocking calls with deadlines, for agents, ranks and tests.
 
-    ProtectorClient(control, job=…, token=…, role="agent" | "rank" | "admin") ── hello ──▶ protector
-      agent:   .topology(…) .reserve(…) .rebuild(…) .bye()      anybody: .status() .keep(step) .page()
-      rank:    .announce(…) .deliver(…) .withdraw(…)            what they are for: deliver.py
+    agents:     topology(), reserve(), bye()
+    ranks:      announce(), deliver(), withdraw()        see replica_delivery.py
+    all roles:  rebuild(), status(), keep(), page()
 
-One request at a time on one connection: whoever rebuilds two slots at once uses two clients. Does not retry
-and does not reconnect; after PeerLost the client is closed. Invariant: a descriptor that arrives is owned by the
-ProtectedPage returned.
+A connection carries one request at a time, so rebuilding two slots concurrently takes two clients. The client neither
+retries nor reconnects, and it is closed after PeerLost. A received descriptor is owned by the returned ProtectedPage.
 """
 
 from __future__ import annotations
@@ -28,50 +27,52 @@ if TYPE_CHECKING:
 __all__ = ["NO_DUTY", "PARITY_SLOT", "ProtectedPage", "ProtectorClient", "Rebuilt"]
 
 LIMITS: Final = FrameLimits(4 << 20, BLOCK_BYTES)
-"""A placement of 128 hosts, and a status of its stripes, fit in a header; a block of parity is a payload."""
+"""A header fits a placement of 128 hosts or the status of its stripes. A payload fits one parity block."""
 _GRACE_S: Final = 2.0
-"""How much later than the protector's own deadline a caller gives up on its answer."""
+"""How long past the service's own deadline a caller waits for the reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
-    """A slot that the local snapshot manager holds SEALED now."""
+    """The result of a rebuild. The local snapshot manager holds the slot in the SEALED state."""
 
     half: int
     nbytes: int
     source: str
-    """"held": it was there; "copy": from a host that holds it; "parity": decoded."""
+    """"held" if it was already here, "copy" if copied from another host, "parity" if decoded."""
     shards: tuple[str, ...]
     """Where the bytes came from, such as "host 3 slot 2" or "host 4 stripe 0.1"."""
     seconds: float
 
 
 class ProtectorClient(Client):
-    """A connection to this host's protector. Raises PeerLost when there is none, ConfigError when refused."""
+    """A connection to this host's parity service. Raises PeerLost if it is not running, ConfigError if refused."""
 
     def __init__(
         self, control_name: str, *, job: str, token: str, role: str = "agent", timeout_s: float = 10.0
     ) -> None:
-        who = {"job": job, "token": token, "role": role}
-        super().__init__(control_name, "protector", limits=LIMITS, timeout_s=timeout_s, hello_s=timeout_s, **who)
-        # With the default buffer, both processes are woken several times for each block that a rank delivers.
+        identity = {"job": job, "token": token, "role": role}
+        super().__init__(control_name, "protector", limits=LIMITS, timeout_s=timeout_s, hello_s=timeout_s, **identity)
+        # With the default buffer size, both processes wake several times for each block that a rank delivers.
         self._channel.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * BLOCK_BYTES)
 
     # ---- agents -----------------------------------------------------------------------------------------
 
     def topology(self, number: int, me: int, hosts: Mapping[int, str], placement: Placement | None) -> bool:
-        """Who is there ("address:port" by host number) and how stripes lie. Idempotent; the newest number wins.
+        """Set the hosts ("address:port" by host number) and the placement. Idempotent; the highest `number` wins.
 
-        False: the protector knows a newer one. Returns at once: encoding and arenas come in the background.
+        Returns False if the service already has a newer topology. The call returns immediately: encoding and memory
+        allocation happen in the background.
         """
         text = placement.to_json() if placement is not None else None
         named = {str(host): address for host, address in hosts.items()}
         return bool(self._call("topology", number=number, me=me, hosts=named, placement=text)["accepted"])
 
     def reserve(self, placement: Placement, *, me: int = -1) -> int:
-        """Take the memory of this host's parity under `placement` now; its bytes. SnapshotError: no room.
+        """Allocate this host's parity memory for `placement` and return its size in bytes.
 
-        `me`: this host's number, if no topology() has told it yet.
+        `me` is this host's number, needed if topology() has not set it yet. Raises SnapshotError if there is not enough
+        memory.
         """
         nbytes = sum(slot.nbytes for slot in placement.slots) * 2
         wait_s = self._timeout_s + allowance_s(nbytes)
@@ -80,9 +81,9 @@ class ProtectorClient(Client):
     def rebuild(
         self, slot: int, step: int, *, partition: int = 0, halves: Sequence[int] = (0, 1), deadline_s: float = 60.0
     ) -> Rebuilt:
-        """Make the local snapshot manager hold `slot` at `step`, as kept under `partition`, SEALED, in one of `halves`.
+        """Rebuild the snapshot of `slot` at `step` and `partition` into one of the buffers `halves`, and seal it.
 
-        SnapshotIncomplete names what is missing, by the deadline at the latest.
+        Raises SnapshotIncomplete, naming what is missing, no later than the deadline.
         """
         wait_s = deadline_s + _GRACE_S
         values: dict[str, Any] = {"slot": slot, "step": step, "partition": partition, "halves": list(halves)}
@@ -90,10 +91,10 @@ class ProtectorClient(Client):
         return Rebuilt(reply["half"], reply["nbytes"], reply["source"], tuple(reply["shards"]), float(reply["seconds"]))
 
     def bye(self) -> None:
-        """The job is over (agents and admins only)."""
+        """Notify the service that the job has ended (agents and admins only)."""
         self._call("bye")
 
-    # ---- everybody --------------------------------------------------------------------------------------
+    # ---- all roles --------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
         """{"host", "topology", "placement", "protected", "tolerance", "stripes": [...], "counters", "lag", ...}."""
@@ -102,26 +103,26 @@ class ProtectorClient(Client):
         return status
 
     def keep(self, step: int) -> None:
-        """`step` is protected on every host: its parity is not overwritten until a newer one is told."""
+        """Mark `step` as protected on every host. Its parity is retained until a newer step is marked."""
         self._call("keep", step=step)
 
     def page(self) -> ProtectedPage:
-        """The shared word; read it as often as you like, without a call. Ask again after a restart."""
+        """Map the shared page, which can be read without a call. Map it again after the service restarts."""
         return ProtectedPage(self._call("page", want_fd=True)["fd"])
 
-    # ---- ranks, through deliver.Delivery ----------------------------------------------------------------
+    # ---- ranks, through replica_delivery.Delivery-------------------------------------------------------
 
     def announce(self, slot: int, step: int, placement: int) -> dict[str, Any]:
-        """The rank of `slot` is about to keep `step`: the parity that it is to compute from its replica."""
+        """Announce that the rank of `slot` is about to snapshot `step`. Returns the parity that it should compute."""
         return self._call("announce", slot=slot, step=step, placement=placement)
 
     def deliver(
         self, slot: int, order: int, row: tuple[int, int], block: int, digests: Sequence[str], parity: memoryview
     ) -> None:
-        """A block of a parity chunk (stripe, index), and the digests of the data that it is of, by column."""
+        """Send one block of the parity chunk `row` (stripe, index), with the digests of its data blocks by column."""
         values: dict[str, Any] = {"slot": slot, "order": order, "stripe": row[0], "index": row[1], "block": block}
         self._call("deliver", payload=parity, digests=list(digests), **values)
 
     def withdraw(self, slot: int, order: int) -> None:
-        """What is not delivered by now of what was announced will not be."""
+        """Cancel the part of an announcement that has not been delivered yet."""
         self._call("withdraw", slot=slot, order=order)

@@ -1,16 +1,17 @@
-"""The encoder: computes the parity of the newest step that all slots have, block by block, and hands it out.
+"""The encoder: computes and distributes the parity of the newest step that all slots have, block by block.
 
-    every slot of my stripes' group SEALED at s ▸ open(s) ▸ for each stripe whose parity[0] is here:
-      k data blocks ─▶ m rows ─┬▶ my parity half
-                               └▶ pushed to the other parity hosts     (egress: each data byte once, parity m-1 times)
-    stripes whose encoder does not deliver: fetched and computed here, the own row only
-    local stripes: the own row, from what a rank of this host delivered (replicas.py); else fetched, likewise
+Once every slot of this host's group is SEALED at a step, the encoder opens a fill and handles each stripe:
 
-Stripes are encoded one after the other, the blocks of a large stripe by several threads. What fails is tried again at
-the next change; training never waits. Invariants:
+- If parity[0] is this host, it encodes k data blocks into m rows, stores its own row, and pushes the others to their
+  hosts. Each data byte crosses the network once, and parity m-1 times.
+- If another host is the encoder and does not deliver, it fetches the data and computes only its own row.
+- For a local stripe, it uses the row that a rank of this host delivered (replicas.py), or else fetches the data.
 
-* every block that goes into parity was checked against the seal record that is kept beside it;
-* data that was overwritten meanwhile ends the attempt: rows of two steps never meet in a fill.
+Stripes are encoded one at a time, and the blocks of a large stripe by several threads. A failed attempt is retried at
+the next change; training never waits for it. Invariants:
+
+- Every block that goes into parity was verified against the seal record that is stored with the parity.
+- Data that is overwritten during an attempt aborts it, so a fill never mixes rows of two steps.
 """
 
 from __future__ import annotations
@@ -51,21 +52,21 @@ class EncodeCounters:
 
 @dataclass(frozen=True, slots=True)
 class Duty:
-    """What of a placement concerns one host."""
+    """The part of a placement that concerns one host."""
 
     placement: Placement
     stripes: tuple[tuple[int, int], ...]
-    """(stripe, index) of the parity here."""
+    """(stripe, index) of each parity chunk on this host."""
     slots: frozenset[int]
-    """Slots with data in these stripes: their records are needed."""
+    """Slots with data in these stripes. Their seal records are needed."""
     group: frozenset[int]
-    """Slots of the group of hosts that these stripes tie together: they choose the same step."""
+    """Slots of all hosts that are connected through stripes. These hosts must choose the same step."""
     hosts: frozenset[int]
     """Hosts of that group."""
 
     @staticmethod
     def of(placement: Placement, me: int) -> Duty:
-        """The stripes of `me`, and all that is connected with it by stripes."""
+        """Find the stripes of host `me` and all hosts that are connected to it through stripes."""
         stripes = placement.parity_on(me)
         host_of = {slot.slot: slot.host for slot in placement.slots}
         sets = [{*stripe.parity, *(host_of[c.slot] for c in stripe.data)} for stripe in placement.stripes]
@@ -81,7 +82,7 @@ class Duty:
 
 
 class Encoder:
-    """The encoding thread, and what it knows of all hosts of its group."""
+    """The encoding thread, with its view of the hosts in its group."""
 
     def __init__(self, sources: Sources, store: ParityStore, changes: ChangeCounter, replicas: Replicas) -> None:
         self._local = sources.local
@@ -92,7 +93,7 @@ class Encoder:
         self._changes = changes
         self._replicas = replicas
         self.duty: Duty | None = None
-        """What this host does under the current layout."""
+        """This host's work under the current placement."""
         self._ended = threading.Event()
         self._spared: tuple[int, float] = -1, 0.0
         self.counters = EncodeCounters()
@@ -101,17 +102,17 @@ class Encoder:
         store.everywhere = self.everywhere
 
     def set_duty(self, duty: Duty | None) -> None:
-        """The layout from now on."""
+        """Switch to the duty of a new placement."""
         self.duty = duty
         self._changes.bump()
 
     def stop(self) -> None:
-        """End run()."""
+        """Make run() return."""
         self._ended.set()
         self._changes.bump()
 
     def run(self) -> None:
-        """Protect one step after the other."""
+        """Protect successive steps until stop() is called."""
         while not self._ended.is_set():
             seen = self._changes.count
             try:
@@ -125,13 +126,13 @@ class Encoder:
             if not busy:
                 self._changes.wait(seen, self._options.retry_s)
 
-    # ---- which step -------------------------------------------------------------------------------------
+    # ---- choosing a step--------------------------------------------------------------------------------
 
     def steps(self, duty: Duty) -> set[int]:
-        """Steps at which every slot of its group is sealed on its own host, in a half.
+        """Return the steps at which every slot of the group is sealed on its own host, in a non-spare buffer.
 
-        Others may have older copies. If they counted, their parity would overwrite that of the newest step just when
-        its host is lost.
+        Other hosts may have older copies of a slot. If those counted, their parity would overwrite the newest step's
+        parity just when the slot's host is lost.
         """
         found: dict[int, set[int]] = {slot: set() for slot in duty.group}
         homes, me = {slot.slot: slot.host for slot in duty.placement.slots}, self._sources.me()
@@ -155,7 +156,7 @@ class Encoder:
         return {host for host in duty.hosts if duty.placement.parity_bytes(host)} <= known
 
     def records(self, duty: Duty, step: int) -> dict[int, Found] | None:
-        """(host, token, record) of each slot of my stripes at that step; None while one lacks."""
+        """Return (host, token, record) for each slot of this host's stripes at `step`, or None if one is missing."""
         number = duty.placement.number
         found: dict[int, Found] = {}
         for slot in duty.slots:
@@ -170,13 +171,13 @@ class Encoder:
         return found
 
     def gather(self, number: int, step: int) -> None:
-        """Another encoder pushes `step`: open it as soon as the records are here."""
+        """Open the fill for a step that another encoder is pushing, as soon as its records have arrived."""
         deadline = time.monotonic() + self._options.secondary_s
         while True:
             seen = self._changes.count
             duty = self.duty
             if duty is None or duty.placement.number != number:
-                raise SnapshotIncomplete("another placement", wanted=number)
+                raise SnapshotIncomplete("the placement is not the current one", wanted=number)
             if self._store.open_step()[0] > step or self._replicas.condemned(number, step):
                 raise SnapshotIncomplete("a newer step is being protected, or replicas differ at this one", step=step)
             records = self.records(duty, step)
@@ -185,14 +186,14 @@ class Encoder:
                 return
             left = deadline - time.monotonic()
             if left <= 0:
-                raise SnapshotIncomplete("the records of that step are not here yet", step=step)
+                raise SnapshotIncomplete("the seal records of this step have not arrived yet", step=step)
             self._changes.wait(seen, left)
 
     def _spare(self, step: int, held: set[int]) -> bool:
-        """Whether `step` should wait: ranks may be about to keep the step that it would overwrite.
+        """Whether `step` should wait, because ranks may be about to call keep() for the step that it would overwrite.
 
-        They cannot once that step is no longer among those `held` by all. If hosts waited then, each in its own
-        rhythm, they would never again have parity of the same step.
+        They cannot once that step is no longer among those `held` by all hosts. If hosts still waited then, each on its
+        own schedule, they would never again have parity of the same step.
         """
         protected = self._store.protected()
         if self._store.keep < 0 or protected <= self._store.keep or step <= protected or protected not in held:
@@ -205,7 +206,7 @@ class Encoder:
     # ---- one step ---------------------------------------------------------------------------------------
 
     def _turn(self) -> bool:
-        """Protect the newest common step, if it is not. False: there was nothing to do."""
+        """Protect the newest common step if it is not protected yet. Returns False if there was nothing to do."""
         duty = self.duty
         if duty is None or not duty.stripes:
             return False
@@ -225,7 +226,7 @@ class Encoder:
         try:
             self._store.open(number, step, sealed)
         except SnapshotIncomplete:
-            return False  # finished, and not sealed yet; or a newer one was pushed here
+            return False  # it is complete but not sealed yet, or a newer step was pushed here
         self._fill(duty, step, records)
         return True
 
@@ -235,7 +236,7 @@ class Encoder:
         for number, index in duty.stripes:
             stripe = placement.stripes[number]
             if not self._store.lacks(number, index):
-                continue  # done in an attempt before this one
+                continue  # completed in an earlier attempt
             if stripe.local:
                 later.append((number, index))
             elif index == 0:
@@ -257,14 +258,14 @@ class Encoder:
         self.error = ""
 
     def _wait_for(self, step: int, stripe: int, index: int) -> bool:
-        """Wait until its encoder has delivered that chunk. True: it does not; fetch it."""
+        """Wait for the stripe's encoder to deliver the chunk. Returns True if it must be fetched instead."""
         progress, deadline = -1, 0.0
         while not self._ended.is_set():
             found, now = self._store.open_step()
             if found != step:
                 if found > step:
                     raise SnapshotIncomplete("a newer step is being protected", step=step, newer=found)
-                return False  # all of it came
+                return False  # the fill is complete
             if not self._store.lacks(stripe, index):
                 return False
             if now != progress:
@@ -299,7 +300,7 @@ class _StripeEncoder:
             self._shards.append(StripeShard(column, host, chunk.slot, step, token, blocks, name))
 
     def run(self, only: int | None) -> None:
-        """Compute all rows and push those of other hosts; or the row `only`, which is ours."""
+        """Compute all rows and push those of other hosts, or compute just this host's row `only`."""
         rows = range(self._placement.m) if only is None else range(only, only + 1)
         first = 0
         if len(rows) == 1 and self._stripe.parity[rows[0]] == self._sources.me():  # no other host needs these blocks
@@ -315,14 +316,14 @@ class _StripeEncoder:
                     pusher.finish()
 
     def _encode(self, rows: range, blocks: range) -> set[int]:
-        """Compute and hand out these blocks. Returns the rows whose host did not take all of them."""
+        """Compute and distribute these blocks. Returns the rows whose host did not accept all of them."""
         from . import erasure
 
         code = erasure.Code(self._placement.k, self._placement.m)
         room = {row: memoryview(bytearray(BLOCK_BYTES)) for row in rows}
         lengths = {shard.index: shard.blocks.stop - shard.blocks.start for shard in self._shards}
         pushers = {row: self._pusher(row) for row in rows if self._stripe.parity[row] != self._sources.me()}
-        # A mirror's parity is its data. A block of this host is copied all the same: its rank may overwrite it.
+        # A mirror's parity equals its data. A local block is still copied, because its rank may overwrite it.
         fetched_mirror = code.k == 1 and self._shards[0].host != self._sources.me()
         named, chunk = {"stripe": self._stripe.number, "step": self._step}, self._placement.chunk
         reader = StripeReader(
@@ -357,11 +358,11 @@ class _StripeEncoder:
             self._store.put(*self._chunk(row), offset, data)
 
     def _confirm(self) -> None:
-        """What was read in place was not overwritten while it was coded."""
+        """Raise SnapshotIncomplete if data that was read in place was overwritten during encoding."""
         for shard in self._shards:
             here = shard.host == self._sources.me()
             if here and self._sources.local.find(shard.slot, shard.step, token=shard.token) is None:
-                raise SnapshotIncomplete("overwritten while it was coded", slot=shard.slot, step=shard.step)
+                raise SnapshotIncomplete("overwritten during encoding", slot=shard.slot, step=shard.step)
 
     def _chunk(self, row: int) -> tuple[int, int, int, int]:
         return self._placement.number, self._step, self._stripe.number, row
@@ -374,14 +375,16 @@ class _StripeEncoder:
 def _check_size(placement: Placement, slot: int, record: SealRecord) -> None:
     planned = next(one.nbytes for one in placement.slots if one.slot == slot)
     if record.image_bytes > planned:
-        raise SnapshotError("an image larger than was planned", slot=slot, nbytes=record.image_bytes, planned=planned)
+        raise SnapshotError(
+            "the snapshot is larger than planned", slot=slot, nbytes=record.image_bytes, planned=planned
+        )
 
 
 class _Pusher:
-    """One parity row, handed to the host that keeps it: block by block, several under way, then "written".
+    """Sends one parity row to its host, with several blocks in flight, followed by "written".
 
-    Gives up on a host that does not take them and says so once: the encoder goes on, and that host's protector fetches
-    the data itself. After finish() either the host has said that its chunk is whole, or it was given up.
+    If the host does not accept a block, the pusher logs this once and stops sending. The encoder continues, and that
+    host fetches the data itself. After finish(), the host has either confirmed the complete chunk or been dropped.
     """
 
     def __init__(self, sources: Sources, host: int, where: Mapping[str, int]) -> None:
@@ -396,18 +399,18 @@ class _Pusher:
         self._do({"op": "write", **self._where, "offset": offset, "digest": digest}, data)
 
     def flush(self) -> bool:
-        """Wait for the outstanding answers. Returns whether the host took every block."""
+        """Wait for the outstanding replies. Returns whether the host accepted every block."""
         self._settle(0)
         return not self._dropped
 
     def finish(self) -> None:
-        """Report the row as complete, unless a block was refused: the host does not count them."""
+        """Report the row as complete, unless a block was refused. The receiving host does not count blocks."""
         self._settle(0)
         self._do({"op": "written", **self._where}, b"")
         self._settle(0)
 
     def close(self) -> None:
-        """Give the channel back, or end it if answers are under way."""
+        """Return the channel to the pool, or close it if replies are outstanding."""
         if self._channel is not None:
             self._sources.peers.give_back(self._host, self._channel)
             self._channel = None

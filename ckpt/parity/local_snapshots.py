@@ -1,12 +1,12 @@
-"""What this host's snapshot manager holds, mapped, sealed, and with the seal record of each half.
+"""Maps and seals the buffers of this host's snapshot manager, and keeps a seal record for each.
 
-    SMP ── watch ──▶ refresh(): halves that changed ──▶ digest thread: one pass ──▶ seal, record ──▶ news
+    manager ── watch ──▶ refresh(): changed buffers ──▶ digest thread: one pass ──▶ seal, record ──▶ notify waiters
 
-A half is offered to anybody only with a record, and so after all its bytes were digested here, and are what was
-sealed. Does not talk to other hosts. Invariants:
+A buffer is offered to readers only once it has a record, that is, after all of its bytes were digested here and matched
+the seal. Invariants:
 
-* memory that the manager replaced is forgotten; views of it stay valid while they are kept;
-* a record stays with its half while no later fill has begun, also if some of its blocks went bad: others are good.
+- Memory that the manager has replaced is dropped. Existing views of it stay valid while they are referenced.
+- A buffer keeps its record until the next fill begins, even if some blocks are corrupt: the others are usable.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ _BUFFERS: Final = len(HALVES) + len(SPARES)
 
 
 def is_spare(token: int) -> bool:
-    """Whether the fill that this token names is in a spare buffer, which its rank may overwrite at any step."""
+    """Whether this token refers to a fill in a spare buffer, which its rank may overwrite at any step."""
     return token % _BUFFERS in SPARES
 
 
 @dataclass(slots=True, eq=False)
 class LocalHalf:
-    """One fill of one half."""
+    """One fill of one snapshot buffer."""
 
     slot: int
     index: int
@@ -57,7 +57,7 @@ class LocalHalf:
     frozen: Prefix = NO_PREFIX
     """The frozen blocks of the fill that `record` describes."""
     tried: int = -2
-    """The placement under which a record could not be made."""
+    """The number of the placement under which creating a record failed."""
 
     @property
     def key(self) -> tuple[int, int]:
@@ -65,23 +65,25 @@ class LocalHalf:
 
     @property
     def token(self) -> int:
-        """Names this fill to peers: both halves may hold the same step, after the same number of fills."""
+        """Identifies this fill to peers. Includes the index: two buffers can have the same step and fill count."""
         return self.fill * _BUFFERS + self.index
 
     def current(self) -> bool:
-        """Whether STATE still names this fill: true after the bytes were taken means that they are its bytes."""
+        """Whether the buffer still holds this fill. If true after a read, the bytes read belong to this fill."""
         return self.half.holds(self.fill)
 
     def view(self, start: int, stop: int) -> memoryview:
-        """Bytes of the image."""
+        """Return a view of a byte range of the image."""
         if not 0 <= start <= stop <= self.half.nbytes - HEADER_BYTES:
-            raise SnapshotIncomplete("no such bytes in this half", slot=self.slot, start=start, stop=stop)
+            raise SnapshotIncomplete(
+                "the byte range is outside the snapshot buffer", slot=self.slot, start=start, stop=stop
+            )
         return self.half.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
 
 
 @dataclass(slots=True)
 class Local:
-    """The manager's halves. refresh() belongs to the watch thread, make_record() to the digest thread."""
+    """The manager's buffers. Only the watch thread calls refresh(), and only the digest thread make_record()."""
 
     client: SmpClient
     job: str
@@ -90,21 +92,21 @@ class Local:
     error: str = ""
     _held: dict[tuple[int, int], LocalHalf] = field(default_factory=dict)
     _mapped: dict[tuple[int, int], tuple[int, Half]] = field(default_factory=dict)
-    """(slot, half) -> number of the memory, and its only mapping here."""
+    """(slot, buffer) -> the memory's number and its only mapping in this process."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def all(self) -> list[LocalHalf]:
-        """Every half, whatever it holds."""
+        """Return every buffer, in any state."""
         with self._lock:
             return list(self._held.values())
 
     def sealed(self) -> list[LocalHalf]:
-        """Every half with a record whose fill is still there; spares last."""
+        """Return every buffer that has a record and has not been overwritten, with spares last."""
         found = [held for held in self.all() if held.record is not None and held.current()]
         return sorted(found, key=lambda held: held.index in SPARES)
 
     def inventory(self, version: int = 0) -> Inventory:
-        """These, as other hosts are told of them."""
+        """List the sealed buffers in the form that is sent to other hosts."""
         slots, parity = {}, {}
         for held in self.sealed():
             assert held.record is not None
@@ -119,7 +121,7 @@ class Local:
             return self._held.get((slot, index))
 
     def find(self, slot: int, step: int, *, token: int = -1, placement: int | None = None) -> LocalHalf | None:
-        """A half with a record of that slot and step (and of that fill, and under that placement)."""
+        """Find a sealed buffer by slot and step, and optionally by fill token and placement."""
         for held in self.sealed():
             record = held.record
             if record is None or (held.slot, held.step) != (slot, step) or token not in (-1, held.token):
@@ -131,7 +133,7 @@ class Local:
     # ---- the watch thread -------------------------------------------------------------------------------
 
     def refresh(self, listed: tuple[HalfInfo, ...]) -> None:
-        """Take over what the manager says that it holds."""
+        """Update the buffers from the manager's listing."""
         keys = {(info.slot, info.half) for info in listed}
         with self._lock:
             for key in [key for key in self._held if key not in keys]:
@@ -153,7 +155,7 @@ class Local:
             self._held[key] = held
 
     def mapping(self, slot: int, index: int, number: int) -> Half:
-        """The half in that memory (any thread). Mapped once: to map much memory, and to unmap it, takes time."""
+        """Return the mapping of memory `number`. Cached, because large mappings are slow to change. Thread-safe."""
         key = (slot, index)
         with self._lock:
             known, half = self._mapped.get(key, (-1, None))
@@ -161,7 +163,7 @@ class Local:
                 return half
         with self.client.arena(slot, index, 1) as mapped:
             number = mapped.memory_number
-            # Lives exactly as long as somebody has a view of it.
+            # The mapping stays alive exactly as long as a view of it exists.
             half = Half(mmap.mmap(mapped.fd, mapped.nbytes, access=mmap.ACCESS_WRITE), self.job)
         with self._lock:
             known, other = self._mapped.get(key, (-1, None))
@@ -173,7 +175,7 @@ class Local:
     # ---- the digest thread ------------------------------------------------------------------------------
 
     def undigested(self) -> list[LocalHalf]:
-        """Whole halves without a record under the current placement, parity first: it is what ranks wait for."""
+        """Return complete buffers that need a record for the current placement. Parity is first: ranks wait for it."""
         number = self.placement.number if self.placement is not None else -1
         found = []
         for held in self.all():
@@ -184,7 +186,7 @@ class Local:
         return sorted(found, key=lambda held: (held.slot != PARITY_SLOT, held.index in SPARES, -held.step, held.slot))
 
     def make_record(self, held: LocalHalf) -> None:
-        """Digest a half in one pass: that is its seal, if nobody has sealed it yet, and its record."""
+        """Digest a buffer in one pass to create its record, and seal it if it is not sealed yet."""
         placement = self.placement
         number = placement.number if placement is not None else -1
         try:
@@ -193,13 +195,13 @@ class Local:
             held.tried = number
             if not held.current():  # overwritten while it was read
                 return
-            log.warning("slot %d half %d step %d is not what was sealed: %s", *held.key, held.step, error)
-            with contextlib.suppress(SnapshotIncomplete):  # it is gone by now
+            log.warning("slot %d buffer %d step %d does not match its seal: %s", *held.key, held.step, error)
+            with contextlib.suppress(SnapshotIncomplete):  # it has been overwritten since
                 self.client.corrupt(*held.key, held.step)
             return
         except SnapshotError as error:
             held.tried = number
-            if not isinstance(error, SnapshotIncomplete):  # that it was overwritten, or replaced, is no fault
+            if not isinstance(error, SnapshotIncomplete):  # being overwritten or replaced is not an error
                 self.error = str(error)
             return
         held.tail, held.table, held.record = tail, table, record
@@ -222,7 +224,7 @@ class Local:
             ranges = cut([(c.start, c.stop) for c in chunks if c.slot == held.slot], image_end - HEADER_BYTES)
         frozen = half.frozen()
         same = (other.record for other in self.all() if other.slot == held.slot and other.frozen == frozen)
-        # Under another placement the blocks have other borders, and bytes that are read again must be checked too.
+        # Another placement has other block boundaries, and bytes that are read again must also be verified.
         earlier = next(
             (one.chunks for one in same if one is not None and one.placement == number and frozen.blocks), ()
         )
@@ -232,10 +234,12 @@ class Local:
         tail = bytes(half.memory[image_end : offset + length])
         if not self.client.seal(*held.key, held.memory, held.fill, bytes.fromhex(digest)):
             if held.current():
-                raise SnapshotCorrupt("the data is not what was sealed", found=digest)
-            raise SnapshotIncomplete("overwritten while it was digested", slot=held.slot, step=held.step)
+                raise SnapshotCorrupt("the snapshot data does not match its seal", found=digest)
+            raise SnapshotIncomplete(
+                "the snapshot was overwritten while it was checksummed", slot=held.slot, step=held.step
+            )
         if len(tail) > WIDE.payload_bytes // 2:
-            raise SnapshotError("a tail too large to be mirrored", slot=held.slot, nbytes=len(tail))
+            raise SnapshotError("the snapshot's tail is too large to be mirrored", slot=held.slot, nbytes=len(tail))
         record = SealRecord(
             slot=held.slot,
             step=held.step,

@@ -1,4 +1,4 @@
-"""Numbers of the protector: deadlines, sizes, rates, each with where it came from. Pure."""
+"""Timeouts and sizes of the parity service. No I/O."""
 
 from __future__ import annotations
 
@@ -6,30 +6,30 @@ from dataclasses import dataclass
 from typing import Final
 
 BLOCK_BYTES: Final = 1 << 20
-"""Unit of digests, of coding and of the wire: 1 MiB records were the fastest over TCP, 4 MiB ones slower."""
+"""The block size for digests, coding and transfer. 1 MiB was the fastest over TCP; 4 MiB was slower."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProtectorOptions:
-    """What a test may want to change."""
+    """Settings of the parity service. Tests may override the timeouts."""
 
     trainer: int = 1
-    """Number of the one in the script whose states are protected."""
+    """The number, within the script, of the trainer whose state is protected."""
     io_s: float = 5.0
-    """A peer that sends nothing for so long while it owes us something is lost."""
+    """A peer that sends nothing for this long while a reply is outstanding is declared lost."""
     serve_s: float = 20.0
-    """How long a server waits for a reader: longer than io_s, because a reader may wait for another source."""
+    """How long a server waits for a reader. Longer than io_s, because a reader may be waiting for another source."""
     idle_s: float = 300.0
-    """A connection without a request for so long is closed; who needs it again reconnects."""
+    """A connection is closed after this long without a request. The client reconnects when it needs to."""
     poll_s: float = 10.0
-    """How long an inventory waits for news: what is lost without a word is found after this."""
+    """How long an inventory request waits for a change. A silent host loss is detected after this time."""
     retry_s: float = 0.5
-    """Pause before something that failed is tried again, when nothing changes meanwhile."""
+    """Delay before a failed operation is retried, unless the state changes sooner."""
     window: int = 4
-    """Blocks that are asked for at once; so many, or twice that, are in flight per source."""
+    """Blocks per request. One or two requests are in flight per source."""
     keep_s: float = 2.0
-    """How long the newest parity is spared while ranks may still be about to say keep."""
+    """How long the newest parity is retained while ranks may still be about to call keep()."""
     secondary_s: float = 2.0
-    """How long a parity holder waits for its encoder without progress before it fetches the data itself."""
+    """How long a parity host waits for progress from the encoder before it fetches the data itself."""
     survey_s: float = 2.0
-    """How long a rebuild waits for a host to say what it has."""
+    """How long a rebuild waits for a host's inventory."""

@@ -1,13 +1,13 @@
-"""What other hosts' protectors may ask of this one.
+"""Serves requests from the parity services of other hosts.
 
-    inventory(since, wait_ms)   what is sealed here, as soon as it is not version `since` any more
-    record / mirrored           the seal record and tail of a half that is here / of one whose parity is here
-    placement(number)           the layout that some parity here was made under
-    read(…) -> bytes, 1 byte    a range of an image, straight from the arena; the byte: still the same fill
-    write, written              parity that its encoder computed
-    corrupt(…)                  somebody got bytes that are not in the record: look again
+    inventory(since, wait_ms)   the sealed buffers here, as soon as their version differs from `since`
+    record / mirrored           the seal record and tail of a local buffer / of a buffer whose parity is here
+    placement(number)           the placement under which parity on this host was computed
+    read(…) -> bytes, 1 byte    a range of an image, straight from the arena; the last byte is 1 if not overwritten
+    write, written              parity from the stripe's encoder
+    corrupt(…)                  a reader got bytes that do not match the record; verify the buffer again
 
-Decides nothing about what is read or written. Whoever reads compares with the record.
+The requester decides what to read or write, and verifies what it reads against the seal record.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PEERS: Final = ("peer",)
 
 
 class PeerService:
-    """The operations, and how many bytes went through them."""
+    """The request handlers, with counters of the bytes transferred."""
 
     def __init__(
         self, local: Local, parity: ParityStore, *, suspect: Callable[[LocalHalf], None], changes: ChangeCounter
@@ -60,7 +60,7 @@ class PeerService:
         slot, step, token = call.integer("slot"), call.integer("step"), call.integer("token", low=-1)
         held = self._local.find(slot, step, token=token)
         if held is None or held.record is None:
-            raise SnapshotIncomplete("not held here", slot=slot, step=step)
+            raise SnapshotIncomplete("the snapshot is not on this host", slot=slot, step=step)
         _answer_sealed(call, Sealed(held.record, held.tail))
 
     def _mirrored(self, call: Call) -> None:
@@ -75,14 +75,14 @@ class PeerService:
         offset, length = call.integer("offset"), call.integer("length", WIDE.payload_bytes)
         held = self._local.find(slot, step, token=token)
         if held is None:
-            raise SnapshotIncomplete("not held here (any more)", slot=slot, step=step)
+            raise SnapshotIncomplete("the snapshot is not on this host, or was overwritten", slot=slot, step=step)
         call.answer({}, held.view(offset, offset + length))
         call.channel.send_raw(b"\x01" if held.current() else b"\x00")
         self.read_bytes += length
 
     def _write(self, call: Call) -> dict[str, Any]:
         if digest_of_block(call.payload).hex() != call.header.get("digest"):
-            raise SnapshotError("bytes were changed on their way")
+            raise SnapshotError("a parity block was corrupted in transit")
         self._parity.accept(*_chunk(call), call.integer("offset"), call.payload)
         self.written_bytes += len(call.payload)
         return {}

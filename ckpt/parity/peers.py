@@ -1,12 +1,10 @@
-"""The other hosts: their addresses, connections to them, and what each of them says that it holds.
+"""The other hosts: their addresses, pooled connections to them, and the inventory that each one reports.
 
-    one thread for each watched host:  inventory(since) ▸ waits there for news ▸ records that we lack ▸ our news
-    channel(host)                      a connection for one thread's requests, kept for the next one
+One thread per watched host long-polls its inventory, fetches the seal records that are missing here, and notifies local
+waiters. A host that does not respond is treated as holding nothing. Invariants:
 
-Knows no more than it was told; a host that does not answer holds nothing. Invariants:
-
-* a channel on which anything went wrong, or that has answers to come, is never used again;
-* a record is kept under the host, slot, step, fill (its token) and placement that it is of.
+- A channel that had an error, or that has outstanding replies, is never reused.
+- A record is cached under its host, slot, step, fill token and placement.
 """
 
 from __future__ import annotations
@@ -30,12 +28,12 @@ from .seal_record import SealRecord
 log = logging.getLogger("holdfast.protect")
 
 LOST: Final = (OSError, EOFError, HoldfastError)
-"""What a call of a peer raises: it is gone, slow, confused, or says no."""
+"""The exceptions of a call to a peer that is gone, slow, violates the protocol, or refuses the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """What one host holds sealed and digested."""
+    """The sealed and digested buffers of one host."""
 
     version: int = 0
     slots: Mapping[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
@@ -44,7 +42,7 @@ class Inventory:
     """(placement, step) -> token of the fill."""
 
     def to_json(self) -> dict[str, Any]:
-        """As parse_inventory() reads it."""
+        """Serialize in the form that parse_inventory() reads."""
         slots = [[*key, *value] for key, value in self.slots.items()]
         return {
             "version": self.version,
@@ -55,14 +53,14 @@ class Inventory:
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """A record and the mirrored bytes that belong to it."""
+    """A seal record and the mirrored tail of its buffer."""
 
     record: SealRecord
     tail: bytes
 
 
 class Peers:
-    """All other hosts."""
+    """Connections to all other hosts, and a cache of their inventories and seal records."""
 
     def __init__(self, key: Key, changes: ChangeCounter, options: ProtectorOptions) -> None:
         self._key = key
@@ -76,10 +74,10 @@ class Peers:
         self._records: dict[tuple[int, int, int, int, int], Sealed] = {}
         self._wanted: tuple[frozenset[int], int] = frozenset(), -1
 
-    # ---- who is there -----------------------------------------------------------------------------------
+    # ---- membership -- -----------------------------------------------------------------------------------
 
     def set_hosts(self, addresses: Mapping[int, str]) -> None:
-        """Other hosts, by number. Connections to all others are dropped."""
+        """Set the addresses of the other hosts, by number, and close connections to any other address."""
         with self._lock:
             gone = [host for host, address in self._addresses.items() if addresses.get(host) != address]
             self._addresses = dict(addresses)
@@ -111,12 +109,12 @@ class Peers:
             watch.again()
 
     def inventories(self) -> dict[int, Inventory]:
-        """What watched hosts said last; hosts that do not answer are not in it."""
+        """Return the latest inventory of each watched host that is responding."""
         with self._lock:
             return dict(self._inventories)
 
     def record(self, slot: int, step: int, placement: int) -> tuple[int, int, Sealed] | None:
-        """(host, token, record) of somebody who holds that, if it was fetched already."""
+        """Return (host, token, record) of a host that holds this snapshot, if the record has been fetched."""
         with self._lock:
             for host, inventory in self._inventories.items():
                 token, number = inventory.slots.get((slot, step), (-1, -1))
@@ -129,7 +127,7 @@ class Peers:
 
     @contextlib.contextmanager
     def channel(self, host: int) -> Iterator[Channel]:
-        """A channel for the block; kept for the next one if all is well with it."""
+        """Borrow a channel for a `with` block. It returns to the pool unless an error occurs."""
         channel = self.borrow(host)
         try:
             yield channel
@@ -139,13 +137,13 @@ class Peers:
         self.give_back(host, channel)
 
     def borrow(self, host: int, *, patience_s: float = 0.0) -> Channel:
-        """A channel that the caller gives back, or closes. PeerLost if there is none."""
+        """Return a channel that the caller must give back or close. Raises PeerLost if connecting fails."""
         with self._lock:
             address = self._addresses.get(host)
             idle = self._idle.get(host, [])
             while idle and not patience_s:
                 channel = idle.pop()
-                if not readable(channel.sock):  # it would be ended, or say something that nobody asked
+                if not readable(channel.sock):  # a readable idle channel is closed or has unrequested data
                     return channel
                 channel.close()
         if address is None:
@@ -153,7 +151,7 @@ class Peers:
         return connect(address, self._key, patience_s=patience_s or self._options.io_s)
 
     def give_back(self, host: int, channel: Channel) -> None:
-        """The caller needs it no more."""
+        """Return a channel to the pool, or close it if it cannot be reused."""
         with self._lock:
             keep = channel.owed == 0 and host in self._addresses
             if keep:
@@ -184,8 +182,8 @@ class Peers:
             watch.close()
         self._changes.bump()
 
-    def told(self, host: int, watch: _Watch, inventory: Inventory | None) -> None:
-        """A watched host said what it holds; None: it says nothing any more."""
+    def update_inventory(self, host: int, watch: _Watch, inventory: Inventory | None) -> None:
+        """Store a watched host's inventory. None means that the host stopped responding."""
         with self._lock:
             if self._watches.get(host) is not watch:
                 return
@@ -198,14 +196,14 @@ class Peers:
         self._changes.bump()
 
     def lacking(self, host: int, inventory: Inventory) -> list[tuple[int, int, int, int, int]]:
-        """Keys of records that we want of this inventory and do not have."""
+        """Return the keys of the needed records in this inventory that have not been fetched."""
         with self._lock:
             slots, placement = self._wanted
             rows = [(host, slot, step, *rest) for (slot, step), rest in inventory.slots.items() if slot in slots]
             return [key for key in rows if key[4] == placement and key not in self._records]
 
     def learned(self, key: tuple[int, int, int, int, int], sealed: Sealed) -> None:
-        """A record that lacked."""
+        """Store a fetched record."""
         with self._lock:
             self._records[key] = sealed
         self._changes.bump()
@@ -222,7 +220,7 @@ class _Watch:
         self._again = threading.Event()
 
     def run(self) -> None:
-        """Until close()."""
+        """Follow the host until close() is called."""
         options = self._peers._options
         while not self._ended.is_set():
             try:
@@ -230,8 +228,8 @@ class _Watch:
                 self._follow(self._channel, options)
             except LOST as error:
                 if not self._again.is_set():
-                    log.info("host %d is silent: %s", self.host, error or type(error).__name__)
-                    self._peers.told(self.host, self, None)
+                    log.info("host %d is not responding: %s", self.host, error or type(error).__name__)
+                    self._peers.update_inventory(self.host, self, None)
             finally:
                 if self._channel is not None:
                     self._channel.close()
@@ -241,10 +239,10 @@ class _Watch:
                 self._ended.wait(options.retry_s)
 
     def again(self) -> None:
-        """Other records are wanted now."""
+        """Restart the watch, because the set of needed records has changed."""
         self._again.set()
         if self._channel is not None:
-            self._channel.wake()  # the long wait ends; run() reconnects
+            self._channel.wake()  # interrupts the long poll; run() reconnects
 
     def close(self) -> None:
         self._ended.set()
@@ -258,7 +256,7 @@ class _Watch:
             answer, _ = channel.ask({"op": "inventory", "since": since, "wait_ms": wait_ms}, wait_s=options.poll_s)
             inventory = parse_inventory(answer)
             since = inventory.version
-            self._peers.told(self.host, self, inventory)
+            self._peers.update_inventory(self.host, self, inventory)
             for key in self._peers.lacking(self.host, inventory):
                 _, slot, step, token, _ = key
                 sealed = ask_sealed(channel, {"op": "record", "slot": slot, "step": step, "token": token})
@@ -266,29 +264,31 @@ class _Watch:
 
 
 def ask_sealed(channel: Channel, header: Mapping[str, Any]) -> Sealed:
-    """A record and its tail, as JSON and bytes in one payload."""
+    """Request a record and its tail, which arrive as JSON followed by bytes in one payload."""
     answer, payload = channel.ask(header)
     length = answer.get("json")
     if type(length) is not int or not 0 <= length <= len(payload):
-        raise ProtocolViolation("an answer without a record")
+        raise ProtocolViolation("the reply has no seal record")
     try:
         value = json.loads(payload[:length])
     except (ValueError, RecursionError) as error:
-        raise ProtocolViolation("a record that is not JSON", reason=str(error)) from error
+        raise ProtocolViolation("the seal record is not valid JSON", reason=str(error)) from error
     record = SealRecord.from_json(value)
     if record.tail_bytes != len(payload) - length:
-        raise ProtocolViolation("a record without its tail", wanted=record.tail_bytes, found=len(payload) - length)
+        raise ProtocolViolation(
+            "the snapshot tail has the wrong length", wanted=record.tail_bytes, found=len(payload) - length
+        )
     return Sealed(record, payload[length:])
 
 
 def parse_inventory(answer: Mapping[str, Any]) -> Inventory:
-    """What a peer answered, checked."""
+    """Validate and parse a peer's inventory."""
     slots, parity = answer.get("slots"), answer.get("parity")
     if not isinstance(slots, list) or not isinstance(parity, list) or type(answer.get("version")) is not int:
-        raise ProtocolViolation("an inventory that cannot be read")
+        raise ProtocolViolation("malformed inventory")
     for row, length in [(row, 4) for row in slots] + [(row, 3) for row in parity]:
         if not isinstance(row, list) or len(row) != length or any(type(value) is not int for value in row):
-            raise ProtocolViolation("an inventory with an odd row")
+            raise ProtocolViolation("malformed row in an inventory")
     return Inventory(
         answer["version"],
         {(slot, step): (token, placement) for slot, step, token, placement in slots},

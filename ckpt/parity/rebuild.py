@@ -1,15 +1,14 @@
-"""Bringing a slot back: copied from a host that holds it, or decoded from any k clean shards of its stripes.
+"""Rebuilds a slot by copying it from a host that holds it, or by decoding any k intact shards of its stripes.
 
-    held here? ─▶ else a holder: copy ─▶ else parity, newest placement first: decode
-        blocks of the image in order, several in flight, each digested where it lies while it is in the cache
-        ▸ table and tail ▸ the digest of all data is that of the record ▸ finish ▸ the manager seals with it
+Sources are tried in order: the local snapshot manager, a copy on another host, then parity, newest placement first. The
+image's blocks are fetched in order with several in flight, and each is digested in place while it is still in the
+cache. The buffer, with its table and tail, is sealed once the digest of all data matches the record.
 
-Copy and parity meet at a block: when the one fails, the other goes on where it stopped. Decides nothing about
-which step: the caller did. Invariants:
+If a source fails, the next one continues at the block where it stopped. The caller chooses the step. Invariants:
 
-* the half is FILLING from the first byte to the last, and what is sealed has the digests of the record, block by
-  block and as a whole, computed from the memory that is sealed after its last byte was stored;
-* by the deadline there is an answer, and a refusal names what is missing.
+- The buffer is FILLING from the first byte to the last. A sealed buffer matches the record's block digests and overall
+  digest, computed from the destination memory after the bytes were stored.
+- There is a result by the deadline, and an error names what is missing.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
 
 
 _AHEAD_BYTES: Final = 16 << 20
-"""Pages are mapped so many at a time: a millisecond, in which the sockets fill."""
+"""Pages are populated in batches of this size. A batch takes about a millisecond, during which the sockets fill."""
 
 
 @dataclass(slots=True)
@@ -53,62 +52,62 @@ class RebuildCounters:
 
 @dataclass(slots=True)
 class _Target:
-    """The half that is being filled, and how far."""
+    """The buffer that is being filled, and the progress."""
 
     half: Half
     index: int
     memory: int
-    """Its number."""
+    """The number of the buffer's memory."""
     sealed: Sealed
-    whole: RunningDigest
+    running_digest: RunningDigest
     done: int = 0
-    """Image bytes that are right, from the first on."""
+    """Length of the verified prefix of the image."""
     _mapped: int = 0
 
     def room(self, start: int, stop: int) -> memoryview:
-        """Bytes of the image, to be stored to."""
+        """Return a writable view of a byte range of the image."""
         if stop > self._mapped:
             self._mapped = stop + _AHEAD_BYTES
             populate(self.half.memory, HEADER_BYTES + start, HEADER_BYTES + self._mapped)
         return self.half.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
 
-    def right(self, stop: int) -> None:
-        """All bytes up to `stop` have the digests of their blocks."""
-        self.whole.add(self.done, stop - stop % DIGEST_BLOCK_BYTES)
+    def mark_verified(self, stop: int) -> None:
+        """Record that all blocks up to `stop` match their digests."""
+        self.running_digest.add(self.done, stop - stop % DIGEST_BLOCK_BYTES)
         self.done = stop
 
 
 @dataclass(slots=True)
 class _ImagePart:
-    """A range of the image, and what it is read from."""
+    """A range of the image and the reader that supplies it."""
 
     reader: StripeReader
     blocks: BlockDigests
     named: Mapping[str, object]
     code: Code | None = None
-    """None: it is read as it is."""
+    """None if the range is copied without decoding."""
     column: int = 0
     _spare: memoryview | None = None
 
     def first(self, done: int) -> int | None:
-        """The first block that ends behind `done`."""
+        """Return the first block that ends after `done`."""
         return next((block for block, _, stop in self.blocks.spans() if stop > done), None)
 
     def take(self, block: int, target: _Target) -> None:
-        """One block, to where it belongs, and right there."""
+        """Store one block at its place in the target and verify it there."""
         start, stop = self.blocks.span(block)
         room = target.room(start, stop)
         if self.code is None:
             self.reader.read(block, room)
             return
         size = self.reader.size(block)
-        whole = len(room) == size
-        if whole and self.code.k == 1:
-            self.reader.read(block, room)  # a mirror: parity is the data
+        full_block = len(room) == size
+        if full_block and self.code.k == 1:
+            self.reader.read(block, room)  # a mirror's parity equals its data
         else:
             self._decode(self.code, block, room, size)
         if digest_of_block(room) != self.blocks.digest(block):
-            raise SnapshotCorrupt("decoded other bytes than were sealed", block=block, **self.named)
+            raise SnapshotCorrupt("a decoded block does not match its seal record", block=block, **self.named)
 
     def _decode(self, code: Code, block: int, room: memoryview, size: int) -> None:
         from . import erasure
@@ -125,7 +124,7 @@ class _ImagePart:
 
 @dataclass(slots=True, eq=False)
 class SlotRebuild:
-    """One rebuild. One thread."""
+    """One rebuild of one slot, run on a single thread."""
 
     sources: Sources
     store: ParityStore
@@ -141,7 +140,7 @@ class SlotRebuild:
     _target: _Target | None = None
 
     def give_up(self) -> None:
-        """Have run() end before it writes anything more (any thread)."""
+        """Make run() stop before its next write. Thread-safe."""
         self.deadline = 0.0
 
     def run(self) -> Rebuilt:
@@ -160,7 +159,7 @@ class SlotRebuild:
         return Rebuilt(target.index, nbytes, source, tuple(self._used), time.monotonic() - began)
 
     def _held_here(self) -> tuple[int, int] | None:
-        """(half, bytes) if the manager has it; a COPIED half is sealed by opening it."""
+        """Return (buffer, bytes) if the local manager has the snapshot. Opening a COPIED buffer seals it."""
         for info in self.client.list():
             if (info.slot, info.step, info.partition) == (self.slot, self.step, self.partition) and info.whole:
                 try:
@@ -178,7 +177,7 @@ class SlotRebuild:
     # ---- sources ----------------------------------------------------------------------------------------
 
     def _copy(self, found: Survey) -> str:
-        """From whoever holds the half itself; "" if nobody does to the end."""
+        """Copy from a host that holds the snapshot. Returns "copy", or "" if no host supplies all of it."""
         for holder in found.slots.get(self.slot, []):
             if holder.host == found.me:
                 continue
@@ -189,16 +188,18 @@ class SlotRebuild:
                 self._fill(self._begin(sealed), parts)
             except LOST as error:
                 self._failed.append(f"host {holder.host} slot {self.slot}: {error}")
-                self._patience()
+                self._check_deadline()
                 continue
             return "copy"
         return ""
 
     def _checked(self, sealed: Sealed) -> Sealed:
-        """What came, if it is what is wanted."""
+        """Return `sealed` after validating its tail and its partition."""
         check_tail(sealed)
         if sealed.record.partition != self.partition:
-            raise SnapshotIncomplete("kept under another partition", slot=self.slot, found=sealed.record.partition)
+            raise SnapshotIncomplete(
+                "the snapshot belongs to another layer partition", slot=self.slot, found=sealed.record.partition
+            )
         return sealed
 
     def _copied_part(self, blocks: BlockDigests, holder: Holder, found: Survey) -> _ImagePart:
@@ -212,7 +213,7 @@ class SlotRebuild:
         return _ImagePart(reader, blocks, named)
 
     def _decode(self, found: Survey) -> str:
-        """From parity, under any placement that has it, the newest first."""
+        """Decode from parity, trying the newest placement first."""
         for number in sorted(found.parity, reverse=True):
             try:
                 layout = SurveyedStripes.of(self.sources, self.store, found, number)
@@ -221,10 +222,10 @@ class SlotRebuild:
                 in_order = sorted(mine, key=lambda one: one[0].start)
                 self._fill(target, (self._decoded_part(layout, chunk, stripe) for chunk, stripe in in_order))
                 if target.done < sealed.record.image_bytes:
-                    raise SnapshotIncomplete("an image larger than its stripes", slot=self.slot)
+                    raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.slot)
             except LOST as error:
                 self._failed.append(f"placement {number}: {error}")
-                self._patience()
+                self._check_deadline()
                 continue
             return "parity"
         raise SnapshotIncomplete(
@@ -238,7 +239,7 @@ class SlotRebuild:
     def _decoded_part(self, layout: SurveyedStripes, chunk: Chunk, stripe: Stripe) -> _ImagePart:
         from . import erasure
 
-        # Not the target's record: that may have come with a source of another placement, cut otherwise.
+        # The target's record may come from a source with another placement and other chunk boundaries.
         placement, blocks = layout.placement, layout.mirrored(self.slot).record.chunk(chunk.start)
         column = next(i for i, one in enumerate(stripe.data) if one == chunk)
         shards, lengths = layout.shards(stripe)
@@ -255,7 +256,7 @@ class SlotRebuild:
         return _ImagePart(reader, blocks, named, erasure.Code(placement.k, placement.m), column)
 
     def _fill(self, target: _Target, parts: Iterator[_ImagePart]) -> None:
-        """Part after part; while one is taken, the next one's first blocks are on their way."""
+        """Fill the target part by part, prefetching the next part's first blocks."""
         following = next(parts, None)
         try:
             while (part := following) is not None:
@@ -266,18 +267,18 @@ class SlotRebuild:
                         following.reader.ask(first)
                     for block, _, stop in part.blocks.spans():
                         if stop > target.done:
-                            self._patience()
+                            self._check_deadline()
                             part.take(block, target)
-                            target.right(stop)
+                            target.mark_verified(stop)
                     self._used |= part.reader.used
         finally:
             if following is not None:
                 following.reader.close()
 
-    # ---- the half ---------------------------------------------------------------------------------------
+    # ---- the buffer-------------------------------------------------------------------------------------
 
     def _begin(self, sealed: Sealed) -> _Target:
-        """The half to fill; the one begun already if it is of the same state."""
+        """Begin filling a buffer, or continue the current fill if it is for the same state."""
         if self._target is not None and self._target.sealed.record.same_state(sealed.record):
             return self._target
         record = sealed.record
@@ -286,58 +287,59 @@ class SlotRebuild:
         with self.client.arena(self.slot, half, arena_bytes(table.entries, table.metadata)) as mapped:
             number = mapped.memory_number
         local, plan = self.sources.local, bytes.fromhex(record.plan)
-        # A Half of our own, for it knows whose fill it may finish: the slot's rank may begin the same half after us.
+        # Use a private Half, which tracks the fill that it may finish: the slot's rank may begin this buffer later.
         mine = Half(local.mapping(self.slot, half, number).memory, local.job)
         placed = mine.begin(table.step, plan, table.incarnation, table.entries, table.metadata)
         if tuple(placed) != table.entries:
-            raise SnapshotCorrupt("a table whose entries lie elsewhere", slot=self.slot, step=self.step)
-        # What lies in no stripe: entries behind the image, up to the table.
+            raise SnapshotCorrupt("the mirrored table has unexpected entry offsets", slot=self.slot, step=self.step)
+        # Entries between the image and the table are in no stripe and come from the mirrored tail.
         extra = sealed.tail[: record.table_offset - record.image_end]
         mine.memory[record.image_end : record.table_offset] = extra
         self._target = _Target(mine, half, number, sealed, RunningDigest(mine.data()))
         return self._target
 
     def _seal(self, target: _Target) -> None:
-        """Compare it with the record, finish it, and have it sealed."""
-        half, digest, wanted = target.half, target.whole.digest(), target.sealed.record.data_digest
+        """Compare the buffer with the record, finish it, and have the manager seal it."""
+        half, digest, wanted = target.half, target.running_digest.digest(), target.sealed.record.data_digest
         if digest.hex() == wanted:
             half.finish()
             if self.client.seal(self.slot, target.index, target.memory, half.peek()[2], digest):
                 return
-        half.begin(0, bytes(32), 0, (), None)  # so that nobody is offered what came out wrong
+        half.begin(0, bytes(32), 0, (), None)  # invalidate the buffer, so that the wrong bytes are never served
         raise SnapshotCorrupt(
-            "rebuilt other bytes than were sealed", slot=self.slot, step=self.step, failed=self._failed
+            "the rebuilt snapshot does not match its seal record", slot=self.slot, step=self.step, failed=self._failed
         )
 
-    def _patience(self) -> None:
+    def _check_deadline(self) -> None:
         if time.monotonic() > self.deadline:
             named = {"slot": self.slot, "step": self.step, "failed": self._failed}
             raise SnapshotIncomplete("not rebuilt by the deadline", **named)
 
 
 class RebuildTurns:
-    """Rebuilds of one slot take turns: two at once would write into the same half.
+    """Serializes the rebuilds of each slot, because two at once would write into the same buffer.
 
-    Who wants the same step waits, and finds it held then. Another step is a later decision: what goes on is given up.
+    A request for the same step waits and then finds the snapshot present. A request for another step is a newer
+    decision, so it cancels the running rebuild.
     """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._orders = itertools.count()
         self._running: dict[int, tuple[int, int, SlotRebuild]] = {}
-        """Slot -> when it was asked for, its step, and who is at it."""
+        """Slot -> the request's sequence number, its step, and the running rebuild."""
 
     @contextlib.contextmanager
     def turn(self, rebuild: SlotRebuild) -> Iterator[None]:
-        """Wait for it, and have it during the block. SnapshotIncomplete: another step was asked for since."""
+        """Hold the slot for a `with` block. Raises SnapshotIncomplete if another step has been requested since."""
         slot, step = rebuild.slot, rebuild.step
         with self._changed:
             order = next(self._orders)
             while slot in self._running:
-                rebuild._patience()
+                rebuild._check_deadline()
                 since, other, running = self._running[slot]
                 if other != step and since > order:
-                    raise SnapshotIncomplete("another step of that slot is wanted", slot=slot, step=step, other=other)
+                    raise SnapshotIncomplete("another step was requested since", slot=slot, step=step, other=other)
                 if other != step:
                     running.give_up()
                 self._changed.wait(rebuild.deadline - time.monotonic())
@@ -351,7 +353,7 @@ class RebuildTurns:
 
 
 def least_needed(halves: Iterable[int], held: Iterable[HalfInfo]) -> int:
-    """The one of `halves` to fill: one that holds nothing whole, else the older. `held`: what is in the slot."""
+    """Choose the buffer to fill: one without a complete snapshot, or else the older. `held` lists the slot's."""
     whole = {info.half: info.step for info in held if info.whole}
     return min(halves, key=lambda half: (half in whole, whole.get(half, -1), half))
 

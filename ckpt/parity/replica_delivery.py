@@ -1,15 +1,16 @@
-"""A rank's side of parity without the network: what its replica has of others' images, coded and handed over.
+"""The rank's side of replica-local parity: it encodes other slots' images from its own replica, without the network.
 
-    announce(step) ─▶ rows: the stripes of my replicas' images whose parity this host keeps     before its own copy ends
-    deliver():  k blocks of my replica ─▶ digests, for the owners' seal records to be compared with
-                       └─ encode ─▶ a block of parity ─▶ the protector's half                   after it
-    stop():     the replica is about to change ─▶ deliver() ends, and the protector fetches what lacks
+- announce(step), called before the rank's own snapshot copy ends, returns the parity rows that this host stores for the
+  images of the rank's replicas.
+- deliver(), called after the copy, reads k blocks at a time from the replica. It sends their parity and their digests
+  to the parity service, which compares the digests with the owners' seal records.
+- stop(), called before the replica changes, ends deliver(). The parity service fetches what is missing.
 
-The protector stores and judges: nothing here compares. Holds no tensor: images are read through `Image`. Invariants:
+This module holds no tensors; it reads images through `Image`. Invariants:
 
-* a block is digested as its owner's seal record has it: as long as it really is, before the zeros of the padding;
-* deliver() ends with all rows handed over or with an error, and then the protector gets that parity elsewhere;
-* once stop() has returned no image is read, until the next announce().
+- A block is digested as in its owner's seal record: at its real length, before zero padding.
+- deliver() either sends all rows or raises, in which case the parity service obtains that parity another way.
+- After stop() returns, no image is read until the next announce().
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ class Image(Protocol):
 
     @property
     def nbytes(self) -> int:
-        """Its size."""
+        """The image's size in bytes."""
 
     def read(self, start: int, into: memoryview) -> None:
-        """Bytes from `start` on, as many as `into` takes."""
+        """Fill `into` with the bytes at offset `start`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ParityRow:
-    """One parity chunk to compute: `index` of a stripe with these (slot, start, stop) as data."""
+    """One parity chunk to compute: row `index` of a stripe whose data are these (slot, start, stop) ranges."""
 
     stripe: int
     index: int
@@ -48,7 +49,7 @@ class ParityRow:
 
 @dataclass(frozen=True, slots=True)
 class ParityWork:
-    """What to deliver for one step."""
+    """The parity to deliver for one step."""
 
     order: int
     step: int
@@ -59,12 +60,12 @@ class ParityWork:
 
     @property
     def slots(self) -> frozenset[int]:
-        """Whose images it takes."""
+        """The slots whose images are needed."""
         return frozenset(slot for row in self.rows for slot, _, _ in row.data)
 
     @staticmethod
     def of(step: int, reply: Mapping[str, Any]) -> ParityWork:
-        """What the protector answered."""
+        """Parse the parity service's reply to an announcement."""
         try:
             rows = tuple(
                 ParityRow(
@@ -74,14 +75,16 @@ class ParityWork:
             )
             work = ParityWork(int(reply["order"]), step, int(reply["k"]), int(reply["m"]), int(reply["chunk"]), rows)
         except (KeyError, TypeError, ValueError) as error:
-            raise ProtocolViolation("work that cannot be read", reason=str(error)) from error
+            raise ProtocolViolation("malformed reply to a parity announcement", reason=str(error)) from error
         if any(len(row.data) > work.k or not 0 <= row.index < work.m for row in rows) or work.chunk < 1:
-            raise ProtocolViolation("work that fits no code", k=work.k, m=work.m, chunk=work.chunk)
+            raise ProtocolViolation(
+                "the requested parity rows do not fit the erasure code", k=work.k, m=work.m, chunk=work.chunk
+            )
         return work
 
 
 class Delivery:
-    """Deliveries of one slot's rank over one connection. One thread at a time, but for stop()."""
+    """Delivers the parity of one slot's rank over one connection. Only stop() may be called from another thread."""
 
     def __init__(self, client: ProtectorClient, slot: int) -> None:
         from . import erasure
@@ -91,31 +94,32 @@ class Delivery:
         self._rooms: list[memoryview] = []
         self._reading = threading.Lock()
         self._stopped = False
-        erasure.engine()  # loaded now: a delivery has no longer than a step
+        erasure.engine()  # load it now, because a delivery must finish within one step
 
     def announce(self, step: int, placement: int) -> ParityWork | None:
-        """This rank is about to keep `step`, and will deliver what is returned; None: there is nothing to deliver."""
+        """Announce that this rank is about to snapshot `step`. Returns the work to deliver, if any."""
         self._stopped = False
         work = ParityWork.of(step, self._client.announce(self._slot, step, placement))
         return work if work.rows else None
 
     def deliver(self, work: ParityWork, images: Mapping[int, Image]) -> int:
-        """Compute and hand over all rows; the bytes of parity. SnapshotError: the protector goes another way."""
+        """Compute and send all rows, and return their size. After SnapshotError the service fetches the data."""
         try:
             missing = sorted(work.slots - images.keys())
             if missing:
-                raise SnapshotError("parity of images of which this rank has no replica", slots=missing)
+                raise SnapshotError("this rank has no replica of the slots whose parity was requested", slots=missing)
             for row in work.rows:
                 for block in range(blocks_of(work.chunk)):
                     digests, parity = self._encode(work, row, images, block)
                     self._client.deliver(self._slot, work.order, (row.stripe, row.index), block, digests, parity)
         except SnapshotError:
-            self._client.withdraw(self._slot, work.order)  # while it waited for more, its sources would be overwritten
+            # otherwise the service would wait while its sources are overwritten
+            self._client.withdraw(self._slot, work.order)
             raise
         return len(work.rows) * work.chunk
 
     def stop(self) -> None:
-        """End a delivery that is under way (any thread)."""
+        """Abort a delivery in progress. Thread-safe."""
         self._stopped = True
         with self._reading:
             pass
@@ -123,7 +127,7 @@ class Delivery:
     def _encode(
         self, work: ParityWork, row: ParityRow, images: Mapping[int, Image], block: int
     ) -> tuple[list[str], memoryview]:
-        """One block of parity, and the digests of the data that it is of, by column."""
+        """Return the digests of the data blocks, by column, and their parity block."""
         from . import erasure
 
         while len(self._rooms) <= work.k:
@@ -139,11 +143,11 @@ class Delivery:
             room = data[column] = self._rooms[column][:size]
             with self._reading:
                 if self._stopped:
-                    raise SnapshotError("the state has changed since", step=work.step)
+                    raise SnapshotError("the state changed during parity delivery", step=work.step)
                 images[slot].read(start + offset, room[:real])
             digests[column] = digest_of_block(room[:real]).hex()
             room[real:] = bytes(size - real)
-        if work.k == 1 and data[0] is not None:  # a mirror: parity is the data
+        if work.k == 1 and data[0] is not None:  # a mirror's parity equals its data
             return digests, data[0]
         parity = self._rooms[work.k][:size]
         code = erasure.Code(work.k, work.m)

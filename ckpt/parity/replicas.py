@@ -1,19 +1,22 @@
-"""The protector's side of parity without the network: ranks of this host deliver, and replicas are compared.
+"""The service's side of replica-local parity: it receives parity from this host's ranks and compares the replicas.
 
-    rank  announce(step) ▸ copies its half ▸ deliver(row, block, …) ─▶ early fill of the parity half; or withdraw()
-    encoder, once every record of the step is here:  take(row) ─▶ digests of the replica == those of the seal records
-                                                         equal: the chunk is whole        no network but the records
-                                                         other: silent corruption, the step is never protected here
-                                                         not delivered: False, the encoder fetches the data as ever
+A rank calls announce(step), copies its snapshot, and then calls deliver() for each block, or withdraw(). The blocks go
+into an early fill of the parity buffer. Once all records of the step have arrived, the encoder calls take(row), which
+compares the replica's digests with the seal records:
 
-A rank announces before its own half is whole, so whoever sees that half sealed knows whether to wait for a delivery.
-Two replicas that differ do not say which of them is right. Invariants:
+- If they are equal, the chunk is complete, and only the records have crossed the network.
+- If they differ, there is silent corruption, and the step is not protected on this host. The comparison cannot show
+  which replica is correct.
+- If the row was not delivered, the encoder fetches the data as usual.
 
-* a row counts only if every block digest of every data shard is that of its owner's record;
-* a step at which replicas differ is not protected, however often it is tried, unless a rank begins it anew.
+A rank announces before its own snapshot is complete, so a thread that sees the snapshot sealed can determine whether to
+wait for a delivery. Invariants:
 
-Only ranks whose steps are exact deliver: a step that is redone, after a failure, has the same bytes then, and a
-delivery of one attempt is right to be compared with a record of the other.
+- A row is accepted only if every block digest of every data shard matches its owner's record.
+- A step at which replicas differ stays unprotected on every retry, unless a rank announces it again.
+
+Only ranks with exact steps deliver. A step that is repeated after a failure then has the same bytes, so a delivery from
+one attempt can be compared with a record from another.
 """
 
 from __future__ import annotations
@@ -36,9 +39,9 @@ from .shared_page import ProtectedPageWriter
 from .store import Delivered, ParityStore
 
 Found = tuple[int, int, Sealed]
-"""Host, token of the fill, record of a slot."""
+"""The host, fill token and record of a slot."""
 PLACEMENT_S: Final = 0.25
-"""How long a rank's first announcement waits for the layout, which comes from the agent: a few milliseconds later."""
+"""How long a rank's first announcement waits for the placement, which the agent sends a few milliseconds later."""
 
 
 @dataclass(slots=True)
@@ -46,7 +49,7 @@ class ReplicaCounters:
     delivered_rows: int = 0
     delivered_bytes: int = 0
     not_delivered: int = 0
-    """Rows of local stripes that the network had to bring."""
+    """Rows of local stripes that had to be fetched over the network."""
     replica_mismatches: int = 0
 
 
@@ -58,7 +61,7 @@ class _Announced:
 
 
 class Replicas:
-    """Deliveries of this host's ranks. Any thread."""
+    """Tracks the deliveries of this host's ranks. Thread-safe."""
 
     def __init__(
         self, store: ParityStore, changes: ChangeCounter, page: ProtectedPageWriter, options: ProtectorOptions
@@ -77,10 +80,10 @@ class Replicas:
         self.counters = ReplicaCounters()
         self.error = ""
         self.mismatch = ""
-        """The last difference, whatever was protected since."""
+        """The last mismatch. It is not cleared when later steps are protected."""
 
     def lay(self, placement: Placement | None, me: int) -> None:
-        """The layout from now on."""
+        """Switch to a new placement."""
         with self._lock:
             if (placement, me) == (self._placement, self._me):
                 return
@@ -90,10 +93,10 @@ class Replicas:
             self._condemned.clear()
         self._changes.bump()
 
-    # ---- what ranks ask ---------------------------------------------------------------------------------
+    # ---- called by ranks--------------------------------------------------------------------------------
 
     def announce(self, slot: int, step: int, number: int) -> dict[str, Any]:
-        """That slot's rank is about to keep `step`, and to deliver the rows that are answered."""
+        """Register that the slot's rank is about to snapshot `step`, and return the rows that it must deliver."""
         deadline = time.monotonic() + PLACEMENT_S
         while True:
             seen = self._changes.count
@@ -120,71 +123,71 @@ class Replicas:
     def deliver(
         self, slot: int, order: int, row: tuple[int, int], block: int, digests: Sequence[bytes], data: memoryview
     ) -> None:
-        """The next block of a parity chunk. SnapshotIncomplete: it is not wanted (any more)."""
+        """Store the next block of a parity chunk. Raises SnapshotIncomplete if the block is not expected."""
         with self._lock:
             announced, placement = self._announced.get(slot), self._placement
             if announced is None or announced.order != order or row not in self._work.get(slot, ()):
-                raise SnapshotIncomplete("a delivery that is not awaited", slot=slot, stripe=row[0], index=row[1])
-            assert placement is not None, "there is work, so there is a layout"
+                raise SnapshotIncomplete("unexpected parity delivery", slot=slot, stripe=row[0], index=row[1])
+            assert placement is not None, "work implies a placement"
             try:
                 if self.condemned(announced.number, announced.step):
                     raise SnapshotIncomplete("replicas differ at that step", step=announced.step)
                 columns = len(placement.stripes[row[0]].data)
                 if len(data) != min(BLOCK_BYTES, placement.chunk - block * BLOCK_BYTES) or len(digests) != columns:
-                    raise SnapshotIncomplete("a delivery that does not fit", block=block, nbytes=len(data))
+                    raise SnapshotIncomplete("the delivered block does not fit", block=block, nbytes=len(data))
                 blocks = self._store.deliver(announced.number, announced.step, row, block, data, order, digests)
             except SnapshotError:
-                del self._announced[slot]  # whoever waits for the rest need not
+                del self._announced[slot]  # stop the encoder from waiting for the rest
                 self._changes.bump()
                 raise
         if blocks == blocks_of(placement.chunk):
             self._changes.bump()
 
     def withdraw(self, slot: int, order: int) -> None:
-        """Nothing more comes of that announcement: whoever waits for the rest fetches it."""
+        """Cancel an announcement. The encoder fetches whatever is missing."""
         with self._lock:
             announced = self._announced.get(slot)
             if announced is not None and announced.order == order:
                 del self._announced[slot]
         self._changes.bump()
 
-    # ---- what the encoder asks --------------------------------------------------------------------------
+    # ---- called by the encoder --------------------------------------------------------------------------
 
     def condemned(self, number: int, step: int) -> bool:
-        """Whether replicas differ there, so that it must not be protected."""
+        """Whether replicas differ at this placement and step, which must then not be protected."""
         return (number, step) in self._condemned
 
     def take(self, placement: Placement, step: int, row: tuple[int, int], records: Mapping[int, Found]) -> bool:
-        """Make that chunk of the open fill whole from what was delivered. False: nobody delivers it.
+        """Complete a chunk of the open fill from a delivery. Returns False if no rank delivers it.
 
-        SnapshotCorrupt: the replica here is not what the owners sealed.
+        Raises SnapshotCorrupt if the local replica differs from what the owners sealed.
         """
         slot = next((slot for slot, rows in self._work.items() if row in rows), -1)
         progress, deadline = -1, 0.0
         while True:
             seen = self._changes.count
             if self._store.open_step()[0] != step:
-                raise SnapshotIncomplete("another step is being protected by now", step=step)
+                raise SnapshotIncomplete("another step is being protected", step=step)
             with self._lock:
                 found = self._store.delivered(placement.number, step).get(row)
                 announced = self._announced.get(slot)
                 coming = announced is not None and (announced.number, announced.step) == (placement.number, step)
                 if found is not None and coming and announced is not None and announced.order != found.order:
-                    found = None  # of an attempt before this one
+                    found = None  # it belongs to an earlier attempt
                 blocks = found.blocks if found is not None else 0
                 if found is not None and blocks == blocks_of(placement.chunk):
-                    self._judge(placement, step, row, found, records)
+                    self._verify_delivery(placement, step, row, found, records)
                     return True
                 if blocks > progress:
                     progress, deadline = blocks, time.monotonic() + self._options.secondary_s
                 if not coming or time.monotonic() >= deadline:
                     if coming:
-                        del self._announced[slot]  # the network brings it: a late rank must not write over that
+                        del self._announced[slot]  # it will be fetched, and a late rank must not overwrite it
                     self.counters.not_delivered += 1
                     return False
             self._changes.wait(seen, 0.05)
 
-    def _judge(
+    def _verify_delivery(
         self,
         placement: Placement,
         step: int,
@@ -192,7 +195,7 @@ class Replicas:
         found: Delivered,
         records: Mapping[int, Found],
     ) -> None:
-        """Make the chunk whole, or raise because replicas differ."""
+        """Complete the chunk, or raise SnapshotCorrupt if the replicas differ."""
         differ = differences(placement.stripes[row[0]], found.digests, records)
         if not differ:
             self._store.complete(placement.number, step, *row)
@@ -204,7 +207,7 @@ class Replicas:
         self._store.abandon(placement.number, step)
         self.counters.replica_mismatches += 1
         self.error = self.mismatch = (
-            f"replicas differ after step {step}: the state that host {self._me} computed is not that of "
+            f"replicas differ after step {step}: the state that host {self._me} computed differs from "
             f"{', '.join(differ)}; silent corruption in one of these hosts, and step {step} is not protected"
         )
         self._page.alarm()
@@ -212,9 +215,9 @@ class Replicas:
 
 
 def work_of(placement: Placement, me: int) -> dict[int, tuple[tuple[int, int], ...]]:
-    """Slot of `me` -> (stripe, index) of the parity here that its rank can compute: of replicas of its own state.
+    """Map slots of host `me` to the (stripe, index) of local parity that their ranks can compute from their replicas.
 
-    One rank of each replica set on this host does it, that of the lowest slot.
+    In each replica set, the rank with the lowest slot on this host does the work.
     """
     replicas_of = {slot.slot: slot.replicas for slot in placement.slots}
     work: dict[int, list[tuple[int, int]]] = {}
@@ -230,7 +233,7 @@ def work_of(placement: Placement, me: int) -> dict[int, tuple[tuple[int, int], .
 
 
 def differences(stripe: Stripe, digests: Sequence[bytes | bytearray], records: Mapping[int, Found]) -> list[str]:
-    """Data shards of which a replica has other blocks than the record of their owner says, in words."""
+    """Describe each data shard whose blocks in the local replica differ from its owner's record."""
     found = []
     for chunk, ours in zip(stripe.data, digests, strict=True):
         host, _, sealed = records[chunk.slot]

@@ -1,11 +1,11 @@
-"""The seal record: what a sealed half is, in a few hundred bytes and eight more for each block.
+"""The seal record: describes a sealed buffer in a few hundred bytes, plus eight bytes per block.
 
-    image  = bytes [4096, image_end) of the arena: in stripes       tail = [image_end, end of the table): mirrored
-    chunks = ranges of the image, each with the xxh3-64 of its 1 MiB blocks (the last one short)
+    image  = bytes [4096, image_end) of the buffer, protected by stripes
+    tail   = bytes from image_end to the end of the table, mirrored
+    chunks = ranges of the image, each with the xxh3-64 of its 1 MiB blocks (the last block may be shorter)
 
-With its record a block is judged alone, a header is written anew, and a rebuilt half is compared as a whole.
-Invariants: chunks lie in order, without overlap, in the image; from_json() returns nothing that does not hold
-that, whoever wrote it.
+The record suffices to verify a single block, rewrite a header, and verify an entire rebuilt buffer. Invariant: chunks
+are ordered, do not overlap, and are within the image. from_json() enforces this for records from any sender.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _CHUNKS_MAX: Final = 1 << 16
 
 
 def digest_of_block(data: memoryview | bytes | bytearray) -> bytes:
-    """xxh3-64 of one block; the GIL is free meanwhile."""
+    """Return the xxh3-64 of one block. Releases the GIL."""
     return xxhash.xxh3_64_digest(data)
 
 
 def blocks_of(nbytes: int) -> int:
-    """How many blocks `nbytes` are."""
+    """Return the number of blocks that cover `nbytes`."""
     return -(-nbytes // BLOCK_BYTES)
 
 
@@ -51,19 +51,19 @@ class BlockDigests:
         return self.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES]
 
     def span(self, block: int) -> tuple[int, int]:
-        """Image bytes of one block."""
+        """Return the byte range of one block within the image."""
         start = self.start + block * BLOCK_BYTES
         return start, min(start + BLOCK_BYTES, self.stop)
 
     def spans(self) -> Iterator[tuple[int, int, int]]:
-        """(block, start, stop) of all."""
+        """Yield (block, start, stop) for every block."""
         for block in range(blocks_of(self.stop - self.start)):
             yield block, *self.span(block)
 
 
 @dataclass(frozen=True, slots=True)
 class SealRecord:
-    """One sealed half."""
+    """The description and digests of one sealed buffer."""
 
     slot: int
     step: int
@@ -77,33 +77,33 @@ class SealRecord:
     data_digest: str
     table_digest: str
     placement: int
-    """Under which the chunks were cut; -1: under none, and the image is one chunk."""
+    """The placement that defines the chunks. With -1 there is none, and the image is one chunk."""
     chunks: tuple[BlockDigests, ...]
 
     @property
     def partition(self) -> int:
-        """Number of the partition under which it was kept: the plan's first word."""
+        """The number of the snapshot's layer partition, which is the first word of `plan`."""
         return int.from_bytes(bytes.fromhex(self.plan)[:8], sys.byteorder)
 
     @property
     def image_bytes(self) -> int:
-        """Size of what is in stripes."""
+        """Size of the part that stripes protect."""
         return self.image_end - HEADER_BYTES
 
     @property
     def tail_bytes(self) -> int:
-        """Size of what is mirrored."""
+        """Size of the mirrored part."""
         return self.table_offset + self.table_bytes - self.image_end
 
     def chunk(self, start: int) -> BlockDigests:
-        """The chunk that begins at `start`; an empty one where the image has ended already."""
+        """Return the chunk that begins at `start`. It is empty if the image ends before that."""
         found = next((chunk for chunk in self.chunks if chunk.start == start), None)
         if found is None:
-            raise SnapshotError("a record without that chunk", slot=self.slot, step=self.step, start=start)
+            raise SnapshotError("the seal record has no such chunk", slot=self.slot, step=self.step, start=start)
         return found
 
     def same_state(self, other: SealRecord) -> bool:
-        """Whether both are of the same bytes, whatever the fill."""
+        """Whether both records describe the same bytes, regardless of the fill."""
         ours = (self.slot, self.step, self.plan, self.data_bytes, self.data_digest, self.image_end)
         return ours == (other.slot, other.step, other.plan, other.data_bytes, other.data_digest, other.image_end)
 
@@ -114,20 +114,20 @@ class SealRecord:
 
     @classmethod
     def from_json(cls, value: object) -> SealRecord:
-        """Checked in every field; ProtocolViolation for anything odd."""
+        """Parse a record and validate every field. Raises ProtocolViolation."""
         if not isinstance(value, dict) or set(value) != {*_INTEGERS, *_HEXES, "chunks"}:
-            raise ProtocolViolation("a seal record with other fields")
+            raise ProtocolViolation("seal record has missing or unknown fields")
         for name in _INTEGERS:
             low = -1 if name == "placement" else 0
             if type(value[name]) is not int or not low <= value[name] <= _BYTES_MAX:
-                raise ProtocolViolation("a seal record with a bad number", field=name)
+                raise ProtocolViolation("seal record has an invalid number", field=name)
         for name, length in zip(_HEXES, _HEX_BYTES, strict=True):
             if len(from_hex(value[name])) != length:
-                raise ProtocolViolation("a seal record with a bad digest", field=name)
+                raise ProtocolViolation("seal record has an invalid digest", field=name)
         if not HEADER_BYTES <= value["image_end"] <= value["table_offset"]:
-            raise ProtocolViolation("a seal record whose image does not end before its table")
+            raise ProtocolViolation("seal record's image does not end before its table")
         if HEADER_BYTES + value["data_bytes"] > value["table_offset"]:
-            raise ProtocolViolation("a seal record whose data does not end before its table")
+            raise ProtocolViolation("seal record's data does not end before its table")
         chunks = _chunks(value["chunks"], value["image_end"] - HEADER_BYTES)
         return cls(**{name: value[name] for name in _INTEGERS + _HEXES}, chunks=chunks)
 
@@ -149,23 +149,23 @@ _HEX_BYTES: Final = (32, 16, 16)
 
 def _chunks(rows: object, image_bytes: int) -> tuple[BlockDigests, ...]:
     if not isinstance(rows, list) or len(rows) > _CHUNKS_MAX:
-        raise ProtocolViolation("a seal record without chunks")
+        raise ProtocolViolation("seal record has no valid chunk list")
     chunks, end = [], 0
     for row in rows:
         if not isinstance(row, list) or len(row) != 3 or type(row[0]) is not int or type(row[1]) is not int:
-            raise ProtocolViolation("a seal record with a bad chunk")
+            raise ProtocolViolation("seal record has an invalid chunk")
         start, stop, digests = row[0], row[1], from_hex(row[2])
         if not end <= start <= stop or (stop > image_bytes and stop > start):
-            raise ProtocolViolation("a seal record whose chunks overlap, or leave the image")
+            raise ProtocolViolation("seal record's chunks overlap or extend beyond the image")
         if len(digests) != DIGEST_BYTES * blocks_of(stop - start):
-            raise ProtocolViolation("a seal record with too many or too few digests")
+            raise ProtocolViolation("seal record has the wrong number of digests")
         chunks.append(BlockDigests(start, stop, digests))
         end = stop
     return tuple(chunks)
 
 
 def image_end_of(table: Table, table_offset: int) -> int:
-    """Where the image ends: at the first `extra` entry of replicated state, which differs between replicas."""
+    """Return the image's end. Replicated state ends at its first `extra` entry, which differs between replicas."""
     if isinstance(table.metadata, dict) and table.metadata.get("replicated") is True:
         offsets = [entry.offset for entry in table.entries if entry.state == "extra"]
         return min(offsets, default=table_offset)
@@ -173,7 +173,7 @@ def image_end_of(table: Table, table_offset: int) -> int:
 
 
 def cut(ranges: Iterable[tuple[int, int]], image_bytes: int) -> list[tuple[int, int]]:
-    """Ranges of a placement, clipped to the image; the rest that no chunk covers comes last, as one range."""
+    """Clip a placement's ranges to the image, and append one range for any remainder that they do not cover."""
     found, end = [], 0
     for start, stop in sorted(ranges):
         found.append((start, max(start, min(stop, image_bytes))))
@@ -192,10 +192,10 @@ def measure(
     frozen: Prefix = NO_PREFIX,
     earlier: Sequence[BlockDigests] = (),
 ) -> tuple[tuple[BlockDigests, ...], str]:
-    """Digests of the blocks of each range, and of all data, in one parallel pass: a block is in the cache for both.
+    """Digest each range's blocks and all data in one parallel pass, while each block is in the cache.
 
     Args:
-        data: The whole arena.
+        data: The entire arena.
         ranges: Counted from `first`, where the data begins.
         frozen: The leading blocks whose digest the writer supplied.
         earlier: The result for another fill with the same `frozen`. Those blocks are then not read again.

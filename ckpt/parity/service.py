@@ -1,12 +1,13 @@
-"""The protector: its threads, and what is wired to what. The operations of the control socket are here.
+"""The parity service: its threads, their wiring, and the operations of the control socket.
 
-    watch    the manager's list ─▶ Local          digest   records of what was sealed     publish  the page
-    serve    other hosts (a thread a connection)  encode   parity of the newest step      watch-N  host N's news
-    control  agent and ranks (likewise)
+    watch    copies the manager's listing into Local     digest   creates seal records
+    publish  updates the shared page                     encode   computes parity of the newest step
+    serve    serves other hosts (thread per connection)  watch-N  follows the inventory of host N
+    control  serves the agent and ranks (likewise)
 
-Each thread has one owner class; they meet in Local, Peers and ParityStore, which have locks, and wake each other
-through ChangeCounter. Invariants: the process ends when its manager does, when the agent says bye, or when a thread
-dies of something nobody foresaw, because a protector that protects nothing must not look alive.
+Each thread is owned by one class. Threads share Local, Peers and ParityStore, which have locks, and wake each other
+through ChangeCounter. The process exits when its snapshot manager does or when the agent sends "bye". It also exits
+when a thread fails unexpectedly, because a service that protects nothing must not appear healthy.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ RANKS: Final = ("rank", "admin")
 
 
 class Protector:
-    """One host's protector. Raises PeerLost when there is no snapshot manager."""
+    """One host's parity service. Raises PeerLost if there is no snapshot manager."""
 
     def __init__(
         self,
@@ -89,12 +90,12 @@ class Protector:
         self._control = Server(control, doorman, self._operations(), limits=LIMITS)
 
     def stop(self, reason: str) -> None:
-        """End run(); safe in a signal handler."""
+        """Make run() return. Safe in a signal handler."""
         self.ended = self.ended or reason
         self._end.set()
 
     def run(self) -> None:
-        """Until the job, or the manager, is over."""
+        """Serve until the job or the snapshot manager ends."""
         jobs = {
             "watch": self._watch,
             "digest": self._digest,
@@ -110,7 +111,7 @@ class Protector:
         self._encoder.stop()
         self._remote.close()
         self._control.close()
-        # Whoever maps the page must not take the word of a protector that is gone.
+        # Ranks that still map the page must not rely on a service that has exited.
         self._page.store(-1, -1)
 
     # ---- threads ----------------------------------------------------------------------------------------
@@ -147,16 +148,16 @@ class Protector:
             self._changes.wait(seen, self._options.poll_s)
 
     def _suspect(self, held: LocalHalf) -> None:
-        """Somebody got bytes that are not in its record: have the manager look, which condemns what is damaged."""
+        """Ask the manager to verify a buffer that a reader found corrupt. The manager marks it if it is damaged."""
 
-        def look() -> None:
+        def verify() -> None:
             try:
-                with self._client() as client:  # of its own: to digest a half takes time
+                with self._client() as client:  # a separate client, because digesting a buffer is slow
                     client.corrupt(held.slot, held.index, held.step)
             except HoldfastError as error:
-                log.warning("slot %d half %d was not looked at: %s", held.slot, held.index, error)
+                log.warning("could not verify slot %d buffer %d: %s", held.slot, held.index, error)
 
-        threading.Thread(target=look, name="suspect", daemon=True).start()
+        threading.Thread(target=verify, name="suspect", daemon=True).start()
 
     def _client(self) -> SmpClient:
         trainer = self._options.trainer
@@ -189,10 +190,10 @@ class Protector:
             self._number, self._me = number, me
             self._peers.set_hosts({host: address for host, address in hosts.items() if host != me})
             if changed:
-                self._lay(placement, me)
+                self._apply_placement(placement, me)
         return {"accepted": True}
 
-    def _lay(self, placement: Placement | None, me: int) -> None:
+    def _apply_placement(self, placement: Placement | None, me: int) -> None:
         self._placement = placement
         duty = Duty.of(placement, me) if placement is not None else None
         self._local.placement = placement
@@ -212,7 +213,7 @@ class Protector:
             self._store.reserve(placement, me)
         except HoldfastError as error:
             self._encoder.error = str(error)
-            log.warning("no memory for parity: %s", error)
+            log.warning("cannot reserve memory for parity: %s", error)
 
     def _reserve(self, call: Call) -> dict[str, Any]:
         me = call.header.get("me")
@@ -222,9 +223,9 @@ class Protector:
         slot, step, halves = call.integer("slot", 1 << 20), call.integer("step"), call.header.get("halves")
         wait_s = call.header.get("deadline_s")
         if not isinstance(halves, list) or not halves or any(type(h) is not int or h not in (0, 1) for h in halves):
-            raise ProtocolViolation("halves are a list of 0 and 1", halves=repr(halves)[:40])
+            raise ProtocolViolation("halves must be a list of 0 and 1", halves=repr(halves)[:40])
         if not isinstance(wait_s, (int, float)) or not 0 < wait_s < 86400:
-            raise ProtocolViolation("a deadline is a number of seconds", deadline_s=repr(wait_s)[:40])
+            raise ProtocolViolation("deadline_s must be a number of seconds", deadline_s=repr(wait_s)[:40])
         deadline = time.monotonic() + wait_s
         with self._client() as client:
             rebuild = SlotRebuild(
@@ -257,7 +258,7 @@ class Protector:
     def _deliver(self, call: Call) -> dict[str, Any]:
         digests = call.header.get("digests")
         if not isinstance(digests, list):
-            raise ProtocolViolation("a delivery without digests")
+            raise ProtocolViolation("the parity delivery has no digests")
         row = call.integer("stripe"), call.integer("index")
         found = [from_hex(column) for column in digests]
         self._replicas.deliver(
@@ -309,7 +310,7 @@ class Protector:
         return {"status": status}
 
     def _stripes(self, duty: Duty, step: int) -> list[dict[str, int]]:
-        """Stripes of which this host holds parity: shards known to be there at the protected step."""
+        """For each stripe with parity on this host, count the shards that are known to exist at `step`."""
         placement, rows = duty.placement, []
         known = self._peers.inventories()
         data = {slot for inventory in known.values() for slot, at in inventory.slots if at == step}
@@ -324,7 +325,7 @@ class Protector:
 
 
 def _warm() -> None:
-    """Load the codec before anybody waits for it; it costs more than all our own start."""
+    """Load the codec before it is needed. Loading takes longer than the rest of the service's start-up."""
     from . import erasure
 
     erasure.engine()
@@ -333,15 +334,15 @@ def _warm() -> None:
 def _parse_topology(call: Call) -> tuple[int, int, dict[int, str], Placement | None]:
     number, me, hosts = call.integer("number"), call.integer("me", 1 << 20), call.header.get("hosts")
     if not isinstance(hosts, dict):
-        raise ProtocolViolation("a topology without hosts")
+        raise ProtocolViolation("the topology has no hosts")
     addresses = {}
     for name, address in hosts.items():
         try:
-            whole = name.isdigit() and split(address)[1] > 0
+            valid = name.isdigit() and split(address)[1] > 0
         except (ValueError, AttributeError):
-            whole = False
-        if not whole:
-            raise ProtocolViolation("a host without a number, or an address", host=name[:20], address=str(address)[:60])
+            valid = False
+        if not valid:
+            raise ProtocolViolation("invalid host number or address", host=name[:20], address=str(address)[:60])
         addresses[int(name)] = str(address)
     return number, me, addresses, _placement(call) if call.header.get("placement") is not None else None
 
@@ -349,5 +350,5 @@ def _parse_topology(call: Call) -> tuple[int, int, dict[int, str], Placement | N
 def _placement(call: Call) -> Placement:
     text = call.header.get("placement")
     if not isinstance(text, str):
-        raise ProtocolViolation("a placement is JSON text")
+        raise ProtocolViolation("the placement must be a JSON string")
     return Placement.from_json(text)

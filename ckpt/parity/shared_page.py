@@ -1,12 +1,12 @@
-"""The shared word: which step this host has protected, readable by every rank without a call.
+"""A shared memory page from which ranks read the step that this host has protected, without a call.
 
     memfd, one page:   | sequence | placement + 1 | step + 1 | alarms |        8-byte words, one writer
 
-    protector  sequence odd ▸ placement, step ▸ sequence even          (store)
-    rank       sequence even? ▸ words ▸ the same sequence? else again  (read)
+The page is a sequence lock. The writer makes the sequence odd, stores the placement and the step, and makes it even. A
+reader retries until it sees the same even sequence before and after reading.
 
-Does not say what other hosts have: a step is safe when the *smallest* word of all hosts has reached it.
-Invariants: a reader gets a pair that was stored together; nothing stored yet reads as (-1, -1).
+The page covers only this host: a step is safe once the *minimum* over all hosts has reached it. Invariants: a reader
+always gets a pair that was stored together, and a new page reads as (-1, -1).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 
 NO_DUTY: Final = (1 << 62) - 1
-"""The step of a host that holds no parity: larger than any, so that a minimum over hosts ignores it."""
+"""The step of a host that holds no parity. It exceeds every real step, so a minimum over hosts ignores it."""
 PAGE_BYTES: Final = 4096
 _SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _TRIES: Final = 1 << 16
@@ -28,7 +28,7 @@ _ALARMS: Final = 3
 
 
 class ProtectedPage:
-    """The reader's end. Owns `fd` from the first line on."""
+    """A reader of the page. Takes ownership of `fd`, even if the constructor fails."""
 
     def __init__(self, fd: int) -> None:
         try:
@@ -40,21 +40,21 @@ class ProtectedPage:
         self._words = memoryview(self._map).cast("Q")
 
     def read(self) -> tuple[int, int]:
-        """(placement, newest step protected under it by this host); step -1: none yet; NO_DUTY: none to hold."""
+        """Return (placement, newest protected step). The step is -1 if none is yet, or NO_DUTY without parity here."""
         for _ in range(_TRIES):
             before = self._words[0]
             placement, step = self._words[1], self._words[2]
             if not before & 1 and self._words[0] == before:
                 return placement - 1, step - 1
-        # A writer that died between two stores. Nothing is known then, and nothing is what we say.
+        # The writer died in the middle of an update, so report that nothing is known.
         return -1, -1
 
     def alarms(self) -> int:
-        """How often replicas were found to differ: whoever sees it grow asks for the status."""
+        """Return the number of replica mismatches. When it increases, query the status for details."""
         return self._words[_ALARMS]
 
     def close(self) -> None:
-        """Let go of the mapping."""
+        """Unmap the page."""
         self._words.release()
         self._map.close()
 
@@ -66,7 +66,7 @@ class ProtectedPage:
 
 
 class ProtectedPageWriter:
-    """The protector's end. One thread at a time."""
+    """The writer of the page, owned by the parity service. Not thread-safe."""
 
     def __init__(self) -> None:
         self._fd = os.memfd_create("holdfast-page", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
@@ -76,9 +76,9 @@ class ProtectedPageWriter:
         self._words = memoryview(self._map).cast("Q")
 
     def store(self, placement: int, step: int) -> None:
-        """Make (placement, step) what readers see."""
+        """Publish (placement, step) to readers."""
         if placement < -1 or step < -1:
-            raise SnapshotError("a negative step on the page", placement=placement, step=step)
+            raise SnapshotError("cannot publish a negative step or placement", placement=placement, step=step)
         self._words[0] += 1
         self._words[1], self._words[2] = placement + 1, step + 1
         self._words[0] += 1
@@ -87,15 +87,15 @@ class ProtectedPageWriter:
         return self._words[1] - 1, self._words[2] - 1
 
     def alarm(self) -> None:
-        """Make every reader look at the status."""
+        """Increment the alarm count, so that readers query the status."""
         self._words[_ALARMS] += 1
 
     def descriptor(self) -> int:
-        """A new read-only descriptor; the caller owns it."""
+        """Return a new read-only descriptor, which the caller owns."""
         return os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Free it; readers keep what they mapped."""
+        """Release the page. Readers' mappings stay valid."""
         self._words.release()
         with contextlib.suppress(BufferError):
             self._map.close()

@@ -1,17 +1,17 @@
-"""The parity that this host holds: two halves of a pseudo-slot, filled in turn, and the page that ranks read.
+"""The parity on this host: two buffers of a pseudo-slot that are filled alternately, and the page that ranks read.
 
-    open(step) ▸ FILLING: rows of my own encoding, rows that other encoders push ▸ all there ▸ finish, copied
-      ▸ the manager seals ▸ the digest thread makes its record ▸ publish(): (placement, step) on the page
+    open(step) ▸ FILLING with rows encoded here or pushed by other encoders ▸ all rows present ▸ finish, COPIED
+      ▸ the manager seals ▸ the digest thread creates the record ▸ publish() writes (placement, step) to the page
 
-Entries: "stripe.N.I", the chunk I of parity of stripe N; "tail.S", what of slot S is in no stripe. Metadata: the
-placement and the seal record of each slot of these stripes. So a parity half explains itself to whoever finds
-it. Encodes nothing. Invariants:
+The entry "stripe.N.I" is parity chunk I of stripe N, and "tail.S" is the part of slot S that is in no stripe. The
+metadata holds the placement and the seal record of each slot in these stripes, so a parity buffer is self-describing.
+Invariants:
 
-* the half that holds the step that is kept is not overwritten, nor one that is complete everywhere by one
-  that is not known to be;
-* bytes are stored only while the fill that they are for is open: one lock for both;
-* an early fill, open before its records are here, takes bytes of this host's own ranks only, is never finished, and
-  gives way to any step whose records are.
+- The buffer with the step marked by keep() is not overwritten. Neither is a buffer that is complete on all hosts, if
+  the other buffer is not known to be.
+- Bytes are stored only while their fill is open. One lock covers both the check and the write.
+- An *early* fill, opened before its records have arrived, accepts bytes only from this host's ranks. It is never
+  finished as such, and it yields to any step whose records have arrived.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _PLACEMENTS_KEPT = 4
 
 @dataclass(frozen=True, slots=True)
 class WholeParity:
-    """What one parity half holds whole."""
+    """The identity of the complete parity in one buffer."""
 
     half: int
     placement: int
@@ -48,7 +48,10 @@ class WholeParity:
 
 
 def choose_half(kept: Sequence[WholeParity], keep: int, everywhere: Callable[[int, int], bool]) -> int:
-    """The half to overwrite. `keep`: the step told to be kept, -1 for none; `everywhere`: whether all hosts have it."""
+    """Choose the buffer to overwrite.
+
+    `keep` is the step to retain, or -1. `everywhere(placement, step)` returns whether all hosts have that parity.
+    """
     taken = {one.half for one in kept}
     for half in (0, 1):
         if half not in taken:
@@ -56,28 +59,28 @@ def choose_half(kept: Sequence[WholeParity], keep: int, everywhere: Callable[[in
     first, second = sorted(kept, key=lambda one: (one.placement, one.step))
     if (first.step == keep) != (second.step == keep):
         return second.half if first.step == keep else first.half
-    # Both or neither is the one to keep: the older, unless only the older is known to be whole everywhere.
+    # Both or neither must be retained. Overwrite the older, unless only the older is known to be complete everywhere.
     if everywhere(first.placement, first.step) and not everywhere(second.placement, second.step):
         return second.half
     if first.step == second.step == keep and not everywhere(second.placement, second.step):
-        return second.half  # of a placement that is not whole yet; the older one was, when `keep` was told
+        return second.half  # its placement is not complete yet, while the older one was when `keep` was set
     return first.half
 
 
 @dataclass(slots=True)
 class Delivered:
-    """What a rank of this host delivered of one parity chunk."""
+    """What a rank of this host has delivered of one parity chunk."""
 
     order: int
-    """Of the announcement that it belongs to."""
+    """The number of the announcement that it belongs to."""
     digests: tuple[bytearray, ...]
-    """Of the blocks of each data shard."""
+    """The block digests of each data shard."""
     blocks: int = 0
 
 
 @dataclass(slots=True)
 class _Fill:
-    """The fill that is open."""
+    """The open fill of a parity buffer."""
 
     number: int
     step: int
@@ -86,17 +89,17 @@ class _Fill:
     entries: dict[str, ArenaEntry]
     remaining: set[tuple[int, int]]
     delivered: dict[tuple[int, int], Delivered] = field(default_factory=dict)
-    """Kept, with the bytes, when an early fill becomes the real one."""
+    """Carried over, with the bytes, when an early fill becomes a regular one."""
     early: bool = False
     fetched: set[tuple[int, int]] = field(default_factory=set)
     """Chunks that come over the network."""
     progress: int = 0
     before: LocalHalf | None = None
-    """The parity that this memory held before, if it has the same chunks in the same places."""
+    """The parity previously in this memory, if it has the same chunks at the same offsets."""
 
 
 class ParityStore:
-    """This host's parity. Any thread."""
+    """This host's parity. Thread-safe."""
 
     def __init__(self, client: SmpClient, local: Local, page: ProtectedPageWriter) -> None:
         self._client = client
@@ -107,21 +110,21 @@ class ParityStore:
         self._me = -1
         self._fill: _Fill | None = None
         self._mapped: dict[int, MappedHalf] = {}
-        self._last: dict[int, WholeParity] = {}  # what we finished: listings come later
+        self._last: dict[int, WholeParity] = {}  # finished here; the manager's listing lags behind
         self._texts: dict[int, str] = {}
         self._stale: set[tuple[int, int]] = set()
         self.keep = -1
         self.everywhere: Callable[[int, int], bool] = lambda number, step: False
         self.gather: Callable[[int, int], None] = lambda number, step: None
-        """Calls open() when the records of that step are there; raises SnapshotIncomplete if they do not come."""
+        """Calls open() once the step's records have arrived. Raises SnapshotIncomplete if they do not arrive."""
 
-    # ---- what there is ----------------------------------------------------------------------------------
+    # ---- state --------- ----------------------------------------------------------------------------------
 
     def set_placement(self, placement: Placement | None, me: int) -> None:
-        """The layout from now on. What was filled under another one is given up."""
-        told = {} if placement is None else {placement.number: placement.to_json()}
+        """Switch to a new placement, abandoning an open fill of the previous one."""
+        texts = {} if placement is None else {placement.number: placement.to_json()}
         with self._lock:
-            self._texts = dict(sorted((self._texts | told).items())[-_PLACEMENTS_KEPT:])
+            self._texts = dict(sorted((self._texts | texts).items())[-_PLACEMENTS_KEPT:])
             if placement != self._placement or me != self._me:
                 self._fill = None
             self._placement, self._me = placement, me
@@ -133,24 +136,24 @@ class ParityStore:
             return self._placement.parity_on(self._me) if self._placement is not None else ()
 
     def held(self) -> list[LocalHalf]:
-        """Parity halves that are digested, condemned ones included: most of their blocks are good."""
+        """Return the digested parity buffers, including corrupt ones, since most of their blocks are still usable."""
         return [held for held in self._local.sealed() if held.slot == PARITY_SLOT]
 
     def find(self, number: int, step: int) -> LocalHalf | None:
-        """The parity half of that step."""
+        """Return the parity buffer of this placement and step, if any."""
         return self._local.find(PARITY_SLOT, step, placement=number)
 
     def protected(self) -> int:
-        """Newest step whose parity chunks of the current placement are all sealed here; -1: none."""
+        """Return the newest step whose parity under the current placement is all sealed here, or -1."""
         with self._lock:
             number = self._placement.number if self._placement is not None else -1
             stale = set(self._stale)
-        whole = [held for held in self.held() if held.state is not HalfState.CORRUPT]
-        steps = [held.step for held in whole if held.record is not None and held.record.placement == number]
+        intact = [held for held in self.held() if held.state is not HalfState.CORRUPT]
+        steps = [held.step for held in intact if held.record is not None and held.record.placement == number]
         return max([step for step in steps if (number, step) not in stale], default=-1)
 
     def publish(self) -> None:
-        """Write what ranks read."""
+        """Update the page that ranks read."""
         with self._lock:
             number = self._placement.number if self._placement is not None else -1
             idle = self._placement is not None and not self.duty()
@@ -159,18 +162,18 @@ class ParityStore:
                 self._page.store(*word)
 
     def open_step(self) -> tuple[int, int]:
-        """(step, progress) of the fill that is open; (-1, 0): none is, or an early one."""
+        """Return (step, progress) of the open fill, or (-1, 0) if there is none or it is an early fill."""
         with self._lock:
             fill = self._fill
             return (-1, 0) if fill is None or fill.early else (fill.step, fill.progress)
 
     def lacks(self, stripe: int, index: int) -> bool:
-        """Whether the open fill waits for that chunk."""
+        """Whether the open fill still needs this chunk."""
         with self._lock:
             return self._fill is not None and not self._fill.early and (stripe, index) in self._fill.remaining
 
     def matches(self, number: int, step: int, sealed: Mapping[int, Sealed]) -> bool:
-        """Whether that parity is of these very bytes: a step may have been redone with others."""
+        """Whether the stored parity was computed from exactly these snapshots. A repeated step may have other bytes."""
         held = self.find(number, step)
         if held is None or held.state is HalfState.CORRUPT:
             return False
@@ -183,7 +186,7 @@ class ParityStore:
     # ---- filling ----------------------------------------------------------------------------------------
 
     def reserve(self, placement: Placement, me: int) -> int:
-        """Have memory for both halves under `placement`; bytes of both. SnapshotError: there is no room."""
+        """Allocate both buffers for `placement` and return their total size. Raises SnapshotError on failure."""
         duty = placement.parity_on(me)
         room = _room(placement, me) if duty else 0
         with self._lock:
@@ -195,24 +198,24 @@ class ParityStore:
             with self._lock:
                 used = self._fill is not None and self._fill.half == half
                 held = self._local.at(PARITY_SLOT, half)
-                # Replacing memory loses what it holds: that waits until the half is overwritten anyway.
+                # Replacing the memory would lose its content, so that waits until the buffer is overwritten anyway.
                 if used or (held is not None and held.state in RESTORABLE):
                     continue
                 self._map(half, room)
         return 2 * room
 
     def open(self, number: int, step: int, sealed: Mapping[int, Sealed]) -> None:
-        """Begin the fill for `step`, unless it is open. SnapshotIncomplete: another one is, and newer."""
+        """Begin the fill for `step` unless it is open. Raises SnapshotIncomplete if a newer one is open."""
         with self._lock:
             placement = self._placement
             if placement is None or placement.number != number:
-                raise SnapshotIncomplete("another placement", wanted=number)
+                raise SnapshotIncomplete("the placement is not the current one", wanted=number)
             fill = self._fill
             if fill is not None and not fill.early and fill.step >= step:
                 if fill.step > step:
                     raise SnapshotIncomplete("a newer step is being protected", step=step, newer=fill.step)
                 return
-            if self._is_whole(number, step):
+            if self._is_complete(number, step):
                 raise SnapshotIncomplete("that step is protected here already", step=step)
             self._fill = None
             entries, metadata = self._contents(placement, sealed)
@@ -232,10 +235,10 @@ class ParityStore:
                 self._fill.before = before
 
     def retained(self, number: int, step: int, row: tuple[int, int], data: Sequence[tuple[int, BlockDigests]]) -> int:
-        """How many leading blocks of a chunk the open fill holds already, because their data has not changed.
+        """Count the leading blocks of a chunk that the open fill already holds because their data has not changed.
 
-        `data`: slot and digests of each data chunk of the stripe. Frozen weights come first in an image, so their
-        parity is not computed again. A block counts only if it still has the digest that it was sealed with.
+        `data` has the slot and digests of each data chunk of the stripe. Frozen weights come first in an image, so
+        their parity is not recomputed. A block counts only if it still matches the digest that it was sealed with.
         """
         with self._lock:
             fill = self._need(number, step)
@@ -262,19 +265,19 @@ class ParityStore:
         order: int,
         digests: Sequence[bytes],
     ) -> int:
-        """The next block of a parity chunk from a rank of this host, which needs no records; how many blocks are here.
+        """Store the next block that a local rank delivers, and return the chunk's block count. Needs no records.
 
-        SnapshotIncomplete: another step is being protected, or the half that this would take is still needed.
+        Raises SnapshotIncomplete if another step is being protected, or if the buffer to overwrite is still needed.
         """
         with self._lock:
             fill = self._early(number, step)
             if row in fill.fetched:
-                raise SnapshotIncomplete("that chunk is fetched meanwhile", stripe=row[0], index=row[1])
+                raise SnapshotIncomplete("the chunk is already being fetched", stripe=row[0], index=row[1])
             found = fill.delivered.get(row)
             if found is None or found.order != order:
                 found = Delivered(order, tuple(bytearray() for _ in digests))
             if found.blocks != block:
-                raise SnapshotIncomplete("a delivery with a gap", stripe=row[0], index=row[1], block=block)
+                raise SnapshotIncomplete("a block was delivered out of order", stripe=row[0], index=row[1], block=block)
             self._store(fill, *row, block * BLOCK_BYTES, data)
             for column, more in zip(found.digests, digests, strict=True):
                 column += more
@@ -283,32 +286,32 @@ class ParityStore:
             return found.blocks
 
     def delivered(self, number: int, step: int) -> Mapping[tuple[int, int], Delivered]:
-        """What lies in the fill of that step, by chunk."""
+        """Return what has been delivered into this step's fill, by chunk."""
         with self._lock:
             fill = self._fill
             return fill.delivered if fill is not None and (fill.number, fill.step) == (number, step) else {}
 
     def abandon(self, number: int, step: int) -> None:
-        """That step must not become parity: its half stays FILLING until another step takes it."""
+        """Discard the fill of this step. Its buffer stays FILLING until another step uses it."""
         with self._lock:
             if self._fill is not None and (self._fill.number, self._fill.step) == (number, step):
                 self._fill = None
 
     def accept(self, number: int, step: int, stripe: int, index: int, offset: int, data: memoryview) -> None:
-        """Bytes of a parity chunk from its encoder. SnapshotIncomplete: not wanted, or not any more."""
+        """Store bytes that a stripe's encoder pushed. Raises SnapshotIncomplete if they are not needed."""
         if not self._is_open(number, step):
             self.gather(number, step)
         self.put(number, step, stripe, index, offset, data)
 
     def put(self, number: int, step: int, stripe: int, index: int, offset: int, data: memoryview) -> None:
-        """Bytes of a parity chunk of the open fill; SnapshotIncomplete if it is another one by now."""
+        """Store bytes of a parity chunk. Raises SnapshotIncomplete if this step's fill is no longer open."""
         with self._lock:
             fill = self._need(number, step)
             self._store(fill, stripe, index, offset, data)
             fill.fetched.add((stripe, index))
 
     def complete(self, number: int, step: int, stripe: int, index: int) -> None:
-        """That chunk is whole; after the last one the half is."""
+        """Mark a chunk as complete, and finish the buffer after its last chunk."""
         with self._lock:
             fill = self._need(number, step)
             fill.remaining.discard((stripe, index))
@@ -321,10 +324,10 @@ class ParityStore:
             self._stale.discard((number, step))
             self._client.copied(PARITY_SLOT, fill.half, step)
 
-    # ---- what peers ask ---------------------------------------------------------------------------------
+    # ---- called by peers--------------------------------------------------------------------------------
 
     def mirrored(self, number: int, step: int, slot: int) -> Sealed:
-        """The record of a slot, as it is kept beside its parity."""
+        """Return the copy of a slot's record and tail that is stored with its parity."""
         held = self.find(number, step)
         if held is None or held.table is None:
             raise SnapshotIncomplete("no such parity here", placement=number, step=step)
@@ -335,7 +338,7 @@ class ParityStore:
         return Sealed(record, bytes(held.half.view(entry)))
 
     def placement_text(self, number: int) -> str:
-        """A placement that was told, or that some parity here was made under."""
+        """Return the JSON of a recent placement, or of one under which parity on this host was computed."""
         with self._lock:
             text = self._texts.get(number)
         if text is not None:
@@ -343,23 +346,23 @@ class ParityStore:
         for held in self.held():
             if held.record is not None and held.record.placement == number and held.table is not None:
                 return str(held.table.metadata["layout"])
-        raise SnapshotIncomplete("a placement that is not known here", placement=number)
+        raise SnapshotIncomplete("the placement is not known on this host", placement=number)
 
-    # ---- inside -----------------------------------------------------------------------------------------
+    # ---- internals--------------------------------------------------------------------------------------
 
     def _early(self, number: int, step: int) -> _Fill:
-        """The fill for `step`, opened now if it is not: over a half that open() would take, too."""
+        """Return the fill for `step`. If needed, open an early fill in the buffer that open() would choose."""
         placement, fill = self._placement, self._fill
         if placement is None or placement.number != number:
-            raise SnapshotIncomplete("another placement", wanted=number)
+            raise SnapshotIncomplete("the placement is not the current one", wanted=number)
         if fill is not None and (fill.number, fill.step) == (number, step):
             return fill
-        if fill is not None and (not fill.early or fill.step > step):  # or another rank here is a step ahead
+        if fill is not None and (not fill.early or fill.step > step):  # or another rank on this host is a step ahead
             raise SnapshotIncomplete("another step is being protected", step=step, other=fill.step)
-        if self._is_whole(number, step):
+        if self._is_complete(number, step):
             raise SnapshotIncomplete("that step is protected here already", step=step)
         if 0 <= self.keep < self.protected():
-            raise SnapshotIncomplete("parity that ranks are about to keep is in the way", step=step)
+            raise SnapshotIncomplete("the delivery would overwrite parity that ranks are about to retain", step=step)
         self._fill = None
         entries = self._chunks(placement)
         half = choose_half(self._kept(), self.keep, self.everywhere)
@@ -374,7 +377,7 @@ class ParityStore:
     def _store(fill: _Fill, stripe: int, index: int, offset: int, data: memoryview) -> None:
         entry = fill.entries.get(f"stripe.{stripe}.{index}")
         if entry is None or (stripe, index) not in fill.remaining or not 0 <= offset <= entry.nbytes - len(data):
-            raise SnapshotIncomplete("not a chunk that is filled here", stripe=stripe, index=index, offset=offset)
+            raise SnapshotIncomplete("the fill has no such open chunk", stripe=stripe, index=index, offset=offset)
         fill.mapped.half.view(entry)[offset : offset + len(data)] = data
         fill.progress += 1
 
@@ -396,17 +399,17 @@ class ParityStore:
         return entries, {"placement": placement.number, "layout": placement.to_json(), "records": records}
 
     def _chunks(self, placement: Placement) -> list[ArenaEntry]:
-        """The chunks come first in a half: where each lies does not depend on what follows."""
+        """Return the chunk entries. They come first in a buffer, so their offsets do not depend on later entries."""
         chunk = placement.chunk
         names = [f"stripe.{stripe}.{index}" for stripe, index in self.duty()]
         return [ArenaEntry(name, "parity", "U8", (chunk,), 0, chunk) for name in names]
 
-    def _is_whole(self, number: int, step: int) -> bool:
+    def _is_complete(self, number: int, step: int) -> bool:
         whole = any((kept.placement, kept.step) == (number, step) for kept in self._kept())
         return whole and (number, step) not in self._stale
 
     def _kept(self) -> list[WholeParity]:
-        """Both halves: what is whole and not condemned."""
+        """Return the complete, uncorrupted parity in both buffers."""
         kept = []
         for half in (0, 1):
             last, held = self._last.get(half), self._local.at(PARITY_SLOT, half)
@@ -418,7 +421,7 @@ class ParityStore:
         return kept
 
     def _map(self, half: int, nbytes: int) -> MappedHalf:
-        """The memory of one half, big enough."""
+        """Map one buffer with at least `nbytes` bytes."""
         mapped = self._mapped.get(half)
         if mapped is None or mapped.nbytes < nbytes:
             larger = self._client.arena(PARITY_SLOT, half, nbytes)
@@ -430,13 +433,13 @@ class ParityStore:
 
 
 def _room(placement: Placement, me: int) -> int:
-    """Bytes of a half for all that this host keeps under `placement`."""
+    """Return the buffer size for everything that this host stores under `placement`."""
     slots = {chunk.slot for stripe, _ in placement.parity_on(me) for chunk in placement.stripes[stripe].data}
     return placement.parity_bytes(me) + 2 * len(placement.to_json()) + _TAIL_BYTES * (2 + len(slots))
 
 
 def records_of(held: LocalHalf) -> list[SealRecord]:
-    """The seal records in the metadata of a parity half."""
+    """Return the seal records in the metadata of a parity buffer."""
     if held.table is None:
-        raise SnapshotError("a parity half that was not read", half=held.index)
+        raise SnapshotError("the parity buffer's table has not been read", half=held.index)
     return [SealRecord.from_json(value) for value in held.table.metadata["records"]]

@@ -1,14 +1,13 @@
-"""Reading a stripe block by block, verified, several in flight from each source, going on without those that fail.
+"""Reads and verifies a stripe block by block, with several blocks in flight per source and failover between shards.
 
-    shards (any that are there) ─▶ k streams ─▶ read(b): {index: bytes of block b, or None for zeros}
-                                     │ lost, slow, overwritten, or other bytes than its digest says
-                                     └──▶ the next shard takes its place, from block b on
+    available shards ─▶ k streams ─▶ read(b): {index: bytes of block b, or None for zeros}
+                            │ lost, slow, overwritten, or digest mismatch
+                            └──▶ the next shard takes over from block b
 
-A block is returned only if its digest is that of the seal record, so what is decoded from it is right or the
-code is wrong. Does not code. Invariants:
+A block is returned only if its digest matches the seal record, so the decoder's input is always correct. Invariants:
 
-* read() returns k shards at least, of equal length, or raises SnapshotIncomplete with what was missing;
-* memory: one block a stream here, at most twice `window` blocks a stream on the wire.
+- read() returns at least k shards of equal length, or raises SnapshotIncomplete with what was missing.
+- Each stream holds one block in memory and has at most twice `window` blocks in flight.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ log = logging.getLogger("holdfast.protect")
 
 @dataclass(frozen=True, slots=True)
 class StripeShard:
-    """One shard of a stripe, and where it is."""
+    """One shard of a stripe and its location."""
 
     index: int
     """Its number in the code: data from 0, parity from k."""
@@ -41,12 +40,12 @@ class StripeShard:
     slot: int
     step: int
     token: int
-    """Of the fill that it is in; see local.LocalHalf."""
+    """Identifies the fill that contains it; see local_snapshots.LocalHalf."""
     blocks: BlockDigests
     name: str
 
     def has(self, block: int) -> bool:
-        """Whether it has bytes in that block; else they are zeros."""
+        """Whether the shard extends into this block. Otherwise the block is all zeros."""
         return block < blocks_of(self.blocks.stop - self.blocks.start)
 
 
@@ -60,12 +59,12 @@ class Sources:
     me: Callable[[], int]
     suspect: Callable[[LocalHalf], None]
 
-    def stream(self, shard: StripeShard, first: int, until: int) -> _Here | _There:
-        """Its blocks from `first` on, up to `until`."""
-        return _Here(self, shard) if shard.host == self.me() else _There(self, shard, first, until)
+    def stream(self, shard: StripeShard, first: int, until: int) -> _LocalStream | _RemoteStream:
+        """Open a stream of the shard's blocks from `first` up to `until`."""
+        return _LocalStream(self, shard) if shard.host == self.me() else _RemoteStream(self, shard, first, until)
 
     def report(self, shard: StripeShard) -> None:
-        """Tell the owner that its bytes are not those of the record; it looks itself."""
+        """Notify the shard's owner of a digest mismatch, so that it verifies the buffer."""
         if shard.host == self.me():
             held = self.local.find(shard.slot, shard.step, token=shard.token)
             if held is not None:
@@ -75,8 +74,8 @@ class Sources:
             channel.ask({"op": "corrupt", "slot": shard.slot, "step": shard.step, "token": shard.token})
 
 
-class _Here:
-    """A shard of this host's memory: read in place."""
+class _LocalStream:
+    """A shard in this host's memory, read in place."""
 
     def __init__(self, sources: Sources, shard: StripeShard) -> None:
         self.shard: Final = shard
@@ -88,10 +87,10 @@ class _Here:
         shard = self.shard
         held = self._local.find(shard.slot, shard.step, token=shard.token)
         if held is None:
-            raise SnapshotIncomplete("overwritten meanwhile", slot=shard.slot, step=shard.step)
+            raise SnapshotIncomplete("the snapshot has been overwritten", slot=shard.slot, step=shard.step)
         data = held.view(*shard.blocks.span(block))
         if digest_of_block(data) != shard.blocks.digest(block):
-            raise SnapshotCorrupt("other bytes than were sealed", shard=shard.name, block=block)
+            raise SnapshotCorrupt("a block does not match its seal record", shard=shard.name, block=block)
         if into is None and len(data) == size:
             return data
         if into is None:
@@ -102,16 +101,16 @@ class _Here:
         return into
 
     def ask(self) -> None:
-        """Nothing to ask for."""
+        """A local shard needs no prefetch."""
 
     def close(self) -> None:
-        """Nothing to give back."""
+        """A local shard holds no channel."""
 
     drop = close
 
 
-class _There:
-    """A shard of another host: asked for ahead of time, several blocks at once."""
+class _RemoteStream:
+    """A shard on another host, prefetched several blocks at a time."""
 
     def __init__(self, sources: Sources, shard: StripeShard, first: int, until: int) -> None:
         self.shard: Final = shard
@@ -122,12 +121,12 @@ class _There:
         self._asked = first
         self._taken = first
         self._coming = 0
-        """Blocks of the answer that is being taken which have not been taken."""
+        """Unread blocks of the current reply."""
         self._groups: deque[int] = deque()
         self._until = min(until, blocks_of(shard.blocks.stop - shard.blocks.start))
 
     def ask(self) -> None:
-        """Have `window` blocks under way, or twice that: asking for few at a time costs as much as the bytes do."""
+        """Keep `window` to twice `window` blocks in flight. With smaller requests, overhead rivals transfer time."""
         shard = self.shard
         while self._asked < min(self._taken + self._window + 1, self._until):
             after = min(self._asked + self._window, self._until)
@@ -145,7 +144,7 @@ class _There:
             _, nbytes = self._channel.answer()
             wanted = self._groups.popleft()
             if nbytes != wanted:
-                raise PeerLost("a peer sent another length", shard=shard.name, wanted=wanted, found=nbytes)
+                raise PeerLost("wrong reply length from a peer", shard=shard.name, wanted=wanted, found=nbytes)
             self._coming = blocks_of(nbytes)
         start, stop = shard.blocks.span(block)
         nbytes = stop - start
@@ -158,12 +157,12 @@ class _There:
         if (not self._coming or not right) and not self._same_fill(block):
             raise SnapshotIncomplete("overwritten while it was read", shard=shard.name)
         if not right:
-            raise SnapshotCorrupt("other bytes than were sealed", shard=shard.name, block=block)
+            raise SnapshotCorrupt("a block does not match its seal record", shard=shard.name, block=block)
         into[nbytes:] = bytes(size - nbytes)
         return into
 
     def _same_fill(self, block: int) -> bool:
-        """What the answer ends with: whether its bytes were of that fill to the last. What is left of it is dropped."""
+        """Discard the rest of the reply and read its last byte, which is 1 if the fill was not overwritten."""
         scrap = memoryview(bytearray(BLOCK_BYTES if self._coming else 1))
         for other in range(block + 1, block + 1 + self._coming):
             start, stop = self.shard.blocks.span(other)
@@ -173,19 +172,25 @@ class _There:
         return scrap[0] == 1
 
     def close(self) -> None:
-        """Give the channel back, if no answers are under way on it."""
+        """Return the channel to the pool, or close it if replies are outstanding."""
         if self._coming:
             self._channel.close()
         else:
             self._peers.give_back(self.shard.host, self._channel)
 
     def drop(self) -> None:
-        """End the channel: something went wrong with it."""
+        """Close the channel after an error."""
         self._channel.close()
 
 
 class StripeReader:
-    """Blocks of one stripe, in order."""
+    """Reads the blocks of one stripe in order.
+
+    Args:
+        lengths: The real length of each data shard, available or not. A shard is zero beyond its length.
+        avoid: Hosts that have failed or stalled. They are tried last, and the reader adds to the set.
+        until: The first block that will not be read.
+    """
 
     def __init__(
         self,
@@ -199,17 +204,12 @@ class StripeReader:
         avoid: set[int] | None = None,
         until: int | None = None,
     ) -> None:
-        """`lengths`: real bytes of each data shard, there or not; beyond them it is zeros. `until`: no block from that
-        one on will be read.
-
-        `avoid`: hosts that kept somebody waiting; they come last, and who joins them here is noted.
-        """
         me = sources.me()
         self._sources = sources
         self._avoid = avoid if avoid is not None else set()
         self._spare = sorted(shards, key=lambda s: (s.host in self._avoid, s.host != me, s.index, s.host))
         self._tried: set[StripeShard] = set()
-        self._active: dict[int, _Here | _There] = {}
+        self._active: dict[int, _LocalStream | _RemoteStream] = {}
         self._k = k
         self._chunk = chunk
         self._lengths = lengths
@@ -223,7 +223,7 @@ class StripeReader:
         return min(BLOCK_BYTES, self._chunk - block * BLOCK_BYTES)
 
     def read(self, block: int, into: memoryview | None = None) -> dict[int, memoryview | None]:
-        """k shards of one block, or more. What is returned is valid until the next call."""
+        """Return at least k shards of one block. The views are valid until the next call."""
         size = self.size(block) if into is None else len(into)
         have = self._zeros(block)
         while True:
@@ -239,7 +239,7 @@ class StripeReader:
             self._open(block, have)
 
     def ask(self, block: int) -> None:
-        """Have blocks from that one on sent, for a read() that comes later. What cannot be had, read() will say."""
+        """Prefetch from `block` on for a later read(), which reports any failure."""
         have: dict[int, memoryview | None] = dict(self._zeros(block))
         with contextlib.suppress(SnapshotIncomplete):
             while len(have) + len(self._active) < self._k:
@@ -251,7 +251,7 @@ class StripeReader:
                 self._drop(stream, error)
 
     def shun(self) -> None:
-        """Leave hosts that failed somebody since ask(); they are there again when there is nobody else."""
+        """Close streams from hosts that have failed since ask(). Their shards remain as a last resort."""
         for index, stream in list(self._active.items()):
             if stream.shard.host in self._avoid:
                 del self._active[index]
@@ -260,7 +260,7 @@ class StripeReader:
         self._spare.sort(key=lambda shard: shard.host in self._avoid)
 
     def close(self) -> None:
-        """Give all channels back."""
+        """Release all channels."""
         while self._active:
             _, stream = self._active.popitem()
             stream.close()
@@ -272,11 +272,11 @@ class StripeReader:
         self.close()
 
     def _zeros(self, block: int) -> dict[int, memoryview | None]:
-        """Data shards that have ended before that block."""
+        """Return the data shards that end before this block."""
         return {index: None for index in range(self._k) if self._lengths.get(index, 0) <= block * BLOCK_BYTES}
 
     def _open(self, block: int, have: Mapping[int, memoryview | None]) -> None:
-        """One stream more."""
+        """Open one more stream."""
         while self._spare:
             shard = self._spare.pop(0)
             if shard.index in self._active or shard.index in have or not shard.has(block):
@@ -289,7 +289,7 @@ class StripeReader:
             self.used[shard.name] = None
             return
         raise SnapshotIncomplete(
-            "fewer clean shards than the code needs",
+            "too few intact shards to decode the stripe",
             **self._named,
             block=block,
             needed=self._k,
@@ -297,7 +297,7 @@ class StripeReader:
             failed=self.failed,
         )
 
-    def _drop(self, stream: _Here | _There, error: BaseException) -> None:
+    def _drop(self, stream: _LocalStream | _RemoteStream, error: BaseException) -> None:
         shard = stream.shard
         del self._active[shard.index]
         stream.drop()
@@ -312,6 +312,6 @@ class StripeReader:
             self._avoid.add(shard.host)
             self._spare.sort(key=lambda other: other.host in self._avoid)
             if shard not in self._tried:
-                # A connection may break for a reason that passes: once more, after all others.
+                # The connection failure may be transient, so retry once after all other shards.
                 self._tried.add(shard)
                 self._spare.append(shard)

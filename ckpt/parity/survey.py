@@ -1,10 +1,10 @@
-"""Who has what of one step, asked now: for rebuilds, which must not believe old news.
+"""Asks all hosts what they hold of one step. Rebuilds use this because cached inventories may be stale.
 
-    ask every host at once ─▶ holders of the slot's own half
-                          └─▶ parity of that step: placement, records mirrored beside it ─▶ shards of each stripe
+    ask all hosts in parallel ─▶ hosts that hold a slot's snapshot
+                              └─▶ parity of that step: placement and mirrored records ─▶ shards of each stripe
 
-Asks; reads no block. A host that does not answer in time has nothing. Invariants: a placement and a record are
-checked when they are parsed, and a tail against the digest of its table, whoever sent them.
+No data blocks are read here. A host that does not respond in time is treated as holding nothing. Placements and records
+from any sender are validated when they are parsed, and a tail is verified against the digest of its table.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ from .stripe_reader import Sources, StripeShard
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A host with a slot's half at the step."""
+    """A host that holds a slot's snapshot at the surveyed step."""
 
     host: int
     token: int
-    """Of the fill; see local.LocalHalf."""
+    """Identifies the fill; see local_snapshots.LocalHalf."""
 
 
 @dataclass(slots=True)
 class Survey:
-    """What all hosts said about one step."""
+    """What the hosts reported about one step."""
 
     step: int
     me: int
     slots: dict[int, list[Holder]] = field(default_factory=dict)
     parity: dict[int, list[Holder]] = field(default_factory=dict)
-    """By placement."""
+    """Keyed by placement number."""
     silent: dict[int, str] = field(default_factory=dict)
     avoid: set[int] = field(default_factory=set)
-    """Hosts that failed somebody since: asked last."""
+    """Hosts on which a request has failed since the survey. They are tried last."""
 
 
 def survey(sources: Sources, step: int) -> Survey:
-    """Ask all hosts at once."""
+    """Query all hosts in parallel."""
     me = sources.me()
     found: dict[int, Inventory] = {me: sources.local.inventory()}
     result = Survey(step, me)
@@ -76,7 +76,7 @@ def survey(sources: Sources, step: int) -> Survey:
 
 @dataclass(slots=True)
 class SurveyedStripes:
-    """The stripes of one step under one placement, with the records that judge their blocks."""
+    """The stripes of one step under one placement, with the records that verify their blocks."""
 
     sources: Sources
     store: ParityStore
@@ -87,7 +87,7 @@ class SurveyedStripes:
 
     @staticmethod
     def of(sources: Sources, store: ParityStore, found: Survey, number: int) -> SurveyedStripes:
-        """Learn the placement from whoever has parity of it."""
+        """Fetch placement `number` from any host that has parity under it."""
         failed = []
         for holder in found.parity[number]:
             try:
@@ -102,10 +102,10 @@ class SurveyedStripes:
                 continue
             if placement.number == number:
                 return SurveyedStripes(sources, store, found, placement)
-        raise SnapshotIncomplete("nobody tells that placement", placement=number, failed=failed)
+        raise SnapshotIncomplete("no host provided the placement", placement=number, failed=failed)
 
     def mirrored(self, slot: int) -> Sealed:
-        """The record of a slot, kept beside the parity of any of its stripes."""
+        """Return a slot's record, which is stored with the parity of each of its stripes."""
         if slot in self._mirrored:
             return self._mirrored[slot]
         keepers = {h for s in self.placement.stripes if any(c.slot == slot for c in s.data) for h in s.parity}
@@ -126,14 +126,14 @@ class SurveyedStripes:
                 continue
             self._mirrored[slot] = sealed
             return sealed
-        raise SnapshotIncomplete("nobody has the record of that slot", slot=slot, step=step, failed=failed)
+        raise SnapshotIncomplete("no host has the slot's seal record", slot=slot, step=step, failed=failed)
 
     def shards(self, stripe: Stripe) -> tuple[list[StripeShard], dict[int, int]]:
-        """Shards of a stripe that are there, and the real length of each data shard."""
+        """Return the available shards of a stripe, and the real length of each data shard."""
         step, shards, lengths = self.found.step, [], {}
         for column, chunk in enumerate(stripe.data):
             record = self._record(chunk.slot)
-            if record is None:  # how long it is, nobody knows: as long as was planned
+            if record is None:  # the real length is unknown, so use the planned one
                 lengths[column] = chunk.stop - chunk.start
                 continue
             blocks = record.chunk(chunk.start)
@@ -148,7 +148,7 @@ class SurveyedStripes:
         return shards, lengths
 
     def _record(self, slot: int) -> SealRecord | None:
-        """The record of a data shard: mirrored, or else from whoever holds the slot."""
+        """Return a data shard's record: the mirrored copy, or else one from a host that holds the slot."""
         try:
             return self.mirrored(slot).record
         except SnapshotIncomplete:
@@ -167,7 +167,7 @@ class SurveyedStripes:
         return None
 
     def missing(self, stripe: Stripe) -> list[str]:
-        """What is not there, in words."""
+        """Describe the stripe's missing shards."""
         lost = [f"slot {c.slot}" for c in stripe.data if c.slot not in self.found.slots]
         there = {holder.host for holder in self.found.parity.get(self.placement.number, [])}
         return lost + [f"parity on host {host}" for host in stripe.parity if host not in there]
@@ -194,25 +194,25 @@ class SurveyedStripes:
         if holder.host == self.found.me:
             held = self.sources.local.find(PARITY_SLOT, self.found.step, token=holder.token)
             if held is None or held.record is None:
-                raise SnapshotIncomplete("parity overwritten meanwhile", host=holder.host)
+                raise SnapshotIncomplete("the parity has been overwritten", host=holder.host)
             record = held.record
         else:
             header = {"op": "record", "slot": PARITY_SLOT, "step": self.found.step, "token": holder.token}
             record = self.sources.peers.fetch_sealed(holder.host, header).record
         if record.placement != self.placement.number or len(record.chunks) < len(self.placement.parity_on(holder.host)):
-            raise SnapshotIncomplete("parity of another placement", host=holder.host)
+            raise SnapshotIncomplete("the parity belongs to another placement", host=holder.host)
         return record
 
 
 def check_tail(sealed: Sealed) -> None:
-    """Whether the table that came with a record is the one that was sealed."""
+    """Raise SnapshotCorrupt unless the table in the tail matches the record's digest."""
     table = sealed.tail[len(sealed.tail) - sealed.record.table_bytes :]
     if digest_of(table).hex() != sealed.record.table_digest:
-        raise SnapshotCorrupt("the mirrored table is not what was written", slot=sealed.record.slot)
+        raise SnapshotCorrupt("the mirrored table does not match its digest", slot=sealed.record.slot)
 
 
 def counts(found: Survey) -> Mapping[str, object]:
-    """For a message: who holds what of the step."""
+    """Summarize which hosts hold what, for an error message."""
     return {
         "slots": {slot: [holder.host for holder in holders] for slot, holders in sorted(found.slots.items())},
         "parity": {number: [holder.host for holder in holders] for number, holders in sorted(found.parity.items())},

@@ -1,14 +1,14 @@
-"""Erasure coding of equal-length shards: k of data, m of parity, and any k of the k+m bring back the rest.
+"""Erasure coding of equal-length shards: k data and m parity shards, any k of which can reconstruct the rest.
 
     data 0 … k-1 ── encode ──▶ parity k … k+m-1          m = 1 is XOR, k = 1 is mirroring
-    any k shards ── decode ──▶ whichever are wanted      straight into the memory that will be used
+    any k shards ── decode ──▶ the requested shards      written directly to their destination
 
-    codec   checks buffers, chooses the engine     matrix  which shards times which coefficients
-    isal    Intel's library through ctypes         field   arithmetic on bytes
-    fallback  numpy: the same bytes, slowly
+    codec     validates buffers and chooses the engine     matrix  chooses shards and coefficients
+    isal      Intel's ISA-L through ctypes                 field   arithmetic in GF(2^8)
+    fallback  a slower numpy engine with identical output
 
-Does not detect damage (digests do: a damaged shard counts as missing), decide where shards live, or move them.
-What all processes of a job must agree on is the matrix; it is the same on every machine and in every release.
+This package does not detect corruption. Callers verify digests and treat a corrupt shard as missing. All processes of a
+job must use the same matrix, so it is identical on every machine and in every release.
 """
 
 from .codec import BLOCK_BYTES, decode, encode, engine

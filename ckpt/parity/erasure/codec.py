@@ -1,13 +1,13 @@
-"""encode and decode: buffers are checked, then an engine works on them in place.
+"""encode() and decode(): validate the buffers, then run an engine on them in place.
 
-    buffers ──▶ vectors, checked ──▶ recipe (which shards, which coefficients) ──▶ copy, zero, engine.apply
+    buffers ──▶ validated vectors ──▶ recipe (shards and coefficients) ──▶ copy, zero, engine.apply
 
-Encoding is decoding with all the data at hand and parity wanted: there is one path. Does not allocate shards,
-verify digests or start threads. Invariants:
+Encoding is decoding with all data available and the parity requested, so both share one code path. This module does not
+allocate shards, verify digests or start threads. Invariants:
 
-* nothing is written before every count, length and address has been checked;
-* shards known to be zeros (short stripes) cost no reading and no arithmetic;
-* the bytes do not depend on the engine.
+- Nothing is written until every count, length and address has been validated.
+- Shards that are known to be zero (in short stripes) cost no reads and no arithmetic.
+- The output does not depend on the engine.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 BLOCK_BYTES: Final = 1 << 20
-"""A good length per shard and call for who works block by block: at 64 KiB the calls themselves begin to show."""
+"""A good shard length per call for block-wise callers. At 64 KiB the call overhead becomes noticeable."""
 
 log = logging.getLogger(__name__)
 _CHOOSING: Final = threading.Lock()
@@ -40,9 +40,10 @@ _CHOOSING: Final = threading.Lock()
 def encode(
     code: Code, data: Sequence[Buffer | None], parity: Sequence[Buffer | None], *, using: ErasureEngine | None = None
 ) -> None:
-    """Write the parity of `data`. None in `data` is a shard of zeros, None in `parity` one that is not wanted.
+    """Write the parity of `data`. None in `data` is an all-zero shard, and None in `parity` skips that shard.
 
-    SnapshotError: counts, lengths or memory that do not fit; nothing is written then.
+    Raises:
+        SnapshotError: The counts, lengths or buffers are invalid. Nothing has been written.
     """
     if len(data) != code.k or len(parity) != code.m:
         raise SnapshotError(
@@ -55,10 +56,11 @@ def encode(
 def decode(
     code: Code, have: Mapping[int, Buffer | None], want: Mapping[int, Buffer], *, using: ErasureEngine | None = None
 ) -> None:
-    """Write the shards in `want`, data or parity, from any k of those in `have`. None is a shard of zeros.
+    """Reconstruct the data or parity shards in `want` from any k of those in `have`. None is an all-zero shard.
 
-    SnapshotIncomplete: fewer than k. SnapshotError: numbers, lengths or memory that do not fit. Nothing is
-    written in either case.
+    Raises:
+        SnapshotIncomplete: Fewer than k shards are available. Nothing has been written.
+        SnapshotError: The shard numbers, lengths or buffers are invalid. Nothing has been written.
     """
     unknown = sorted(shard for shard in {*have, *want} if not 0 <= shard < code.n)
     if unknown:
@@ -67,8 +69,8 @@ def decode(
 
 
 def engine() -> ErasureEngine:
-    """The engine of this process: ISA-L where it is and proves itself, else numpy. Chosen at the first call."""
-    with _CHOOSING:  # two threads may encode before either has finished looking
+    """Return this process's engine, chosen at the first call: ISA-L if it passes its self-test, otherwise numpy."""
+    with _CHOOSING:  # two threads may start encoding before either has chosen
         return _chosen()
 
 
@@ -78,7 +80,7 @@ def _chosen() -> ErasureEngine:
 
 
 def choose(libraries: Sequence[str]) -> ErasureEngine:
-    """The first of `libraries` that computes what it should; numpy if none does."""
+    """Return an engine for the first of `libraries` that passes the self-test, or the numpy engine."""
     for library in libraries:
         try:
             found = load(library)
@@ -87,7 +89,7 @@ def choose(libraries: Sequence[str]) -> ErasureEngine:
             continue
         log.debug("erasure engine: ISA-L of %s", library)
         return found
-    log.warning("ISA-L is not there (pip install pyeclib): parity beyond XOR is computed slowly, by numpy")
+    log.warning("ISA-L is not available (pip install pyeclib); parity other than XOR falls back to slower numpy code")
     return NumpyEngine()
 
 
@@ -116,11 +118,11 @@ def _work(
 
 
 def _vector(shard: int, buffer: Buffer, *, written: bool = False) -> Bytes:
-    """The buffer's own memory as bytes. SnapshotError: it has none in one piece, or may not be written."""
+    """View a buffer as bytes. Raises SnapshotError if it is not contiguous, or is read-only but must be written."""
     try:
         vector: Bytes = np.frombuffer(memoryview(buffer), np.uint8)
     except (TypeError, ValueError, BufferError) as error:
-        raise SnapshotError(f"a shard must be one piece of memory: {error}", shard=shard) from None
+        raise SnapshotError(f"a shard must be contiguous in memory: {error}", shard=shard) from None
     if written and not vector.flags.writeable:
         raise SnapshotError("a shard to be written is in read-only memory", shard=shard)
     return vector
@@ -138,14 +140,14 @@ def _common_length(given: Mapping[int, Bytes], targets: Mapping[int, Bytes]) -> 
 
 
 def _refuse_overlap(given: Mapping[int, Bytes], targets: Mapping[int, Bytes]) -> None:
-    """Targets share no memory with anything: engines write one while others are still being read.
+    """Check that no target overlaps another shard, because engines write targets while they still read sources.
 
-    Sources may share memory with each other, and whoever reads two equal shards from one place may do so.
+    Sources may overlap each other, so two equal shards can be read from the same memory.
     """
     spans = [(vector.ctypes.data, shard, False, vector.nbytes) for shard, vector in given.items()]
     spans += [(vector.ctypes.data, shard, True, vector.nbytes) for shard, vector in targets.items()]
-    # All are equally long, so if any two overlap, then so do two that start next to each other. That holds for a
-    # source between a target and its victim as well: what lies between overlaps both.
+    # All shards have the same length, so if any two overlap, two that are adjacent by address overlap too. This also
+    # holds when a source starts between a target and the shard it overlaps: that source overlaps both.
     spans.sort()
     for (low, first, first_written, nbytes), (high, second, second_written, _) in itertools.pairwise(spans):
         if high < low + nbytes and (first_written or second_written):

@@ -1,9 +1,9 @@
-"""What an engine is, and the one that every machine has: numpy, exact and slow.
+"""The engine interface, and a portable but slow implementation in numpy.
 
     targets[r] = sum over c of matrix[r, c] * sources[c]        byte by byte, in GF(2^8)
 
-Coefficient 1 is a plain XOR, so a code with one parity shard runs at the speed of memory here too; any other
-coefficient is a table look-up a byte. Works by blocks that stay in the cache while the columns are added up.
+Coefficient 1 is a plain XOR, so a code with one parity shard runs at memory speed even here. Any other coefficient
+costs one table lookup per byte. The engine works in blocks that stay in the cache while the columns are summed.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ Bytes = NDArray[np.uint8]
 """One shard: a contiguous vector."""
 
 _BLOCK_BYTES: Final = 128 << 10
-"""XOR likes longer blocks and look-ups, whose indices are widened to 8 bytes, shorter ones; this is between."""
+"""A compromise: XOR is faster with longer blocks, and lookups, whose indices widen to 8 bytes, with shorter ones."""
 
 
 class ErasureEngine(Protocol):
-    """Multiplies a matrix with shards.
+    """Multiplies a matrix by a vector of shards.
 
-    `sources` are `cols` and `targets` `rows` vectors of one length; `rows` and `cols` are at least 1; no target
-    shares memory with anything else. The codec sees to that; an engine only computes. Every byte of every target
-    is written. May be called from several threads at once.
+    The codec guarantees that there are `cols` sources and `rows` targets of equal length, that both counts are at least
+    1, and that no target overlaps another shard. An engine must write every byte of every target, and must be
+    thread-safe.
     """
 
     @property
@@ -40,7 +40,7 @@ class ErasureEngine(Protocol):
 
 
 class NumpyEngine:
-    """The engine without a library."""
+    """The engine that needs no native erasure coding library."""
 
     name: Final = "numpy"
 
@@ -56,6 +56,6 @@ class NumpyEngine:
                     if factor == 1:
                         np.bitwise_xor(total, source[block], out=total)
                     elif factor:
-                        # "clip" is never put to use by a byte in a table of 256; it spares the buffer of "raise".
+                        # A byte index never needs clipping, but mode "clip" avoids the buffering of mode "raise".
                         scaled = np.take(tables[factor], source[block], out=product[: total.nbytes], mode="clip")
                         np.bitwise_xor(total, scaled, out=total)

@@ -1,10 +1,9 @@
 """Arithmetic in GF(2^8), the field of bytes modulo x^8 + x^4 + x^3 + x^2 + 1, and matrices over it.
 
-    sum = XOR        product = a look-up        row = bytes        matrix = a tuple of rows
+Addition is XOR and multiplication is a table lookup. A row is a bytes object and a matrix is a tuple of rows.
 
-ISA-L, pyeclib, zfec and RAID-6 use the same field. Plain Python, yet quick: a row is scaled by bytes.translate
-and added as one integer, so inverting 63 x 63 takes milliseconds. Does not touch shards: engines do. Nothing
-here depends on the machine.
+ISA-L, pyeclib, zfec and RAID-6 use the same field. The code is plain Python, but a row is scaled with bytes.translate
+and added as one integer, so inverting a 63 x 63 matrix takes milliseconds. The results do not depend on the machine.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ Matrix = tuple[bytes, ...]
 
 @functools.cache
 def multiples(factor: int) -> bytes:
-    """The 256 products of `factor`, by the other operand."""
+    """Return the 256 products of `factor`, indexed by the other operand."""
     table = bytearray(256)
     shifted = factor
     for bit in range(8):
@@ -37,7 +36,7 @@ def product(a: int, b: int) -> int:
 
 
 def inverse(a: int) -> int:
-    """What times `a` is 1. ArithmeticError for 0, which nothing takes to 1."""
+    """Return the multiplicative inverse. Raises ArithmeticError for 0."""
     at = multiples(a).find(1)
     if at < 0:
         raise ArithmeticError("0 has no inverse")
@@ -66,7 +65,7 @@ def unit_row(at: int, width: int) -> bytes:
 
 
 def inverted(matrix: Sequence[bytes]) -> Matrix:
-    """The inverse of a square matrix, by Gauss and Jordan. ArithmeticError if there is none."""
+    """Invert a square matrix by Gauss-Jordan elimination. Raises ArithmeticError if it is singular."""
     width = len(matrix)
     rows = [row + unit_row(at, width) for at, row in enumerate(matrix)]
     for at in range(width):

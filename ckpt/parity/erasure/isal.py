@@ -1,13 +1,13 @@
-"""Intel's ISA-L through ctypes: found, proved, then called on the shards' own memory.
+"""Intel's ISA-L through ctypes. The library is located, self-tested, and then called directly on the shards' memory.
 
     library_names() ──▶ load(name) ──▶ known_answers(engine) ──▶ IsalEngine | EngineRefused
 
-The pyeclib wheel bundles the library (x86-64 and aarch64); its Python API would copy every byte several times
-and hold the GIL, so only the library is used. Invariants:
+The pyeclib wheel bundles the library for x86-64 and aarch64. Its Python API would copy every byte several times and
+hold the GIL, so only the library is used. Invariants:
 
-* no byte is copied and the GIL is free while the library works (ctypes.CDLL);
-* ISA-L's tables depend on the CPU, so they never leave the process: what is exchanged is the matrix;
-* an engine that once gave a wrong byte, or wrote beside a target, is not used.
+- No byte is copied, and the GIL is released while the library runs (ctypes.CDLL).
+- ISA-L's tables depend on the CPU, so they never leave the process. Only the matrix is exchanged.
+- An engine that computes a wrong byte or writes outside a target in the self-test is not used.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from .fallback import Bytes, ErasureEngine
 from .field import combined, multiples, product
 
 _CALL_BYTES: Final = 1 << 30
-"""The library takes a C int. Shorter calls gained nothing: it reads each source once for up to six targets."""
+"""The library takes a C int length. Shorter calls were no faster: it reads each source once for up to six targets."""
 _TABLES_KEPT: Final = 256
 _TABLE_BYTES: Final = 32
-"""For each coefficient, whatever the CPU."""
+"""Table size per coefficient, on any CPU."""
 
 
 class EngineRefused(Exception):
-    """This library is not to be used; the message says why. Never leaves the package."""
+    """The library is unusable, for the reason in the message. Never raised outside this package."""
 
 
 def library_names() -> list[str]:
-    """Where ISA-L may be: in the wheel of pyeclib, under a name private to it, or with the system."""
+    """Return the candidates for ISA-L: the copy in the pyeclib wheel, which has a private name, then the system's."""
     try:
         files = importlib.metadata.files("pyeclib") or []
     except importlib.metadata.PackageNotFoundError:
@@ -45,7 +45,7 @@ def library_names() -> list[str]:
 
 
 class IsalEngine:
-    """The library behind one name. OSError: not there. AttributeError: not ISA-L."""
+    """An engine that calls one library. Raises OSError if it is missing, and AttributeError if it is not ISA-L."""
 
     name: Final = "isa-l"
 
@@ -62,7 +62,7 @@ class IsalEngine:
 
     def apply(self, matrix: bytes, rows: int, cols: int, sources: Sequence[Bytes], targets: Sequence[Bytes]) -> None:
         nbytes = targets[0].nbytes
-        # Behind this line nobody checks any more: a wrong count is a write into somebody's memory.
+        # The library validates nothing, so a wrong count would corrupt memory.
         assert len(matrix) == rows * cols and len(sources) == cols and len(targets) == rows
         assert all(shard.nbytes == nbytes and shard.flags.c_contiguous for shard in (*sources, *targets))
         tables = self._tables(matrix, rows, cols)
@@ -85,7 +85,7 @@ class IsalEngine:
 
 
 def load(library: str, make: Callable[[str], ErasureEngine] = IsalEngine) -> ErasureEngine:
-    """The library as an engine that has proved itself. EngineRefused says why not."""
+    """Load a library and self-test it. Raises EngineRefused with the reason if it is unusable."""
     try:
         engine = make(library)
     except OSError as error:
@@ -99,11 +99,12 @@ def load(library: str, make: Callable[[str], ErasureEngine] = IsalEngine) -> Era
 
 
 def known_answers(engine: ErasureEngine) -> str | None:
-    """What the engine computes wrongly, or None. Also the first call of every function that will be used.
+    """Self-test an engine. Returns a description of the first error, or None.
 
-    A library's kernels differ by number of rows and by length, and their tails by alignment; hence the three parts.
+    The test also makes the first call of every function that is used later. It has three parts, because a library's
+    kernels differ by number of rows and by length, and their tails by alignment.
     """
-    return _every_product(engine) or _every_kernel(engine) or _by_hand(engine)
+    return _every_product(engine) or _every_kernel(engine) or _published_products(engine)
 
 
 def _every_product(engine: ErasureEngine) -> str | None:
@@ -117,7 +118,7 @@ def _every_product(engine: ErasureEngine) -> str | None:
 
 
 def _every_kernel(engine: ErasureEngine) -> str | None:
-    """1 to 7 rows of 5 columns, lengths around the widths of vectors, odd addresses, and guards beside each target."""
+    """Test 1 to 7 rows of 5 columns at odd addresses and lengths near vector widths, with guards around targets."""
     cols, guard = 5, 64
     pattern = np.arange(1 << 11, dtype=np.uint32)
     stored = [(pattern * (2 * col + 3) + (pattern >> 5) * 29).astype(np.uint8) for col in range(cols)]
@@ -135,10 +136,10 @@ def _every_kernel(engine: ErasureEngine) -> str | None:
     return None
 
 
-def _by_hand(engine: ErasureEngine) -> str | None:
-    """Products from the literature (AES uses another polynomial: 0x80 * 2 tells them apart), not from our field."""
+def _published_products(engine: ErasureEngine) -> str | None:
+    """Test published products, independently of field.py. 0x80 * 2 distinguishes this polynomial from that of AES."""
     target = np.zeros(4, np.uint8)
     engine.apply(b"\x02", 1, 1, [np.array([0x01, 0x80, 0x8E, 0xFF], np.uint8)], [target])
     if target.tobytes() != b"\x02\x1d\x01\xe3" or product(0x02, 0x80) != 0x1D:
-        return "another field than x^8 + x^4 + x^3 + x^2 + 1"
+        return "the field polynomial is not x^8 + x^4 + x^3 + x^2 + 1"
     return None

@@ -1,20 +1,19 @@
-"""The code: its matrix, and for any set of shards at hand the recipe for the ones that are wanted.
+"""The code's generator matrix, and recipes that compute requested shards from the available ones. No I/O.
 
-    Code(4, 2).matrix       1 0 0 0        shard 0 … k-1: the data themselves (systematic)
+    Code(4, 2).matrix       1 0 0 0        shard 0 … k-1: the data itself (a systematic code)
                             0 1 0 0
                             0 0 1 0
                             0 0 0 1
                             1 1 1 1        shard k: XOR of the data
-                            1 c c c        shard k+1 …: a Cauchy matrix, its rows and columns scaled
+                            1 c c c        shard k+1 …: a Cauchy matrix with scaled rows and columns
 
-Entry (i, j) of a Cauchy matrix is 1 / (x_i + y_j), with all x and y distinct: every square part of it can be
-inverted, and scaling a row or a column by other than 0 keeps that. Here x_i = k + i and y_j = j; columns, then
-rows, are scaled until the first row and the first column are ones, so that m = 1 is XOR and k = 1 is mirroring.
-Pure: numbers of shards in, coefficients out; no buffers. Invariants:
+Entry (i, j) of a Cauchy matrix is 1 / (x_i + y_j), with all x and y distinct. Every square submatrix is invertible, and
+scaling a row or column by a non-zero factor preserves that. Here x_i = k + i and y_j = j. The columns and then the rows
+are scaled so that the first row and first column are all ones, which makes m = 1 XOR and k = 1 mirroring. Invariants:
 
-* any k rows of Code.matrix can be inverted: any k shards bring back all the others;
-* the matrix depends on k and m alone, and its first parity rows on k alone: a smaller m is a prefix;
-* a recipe reads at most k shards, and none that it does not need.
+- Any k rows of Code.matrix are invertible, so any k shards can reconstruct all others.
+- The matrix depends only on k and m, and the matrix for a smaller m is a prefix of it.
+- A recipe reads at most k shards, and none that it does not need.
 """
 
 from __future__ import annotations
@@ -28,22 +27,22 @@ from holdfast.proto.errors import ConfigError, SnapshotIncomplete
 from .field import Matrix, combined, inverse, inverted, product, unit_row
 
 SHARDS_MAX: Final = 64
-"""The field would allow 256; no placement that we make comes near even this."""
+"""The field allows 256, but no placement comes close even to this limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """k shards of data and m of parity. ConfigError outside the limits."""
+    """A code with k data shards and m parity shards. Raises ConfigError if they are out of range."""
 
     k: int
     m: int
     matrix: bytes = field(init=False, repr=False, compare=False)
-    """(k+m) x k coefficients, row by row: what processes may exchange to know that they mean the same code."""
+    """(k+m) x k coefficients in row-major order. Processes can exchange it to confirm that they use the same code."""
 
     def __post_init__(self) -> None:
         if type(self.k) is not int or type(self.m) is not int or min(self.k, self.m) < 1 or self.n > SHARDS_MAX:
             raise ConfigError(
-                f"an erasure code has at least 1 data and 1 parity shard, and at most {SHARDS_MAX} together",
+                f"an erasure code needs at least 1 data and 1 parity shard, and at most {SHARDS_MAX} together",
                 data_shards=self.k,
                 parity_shards=self.m,
             )
@@ -54,7 +53,7 @@ class Code:
         return self.k + self.m
 
     def row(self, shard: int) -> bytes:
-        """The coefficients that make `shard` from the data."""
+        """Return the coefficients that compute `shard` from the data."""
         return self.matrix[shard * self.k : (shard + 1) * self.k]
 
 
@@ -72,25 +71,25 @@ def _generator(k: int, m: int) -> Matrix:
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """How wanted shards come from those at hand. Every wanted shard is in exactly one of three places."""
+    """How to compute the requested shards. Each is in exactly one of `zeros`, `copies` and `targets`."""
 
     zeros: tuple[int, ...]
-    """Wanted shards that are nothing but zeros."""
+    """Requested shards that are all zeros."""
     copies: tuple[tuple[int, int], ...]
-    """(from, to): a wanted shard that equals another one."""
+    """(from, to) pairs for requested shards that equal an available one."""
     targets: tuple[int, ...]
-    """Wanted shards that have to be computed: one row of `matrix` each …"""
+    """Requested shards that must be computed, one per row of `matrix`."""
     sources: tuple[int, ...]
-    """… of one coefficient for each of these."""
+    """The shards to read, one per column of `matrix`."""
     matrix: bytes
 
 
-# Pure, so the cache changes nothing but the time: shards are worked on block by block, all with the same recipe.
+# Cached because shards are processed block by block, all with the same recipe.
 @functools.lru_cache(maxsize=512)
 def recipe(code: Code, given: frozenset[int], empty: frozenset[int], wanted: tuple[int, ...]) -> Recipe:
-    """Make `wanted` from the shards `given` and those known to be all zeros (`empty`).
+    """Return the recipe for `wanted` from the shards in `given` and the all-zero shards in `empty`.
 
-    SnapshotIncomplete: fewer than k at hand.
+    Raises SnapshotIncomplete if fewer than k shards are available.
     """
     used = _best(code, given, empty)
     rows = _rows(code, used, [shard for shard in wanted if shard not in given and shard not in empty])
@@ -116,12 +115,11 @@ def recipe(code: Code, given: frozenset[int], empty: frozenset[int], wanted: tup
 
 
 def _best(code: Code, given: frozenset[int], empty: frozenset[int]) -> list[int]:
-    """The k shards to work from: data before parity, since fewer rows are to be solved for; then zeros, which
-    need no reading."""
+    """Choose k shards: data before parity, to solve for fewer rows, and all-zero shards first, to avoid reads."""
     at_hand = given | empty
     if len(at_hand) < code.k:
         raise SnapshotIncomplete(
-            f"{len(at_hand)} shards at hand, {code.k} needed",
+            f"{len(at_hand)} shards available, {code.k} needed",
             data_shards=code.k,
             parity_shards=code.m,
             missing=[shard for shard in range(code.n) if shard not in at_hand],
@@ -130,7 +128,7 @@ def _best(code: Code, given: frozenset[int], empty: frozenset[int]) -> list[int]
 
 
 def _rows(code: Code, used: list[int], wanted: list[int]) -> dict[int, bytes]:
-    """For each wanted shard its coefficients over the `used` ones."""
+    """Return each wanted shard's coefficients over the `used` shards."""
     if not wanted:
         return {}
     from_used = inverted([code.row(shard) for shard in used])

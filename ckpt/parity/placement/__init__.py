@@ -1,5 +1,5 @@
-"""Who keeps which bytes for whom: pure, computed once by the coordinator, and read by everybody else.
+"""Placement: which host stores the parity of which bytes. The coordinator computes it and all hosts read it. No I/O.
 
-redundancy  how many chunks a stripe has, and how many may be lost     groups   hosts that share stripes
-stripes     one group's images, cut into stripes                       place    the whole: a Placement
+redundancy  the code's parameters and the Placement value     groups  divides hosts into groups that share stripes
+stripes     divides one group's images into stripes           place   combines these into a Placement
 """

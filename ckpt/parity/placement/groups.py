@@ -1,11 +1,14 @@
-"""Hosts cut into groups, among which stripes are then placed. Pure.
+"""Divides hosts into groups, within which stripes are then placed. No I/O.
 
-    hosts 0..11, 4+2  ──▶  {0, 2, 4, 6, 8, 10}, {1, 3, 5, 7, 9, 11}      each with the slots there whose data they are
+    hosts 0..11, 4+2  ──▶  {0, 2, 4, 6, 8, 10}, {1, 3, 5, 7, 9, 11}      each group protects the slots on its hosts
 
-Groups are about as small as the code allows: each set of hosts that share a stripe is one more set whose loss loses
-state. What is told here of stages keeps hosts of adjacent ones in different groups (place.py says what for).
-Invariants: a group has k+m hosts and k holders of data while there are so many; each domain is spread evenly over
-groups; the same inputs in any order give the same groups.
+Groups are about as small as the code allows, because every distinct set of hosts that shares a stripe is another set
+whose joint failure loses state. If pipeline stages are given, hosts of adjacent stages go into different groups
+(place.py explains why). Invariants:
+
+- A group has at least k+m hosts, k of them with data, as long as enough hosts exist.
+- Each failure domain is spread evenly over the groups.
+- The same inputs in any order produce the same groups.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from .redundancy import HostInfo, Redundancy, SlotInfo, chunk_count, replica_set
 
 @dataclass(frozen=True)
 class HostGroup:
-    """Hosts among which stripes are placed, and the slots there whose data they are."""
+    """Hosts that share stripes, and the slots on them that provide the data."""
 
     hosts: tuple[HostInfo, ...]
     slots: tuple[SlotInfo, ...]
@@ -27,9 +30,9 @@ class HostGroup:
     m: int
     domains: Mapping[str, int] = field(init=False)
     width: int = field(init=False)
-    """Data chunks a stripe: k, or what leaves room for m more shards on hosts of their own."""
+    """Data chunks per stripe: k, or fewer if that is needed to leave m separate hosts for parity."""
     cap_least: int = field(init=False)
-    """Fewest shards a domain that leave room for width + m of them."""
+    """The smallest limit on shards per domain that still fits width + m shards."""
 
     def __post_init__(self) -> None:
         domains = Counter(host.domain for host in self.hosts)
@@ -42,7 +45,10 @@ class HostGroup:
         object.__setattr__(self, "cap_least", next(fits, fullest))
 
     def shape(self, chunk: int) -> tuple[int, int]:
-        """Stripes, and shards a domain: as few as cost no stripe more than m would; memory first, then spread."""
+        """Return the number of stripes and the limit on shards per domain.
+
+        Memory has priority over spread: the limit is the lowest one that needs no more stripes than a limit of m.
+        """
         domain_of = {host.host: host.domain for host in self.hosts}
         by_host: Counter[int] = Counter()
         for slot in self.slots:
@@ -63,9 +69,10 @@ class HostGroup:
 def parts(
     slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], redundancy: Redundancy, beside: Beside
 ) -> Iterator[list[HostGroup]]:
-    """Replica sets wide enough to keep their own parity, each by itself; then all other slots, over all hosts.
+    """Yield the groups of each replica set that is wide enough to store its own parity, then those of all other slots.
 
-    The domain rule comes before the saved traffic: a set that breaks it alone goes to the others.
+    The other slots use all hosts. The domain rule has priority over saved traffic, so a replica set that would violate
+    it on its own is placed with the other slots.
     """
     sets = replica_sets(tuple(slots))
     rest: list[SlotInfo] = [slot for slot in slots if slot.replicas < 0]
@@ -87,7 +94,7 @@ def parts(
 def _cut(
     slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], redundancy: Redundancy, beside: Beside
 ) -> list[HostGroup]:
-    """Groups of at least k+m hosts and k holders of data: as many as keep the domain rule, or break it least."""
+    """Form groups of at least k+m hosts, k with data: as many as satisfy the domain rule, or violate it least."""
     by_host: dict[int, list[SlotInfo]] = {}
     for slot in slots:
         by_host.setdefault(slot.host, []).append(slot)
@@ -113,9 +120,9 @@ def _cut(
 
 
 def _deal(hosts: Sequence[HostInfo], holders: Collection[int], count: int, beside: Beside) -> list[list[HostInfo]]:
-    """Hosts to `count` groups: sizes differ by one, the last are the larger; each domain is spread evenly.
+    """Distribute hosts over `count` groups, spreading each domain evenly. The last groups may have one host more.
 
-    Of a domain, and of domains of one host each, hosts with neighbouring stages are dealt one after another.
+    Within a domain, and across single-host domains, hosts are assigned in stage order, which separates neighbours.
     """
     sizes = Counter(host.domain for host in hosts)
     stage = {host: i for i, host in enumerate(beside)}
@@ -136,11 +143,11 @@ def _deal(hosts: Sequence[HostInfo], holders: Collection[int], count: int, besid
 
 
 Beside = Mapping[int, frozenset[int]]
-"""Host, in the order of their stages -> hosts with a stage next to one of its own."""
+"""Maps each host, in stage order, to the hosts that have a stage adjacent to one of its own."""
 
 
 def stages_beside(slots: Sequence[SlotInfo], stages: Mapping[int, int]) -> Beside:
-    """Which hosts have adjacent stages; `stages`: slot -> stage, of those whose stage is known."""
+    """Find the hosts with adjacent stages. `stages` maps slots to stages, where known."""
     hosts_of: dict[int, set[int]] = {}
     for slot in slots:
         if slot.slot in stages:
@@ -154,10 +161,10 @@ def stages_beside(slots: Sequence[SlotInfo], stages: Mapping[int, int]) -> Besid
 
 
 def _apart(groups: list[list[HostInfo]], holders: Collection[int], beside: Beside) -> list[list[HostInfo]]:
-    """The same groups after trades of two hosts, as long as one leaves fewer hosts of adjacent stages together.
+    """Swap hosts between groups for as long as a swap separates hosts of adjacent stages.
 
-    Both of a trade hold data or neither does, and no group gets more of a domain for it. Each trade lowers the count of
-    such pairs: this ends.
+    Either both swapped hosts hold data or neither does, and a swap never concentrates a domain further. Each swap
+    reduces the number of adjacent pairs within groups, so the loop terminates.
     """
 
     def close(group: Sequence[HostInfo], to: HostInfo) -> int:
@@ -167,7 +174,7 @@ def _apart(groups: list[list[HostInfo]], holders: Collection[int], beside: Besid
         return sum(other.domain == as_.domain for other in group if other is not as_)
 
     def gain(a: HostInfo, of: Sequence[HostInfo], b: HostInfo, other: Sequence[HostInfo]) -> int:
-        """Pairs that the trade of `a` for `b` takes apart; 0 if it must not be."""
+        """Return how many adjacent pairs swapping `a` and `b` separates, or 0 if the swap is not allowed."""
         left, right = [h for h in of if h is not a], [h for h in other if h is not b]
         clumps = same(left, b) - same(left, a) + same(right, a) - same(right, b)
         if clumps > 0 or (a.host in holders) != (b.host in holders):

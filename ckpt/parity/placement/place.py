@@ -1,22 +1,23 @@
-"""Where each stripe's data and parity lie, and what a loss of hosts leaves of them. Pure.
+"""Places each stripe's data and parity on hosts, and computes what survives a loss of hosts. No I/O.
 
-    host      0     1     2     3        2+2, one equal slot a host: 4 stripes, each host in all of them,
-    stripe 0  d     P     d     p        2 of its shards data and 2 parity, encoder (P) of one
+    host      0     1     2     3        2+2 with one equal slot per host: there are 4 stripes, and each host
+    stripe 0  d     P     d     p        has 2 data shards and 2 parity shards, and encodes (P) one stripe
     stripe 1  d     p     d     P
-    stripe 2  P     d     p     d        hosts >= 2 (k+m): cut into groups of about k+m, each by itself
+    stripe 2  P     d     p     d        2 (k+m) or more hosts are divided into independent groups of about k+m
     stripe 3  p     d     P     d
 
-Data are dealt like cards, so that no host meets itself (stripes.py); here is decided among which hosts, and in how many
-stripes: as many as the fullest host has chunks, or as all chunks / k, or as a domain's chunks / m, whichever is most.
-Fewer would break a rule. Groups (groups.py), because each set of hosts that share a stripe is one more set whose loss
-loses state: 16 of them for 6+2 on 128 hosts, 128 if stripes went over hosts drawn at random, and then three losses are
-eight times as often fatal (docs/guides/multi-host.md). Does not move a byte, and does not know who is alive.
-Invariants:
+Data chunks are assigned round-robin, so that no host appears twice in a stripe (stripes.py). This module chooses the
+hosts and the number of stripes. That number is the largest of: the chunks of the fullest host, all chunks / k, and a
+domain's chunks / m. Fewer stripes would violate an invariant.
 
-* every byte of every image lies in one data chunk; a stripe's data are of distinct slots on distinct hosts;
-* a stripe has no two shards on one host while there are k+m hosts (with fewer, stripes are shorter);
-* and none of its domains holds more than m shards while the domains have room for k+m; else a warning says so;
-* the same inputs in any order give the same placement.
+Hosts are grouped (groups.py) because every distinct set of hosts that shares a stripe is another set whose joint
+failure loses state. For 6+2 on 128 hosts there are 16 such sets. Random placement would give 128, and three losses
+would be fatal eight times as often (docs/guides/multi-host.md). Invariants:
+
+- Every byte of every image is in exactly one data chunk. A stripe's data comes from distinct slots and hosts.
+- A stripe has at most one shard per host if there are k+m hosts. With fewer hosts, stripes are shorter.
+- No domain holds more than m shards of a stripe if the domains have room for k+m. Otherwise there is a warning.
+- The same inputs in any order produce the same placement.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ from .redundancy import (
 from .stripes import Row, fill
 
 ALIGN_BYTES: Final = 4096
-"""Chunks are whole pages."""
+"""Chunk sizes are multiples of the page size."""
 _CUTS_LEAST: Final = 16
-"""Chunk sizes tried are max image / (k q) with k q up to about this, and q up to 4 at least."""
+"""Candidate chunk sizes are (largest image) / (k q), for q up to 4 or until k q reaches this, whichever is more."""
 
 
 def place(
@@ -60,23 +61,26 @@ def place(
     strict: bool = False,
     stages: Mapping[int, int] | None = None,
 ) -> Placement:
-    """The layout of parity for these slots. `strict`: a domain with more than m shards is an error, not a warning.
+    """Compute the parity placement for these slots.
 
-    `stages` (slot -> pipeline stage): hosts of adjacent stages share no stripe where that can be had and costs neither
-    memory nor domains. A lost stage can be made up for by its neighbours, but not both of two that are lost together.
+    With `strict`, a domain that holds more than m shards of a stripe is an error instead of a warning.
+
+    `stages` maps slots to pipeline stages. Hosts of adjacent stages then share no stripe, provided that this costs no
+    memory and no domain spread. A lost stage can be recovered by its neighbours, but two adjacent stages that are lost
+    together cannot.
     """
     ordered = tuple(sorted(slots, key=lambda slot: slot.slot))
     machines = tuple(sorted(hosts, key=lambda host: host.host))
     _check(ordered, machines, number)
     if align < 1:
-        raise ConfigError(f"placement with align {align}: chunks are multiples of at least 1 byte")
+        raise ConfigError(f"placement align must be at least 1 byte, got {align}")
     k, m = redundancy.k, redundancy.m
     if redundancy == NONE or not ordered:
         return Placement(number, k, m, align, (), ordered, machines, ())
     beside = stages_beside(ordered, stages or {})
     longest = max(slot.nbytes for slot in ordered)
     groups, chunk = _grouped(ordered, machines, redundancy, beside, longest, align)
-    if any(beside.values()) and k > 1:  # a mirror costs the same whoever keeps it
+    if any(beside.values()) and k > 1:  # a mirror costs the same on any host
         plain, coarse = _grouped(ordered, machines, redundancy, {}, longest, align)
         if _parity_bytes(groups, chunk) > _parity_bytes(plain, coarse):
             groups, chunk = plain, coarse
@@ -88,7 +92,7 @@ def place(
     weak = _weakest(rows, machines, redundancy)
     if strict and weak:
         raise ConfigError(weak[0])
-    # Images of less than k pages fill no stripe whatever one does, and cost nothing.
+    # Images smaller than k pages can never fill a stripe, and their cost is negligible.
     narrow = _narrow(rows, machines, redundancy) if chunk > align else []
     close = _close(rows, beside) if redundancy.k == 1 else []
     return Placement(number, k, m, chunk, stripes, ordered, machines, (*weak, *narrow, *close))
@@ -102,18 +106,18 @@ def _grouped(
     longest: int,
     align: int,
 ) -> tuple[list[HostGroup], int]:
-    """Groups, and the chunk size that wastes about least over them."""
+    """Return the groups, and the chunk size that wastes about the least memory across them."""
     groups = [group for part in parts(slots, hosts, redundancy, beside) for group in part]
     return groups, _chunk_bytes(groups, longest, align)
 
 
 def _parity_bytes(groups: Sequence[HostGroup], chunk: int) -> int:
-    """Memory that all hosts give for the parity of one step."""
+    """Return the memory that the parity of one step takes on all hosts together."""
     return groups[0].m * chunk * sum(group.shape(chunk)[0] for group in groups)
 
 
 def _chunk_bytes(groups: Sequence[HostGroup], longest: int, align: int) -> int:
-    """The largest chunk that wastes about least: more, smaller chunks fit unequal images better but round up more."""
+    """Return the largest chunk size within 1 % of the least waste. Small chunks fit better but round up more."""
     k = groups[0].k
     costs = {}
     for q in range(1, max(4, -(-_CUTS_LEAST // k)) + 1):
@@ -123,16 +127,16 @@ def _chunk_bytes(groups: Sequence[HostGroup], longest: int, align: int) -> int:
     return max(chunk for chunk, cost in costs.items() if cost <= 1.01 * least)
 
 
-# ---- what the operator is told, before the first failure ---------------------------------------------------
+# ---- warnings for the operator ------------------------- ---------------------------------------------------
 
 
 def _weakest(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redundancy) -> list[str]:
-    """The line about the domain that holds most shards of a stripe, if that is more than may be lost."""
+    """Warn about the domain with the most shards of one stripe, if its loss would not be tolerated."""
     domain_of = {host.host: host.domain for host in hosts}
     fullest: Counter[str] = Counter()
     for row in rows:
         shards = [slot.host for slot, _ in row.data] + row.parity
-        for domain, count in Counter(domain_of[host] for host in shards).items():  # |= would go over all domains
+        for domain, count in Counter(domain_of[host] for host in shards).items():  # |= would iterate over all domains
             fullest[domain] = max(fullest[domain], count)
     name, count = min(fullest.items(), key=lambda item: (-item[1], item[0]))
     if count <= redundancy.m:
@@ -151,7 +155,7 @@ def _weakest(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redunda
 
 
 def _narrow(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redundancy) -> list[str]:
-    """The line about memory, where stripes are so short that parity costs half as much again as asked for."""
+    """Warn if stripes are so short that parity takes 1.5 times the requested memory or more."""
     chunks, full = sum(len(row.data) for row in rows), redundancy.k
     if 2 * len(rows) * full < 3 * (chunks + full):
         return []
@@ -162,7 +166,7 @@ def _narrow(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redundan
 
 
 def _close(rows: Sequence[Row], beside: Beside) -> list[str]:
-    """The line about a host that keeps the copy of a stage next to its own."""
+    """Warn if a host stores the copy of a stage that is adjacent to its own."""
     pairs = sorted(
         (min(slot.host, keeper), max(slot.host, keeper))
         for row in rows
@@ -181,11 +185,11 @@ def _close(rows: Sequence[Row], beside: Beside) -> list[str]:
 
 
 def _check(slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], number: int) -> None:
-    """ConfigError for what no placement can be made of, or what a peer would refuse to read."""
+    """Raise ConfigError for inputs that allow no placement, or that a peer would refuse to parse."""
     known = {host.host for host in hosts}
     if not hosts or len(known) < len(hosts) or len(hosts) > HOSTS_MAX:
         raise ConfigError(
-            f"placement over {len(hosts)} hosts, {len(known)} of them different: 1..{HOSTS_MAX}, each once"
+            f"placement over {len(hosts)} hosts, {len(known)} of them distinct: expected 1..{HOSTS_MAX} distinct hosts"
         )
     for host in hosts:
         if not 0 < len(host.domain) <= DOMAIN_CHARS_MAX or not host.domain.isprintable() or host.host < 0:
@@ -195,7 +199,7 @@ def _check(slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], number: int) ->
     previous = -1
     for slot in slots:
         if slot.slot == previous or not 0 <= slot.slot < SLOTS_MAX:
-            raise ConfigError(f"slot {slot.slot} is there twice or not below {SLOTS_MAX}")
+            raise ConfigError(f"slot {slot.slot} is listed twice or is not below {SLOTS_MAX}")
         if slot.host not in known:
             raise ConfigError(f"slot {slot.slot} is on host {slot.host}, which is not among the hosts")
         if not 0 <= slot.nbytes <= NUMBER_MAX or slot.replicas < -1:
@@ -205,14 +209,14 @@ def _check(slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], number: int) ->
         raise ConfigError(f"placement {number}: its number must be 0..{NUMBER_MAX}")
 
 
-# ---- what a loss leaves -----------------------------------------------------------------------------------
+# ---- after a host loss - -----------------------------------------------------------------------------------
 
 
 def survivable(placement: Placement, lost: Collection[int]) -> dict[int, int]:
-    """Stripe -> hosts that may still be lost, whichever they are; negative: shards it is short of already.
+    """Map each stripe to how many more arbitrary hosts it can lose. A negative value counts the shards it lacks.
 
-    Losing n more hosts is survived for every n up to the value. It is m minus missing shards as long as no host
-    holds two shards of the stripe; where one does, the fullest hosts are taken to go first.
+    The value is m minus the missing shards if no host holds two shards of the stripe. Otherwise the hosts with the most
+    shards are assumed to fail first.
     """
     host_of = {slot.slot: slot.host for slot in placement.slots}
     gone = frozenset(lost)
@@ -224,10 +228,10 @@ def decodable(
     data: Mapping[int, frozenset[int]],
     parity: Mapping[tuple[int, int], frozenset[int]],
 ) -> dict[int, frozenset[int]]:
-    """Slot -> steps of which every chunk is held by the slot itself or can be decoded from one stripe's shards.
+    """Map each slot to the steps at which all of its chunks are held by the slot itself or can be decoded.
 
-    `data[slot]` are the steps that the slot's own memory holds, `parity[stripe, index]` those of a parity chunk.
-    Shards of different steps never mix: a code over them decodes to the image of no step.
+    `data[slot]` lists the steps in the slot's own memory, and `parity[stripe, index]` those of a parity chunk. Shards
+    of different steps are never combined, because they would decode to garbage.
     """
     nothing: frozenset[int] = frozenset()
     held = {slot.slot: data.get(slot.slot, nothing) for slot in placement.slots}
@@ -236,13 +240,13 @@ def decodable(
     lacking = {slot for slot in held if held[slot] != steps}
     for stripe in placement.stripes:
         if lacking.isdisjoint([chunk.slot for chunk in stripe.data]):
-            continue  # nothing of it has to be decoded
+            continue  # no chunk of this stripe needs decoding
         shards: Counter[int] = Counter()
         for chunk in stripe.data:
             shards.update(held[chunk.slot])
         for index in range(len(stripe.parity)):
             shards.update(parity.get((stripe.number, index), nothing))
-        # A slot that lacks the step adds nothing to its own count, so the count is the same for all of them.
+        # A slot that lacks the step does not contribute to the count, so one count serves all such slots.
         enough = frozenset(step for step, count in shards.items() if count >= len(stripe.data))
         for chunk in stripe.data:
             possible[chunk.slot] &= enough | held[chunk.slot]

@@ -1,4 +1,4 @@
-"""Redundancy as values: what was asked for, and the layout that says which byte is protected where. Pure.
+"""Value types for redundancy: the requested code, and the placement that says where each byte is protected. No I/O.
 
     "rs:6+2"   any 6 of 8 shards rebuild the other 2         "mirror"  1+1       "xor"  (hosts-1)+1
     6+2 ── 7 hosts left ──▶ 5+2 ── 4 left ──▶ 2+2 ── 3 left ──▶ 1+2 ── 2 left ──▶ 1+1 ── 1 left ──▶ none
@@ -6,13 +6,13 @@
     slot 0 |chunk 0|chunk 1|        stripe 0 = data (slot 0 chunk 0, slot 1 chunk 0)   parity on hosts 2, 3
     slot 1 |chunk 0|chun|           stripe 1 = data (slot 0 chunk 1, slot 1 chunk 1)   parity on hosts 3, 2
 
-A *slot* is one rank's snapshot, its *image* the bytes of that at one step; a *stripe* is up to k chunks of
-images and m parity chunks, all padded with zeros to `chunk` bytes. place.py makes placements and answers questions
-about them; here they are only spelt, and read back from whoever sends them. Invariants:
+A *slot* is one rank's snapshot, and its *image* is the snapshot's bytes at one step. A *stripe* is up to k chunks of
+images plus m parity chunks, all zero-padded to `chunk` bytes. place.py computes placements; this module defines,
+serializes and validates them. Invariants:
 
-* k == m == 0 (none), or k >= 1, m >= 1 and k + m <= SHARDS_MAX: no other redundancy exists;
-* chunk i of a slot is [i * chunk, min((i + 1) * chunk, nbytes)): so a layout is small and cannot overlap;
-* what `Placement.from_json` returns covers every image exactly once; anything else is a ProtocolViolation.
+- Either k == m == 0 (no redundancy), or k >= 1, m >= 1 and k + m <= SHARDS_MAX.
+- Chunk i of a slot is [i * chunk, min((i + 1) * chunk, nbytes)), so a placement is compact and has no overlaps.
+- `Placement.from_json` returns a placement that covers every image exactly once, or raises ProtocolViolation.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError, ProtocolViolation
 
 SHARDS_MAX: Final = 64
-"""Widest stripe that the codec takes."""
+"""The widest stripe that the codec supports."""
 _RS: Final = re.compile(r"rs:(\d{1,4})\+(\d{1,4})", re.ASCII)
 _FORMS: Final = "auto, none, mirror, xor, or rs:K+M such as rs:6+2"
 
 
 @dataclass(frozen=True, slots=True)
 class Redundancy:
-    """k data chunks and m parity chunks a stripe: any m of them may be lost. 0+0 is none."""
+    """k data and m parity chunks per stripe, of which any m may be lost. 0+0 means no redundancy."""
 
     k: int
     m: int
@@ -44,12 +44,12 @@ class Redundancy:
         if not none and (self.k < 1 or self.m < 1 or self.k + self.m > SHARDS_MAX):
             raise ConfigError(
                 f"redundancy {self.k}+{self.m}: K and M must be at least 1 and K+M at most {SHARDS_MAX}; "
-                f"or ask for none, mirror (1+1), or rs:6+2"
+                f"or use none, mirror (1+1), or rs:6+2"
             )
 
     @staticmethod
     def parse(text: str, hosts: int) -> Redundancy:
-        """What `text` asks for on so many hosts; what cannot be had there is refused, with what could be."""
+        """Parse a redundancy for `hosts` hosts. Raises ConfigError, with alternatives, if it does not fit them."""
         if hosts < 1:
             raise ConfigError(f"redundancy over {hosts} hosts: there must be at least 1")
         if text == "none":
@@ -58,10 +58,10 @@ class Redundancy:
             return _auto(hosts)
         if text in ("mirror", "xor"):
             if hosts < 2:
-                raise ConfigError(f"redundancy {text} needs at least 2 hosts and there is 1: ask for none or auto")
+                raise ConfigError(f"redundancy {text} needs at least 2 hosts but there is 1; use none or auto")
             if text == "xor" and hosts > SHARDS_MAX:
                 raise ConfigError(
-                    f"redundancy xor over {hosts} hosts is wider than {SHARDS_MAX} shards: ask for rs:12+4 or rs:7+1"
+                    f"redundancy xor over {hosts} hosts is wider than {SHARDS_MAX} shards; use rs:12+4 or rs:7+1"
                 )
             return Redundancy(1, 1) if text == "mirror" else Redundancy(hosts - 1, 1)
         match = _RS.fullmatch(text)
@@ -70,11 +70,11 @@ class Redundancy:
         asked = Redundancy(int(match[1]), int(match[2]))
         if asked.fitted(hosts) != asked:
             least = asked.k + asked.m
-            raise ConfigError(f"redundancy {asked} needs {least} hosts and there are {hosts}: {_offer(asked, hosts)}")
+            raise ConfigError(f"redundancy {asked} needs {least} hosts but the job has {hosts}; {_offer(asked, hosts)}")
         return asked
 
     def fitted(self, hosts: int) -> Redundancy:
-        """The same after losses: m is kept while it can be, since losses come in clusters; k pays first."""
+        """Shrink the code to fit `hosts`. k is reduced before m, because failures tend to be correlated."""
         if hosts < 1:
             raise ConfigError(f"redundancy over {hosts} hosts: there must be at least 1")
         if hosts >= self.k + self.m:
@@ -86,7 +86,7 @@ class Redundancy:
 
     @property
     def overhead(self) -> float:
-        """Parity bytes per byte protected, when stripes are full."""
+        """Parity bytes per protected byte, when stripes are full."""
         return self.m / self.k if self.k else 0.0
 
     def __str__(self) -> str:
@@ -108,9 +108,9 @@ def _auto(hosts: int) -> Redundancy:
 
 def _offer(asked: Redundancy, hosts: int) -> str:
     if hosts == 1:
-        return "one host has nobody to keep its parity: ask for none or auto"
+        return "a single host has no peer to store its parity, so use none or auto"
     best = {str(asked.fitted(hosts)), str(Redundancy(hosts - 1, 1)), "auto"}
-    return f"ask for {' or '.join(sorted(best, key=lambda s: (s == 'auto', s)))}"
+    return f"use {' or '.join(sorted(best, key=lambda s: (s == 'auto', s)))}"
 
 
 # ---- the layout -------------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ def _offer(asked: Redundancy, hosts: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class HostInfo:
-    """A machine, and what it fails together with."""
+    """A host and its failure domain."""
 
     host: int
     domain: str
@@ -126,13 +126,13 @@ class HostInfo:
 
 @dataclass(frozen=True, slots=True)
 class SlotInfo:
-    """A rank's snapshot: where it is and how long its image is at every step."""
+    """A rank's snapshot: its host and the size of its image, which is the same at every step."""
 
     slot: int
     host: int
     nbytes: int
     replicas: int = -1
-    """Number of the replica set: its slots hold replicas of one another's state. -1: alone."""
+    """The number of its replica set, whose slots hold replicas of each other's state, or -1 for none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,36 +146,36 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Stripe:
-    """Data chunks and the hosts of their parity: parity[i] keeps row i of the code, parity[0] encodes."""
+    """Data chunks and their parity hosts. parity[i] stores row i of the code, and parity[0] is the encoder."""
 
     number: int
     data: tuple[Chunk, ...]
     parity: tuple[int, ...]
     local: bool
-    """Every parity host has a slot in the replica set of all the data: parity needs no network."""
+    """Whether every parity host has a slot in the replica set of all the data, so that parity needs no network."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Who keeps whose parity. Same inputs, same placement, on every host; compared by digest."""
+    """Which host stores which parity. Equal inputs give equal placements on every host; compare them by digest."""
 
     number: int
     k: int
     m: int
     chunk: int
-    """Bytes of every parity chunk, and of every data chunk but the last of an image."""
+    """Size of every parity chunk, and of every data chunk except the last of an image."""
     stripes: tuple[Stripe, ...]
     slots: tuple[SlotInfo, ...]
     hosts: tuple[HostInfo, ...]
     warnings: tuple[str, ...]
-    """What the operator should know before the first failure, a line each."""
+    """One-line warnings that the operator should see before the first failure."""
 
     def encoder(self, stripe: int) -> int:
-        """The host that keeps the first parity chunk of a stripe."""
+        """Return the host that stores the first parity chunk of a stripe."""
         return self.stripes[stripe].parity[0]
 
     def parity_on(self, host: int) -> tuple[tuple[int, int], ...]:
-        """(stripe, index) of each parity chunk that `host` keeps."""
+        """Return (stripe, index) of each parity chunk that `host` stores."""
         return tuple(
             (stripe.number, index)
             for stripe in self.stripes
@@ -184,7 +184,7 @@ class Placement:
         )
 
     def parity_bytes(self, host: int) -> int:
-        """Memory that `host` gives for the parity of one step."""
+        """Return the memory that the parity of one step takes on `host`."""
         return self.chunk * sum(stripe.parity.count(host) for stripe in self.stripes)
 
     def digest(self) -> bytes:
@@ -192,7 +192,7 @@ class Placement:
         return hashlib.sha256(self.to_json().encode()).digest()
 
     def to_json(self) -> str:
-        """Canonical text: chunks by index, which is a third of the length of their ranges."""
+        """Return the canonical JSON. Chunks are stored by index, which takes a third of the space of ranges."""
         value = {
             "format": FORMAT,
             "number": self.number,
@@ -211,7 +211,7 @@ class Placement:
 
     @staticmethod
     def from_json(text: str) -> Placement:
-        """The placement that a peer sent; ProtocolViolation for anything that `to_json` cannot have written."""
+        """Parse a peer's placement. Raises ProtocolViolation for anything that `to_json` could not have written."""
         if len(text) > TEXT_MAX:
             raise ProtocolViolation("placement is too long", characters=len(text), most=TEXT_MAX)
         try:
@@ -219,7 +219,7 @@ class Placement:
         except (ValueError, RecursionError) as error:
             raise ProtocolViolation(f"placement is not JSON: {str(error)[:100]}") from None
         if type(value) is not dict or value.keys() != _FIELDS:
-            raise ProtocolViolation("placement has other fields than it should")
+            raise ProtocolViolation("placement has missing or unknown fields")
         _int(value["format"], FORMAT, FORMAT)
         k, m = _int(value["k"], 0, SHARDS_MAX), _int(value["m"], 0, SHARDS_MAX)
         try:
@@ -244,7 +244,7 @@ TEXT_MAX: Final = 16 << 20
 NUMBER_MAX: Final = (1 << 53) - 1
 HOSTS_MAX: Final = 1 << 16
 SLOTS_MAX: Final = (1 << 20) - 1
-"""Slot numbers lie below it; it is itself the number under which parity is kept."""
+"""Slot numbers are below this value. The value itself is the slot number under which parity is stored."""
 DOMAIN_CHARS_MAX: Final = 128
 _WARNINGS_MAX: Final = 16
 _WARNING_CHARS_MAX: Final = 1000
@@ -252,12 +252,12 @@ _FIELDS: Final = frozenset({"format", "number", "k", "m", "chunk", "hosts", "slo
 
 
 def chunk_count(nbytes: int, chunk: int) -> int:
-    """Chunks of an image. An empty image has one, empty: so that its slot has a stripe, whose hosts know of it."""
+    """Count an image's chunks. An empty image has one empty chunk, so that its slot still belongs to a stripe."""
     return max(1, -(-nbytes // chunk))
 
 
 def make_stripe(number: int, data: list[tuple[SlotInfo, int]], parity: list[int], chunk: int, sets: Sets) -> Stripe:
-    """A stripe of (slot, chunk index) pairs; whether it is local follows from `sets`, as of `replica_sets`."""
+    """Build a stripe from (slot, chunk index) pairs. `sets`, from `replica_sets`, determines whether it is local."""
     chunks = tuple(
         [Chunk(slot.slot, index * chunk, min((index + 1) * chunk, slot.nbytes)) for slot, index in data],
     )
@@ -278,7 +278,7 @@ def replica_sets(slots: tuple[SlotInfo, ...]) -> Sets:
     return {replicas: frozenset(of) for replicas, of in hosts.items()}
 
 
-# ---- reading what a peer sent -----------------------------------------------------------------------------
+# ---- parsing and validation -- -----------------------------------------------------------------------------
 
 
 def _stripes(
@@ -294,12 +294,14 @@ def _stripes(
         pair = _list(entry, 2, 2)
         numbers, parity = _list(pair[0], 2, 2 * redundancy.k), _list(pair[1], redundancy.m, redundancy.m)
         if any(type(x) is not int for x in numbers) or any(type(x) is not int or x not in hosts for x in parity):
-            raise ProtocolViolation("placement has a stripe with something else than chunks and hosts", stripe=number)
+            raise ProtocolViolation("placement has a stripe with an invalid chunk or host", stripe=number)
         chunks = list(zip(numbers[::2], numbers[1::2], strict=False))
         if len(numbers) % 2 or any(s not in counts or not 0 <= index < counts[s] for s, index in chunks):
-            raise ProtocolViolation("placement has a chunk of no slot", stripe=number)
+            raise ProtocolViolation("placement has a chunk that is not part of any slot", stripe=number)
         if len({by_number[s].host for s, _ in chunks}) < len(chunks) or not seen.isdisjoint(chunks):
-            raise ProtocolViolation("placement has a chunk twice, or two of a host in a stripe", stripe=number)
+            raise ProtocolViolation(
+                "placement has a chunk twice, or a stripe with two chunks of one host", stripe=number
+            )
         seen.update(chunks)
         stripes.append(make_stripe(number, [(by_number[s], index) for s, index in chunks], parity, chunk, sets))
     if len(seen) != wanted:
@@ -324,7 +326,7 @@ def _slot(value: object) -> SlotInfo:
 
 def _int(value: object, low: int, high: int) -> int:
     if type(value) is not int or not low <= value <= high:
-        raise ProtocolViolation(f"placement has {str(value)[:40]!r} where a number in {low}..{high} belongs")
+        raise ProtocolViolation(f"placement has {str(value)[:40]!r} where a number in {low}..{high} is expected")
     return value
 
 

@@ -1,17 +1,16 @@
-"""The stripes of one group of hosts: data dealt like cards, parity where there is least of it. Pure.
+"""Builds the stripes of one host group: data is assigned round-robin, and parity to the least loaded hosts. No I/O.
 
-    deck   h0 h0 h0 | h1 h1 h1 | h2 h2 | h3 h3 h3     in order of (domain, host, slot, chunk)
-    card i to stripe i mod L:                          L = 4 stripes, width 3
-    stripe 0  h0 h1 h3       stripe 2  h0 h2 h3        A host's cards are neighbours in the deck, so with
-    stripe 1  h0 h1 h3       stripe 3  h1 h2           L at least as long as they are, it never meets itself.
+    chunks  h0 h0 h0 | h1 h1 h1 | h2 h2 | h3 h3 h3     in order of (domain, host, slot, chunk)
+    chunk i goes to stripe i mod L:                    L = 4 stripes, width 3
+    stripe 0  h0 h1 h3       stripe 2  h0 h2 h3        A host's chunks are consecutive, so if L is at least their
+    stripe 1  h0 h1 h3       stripe 3  h1 h2           number, no stripe gets two of them.
 
-The same holds for a domain's cards: each stripe gets at most ceil(cards / L) of them. So L, the caller's to choose
-(place.py), is all there is to decide about data. Parity is a choice of m among the other hosts of the group, and
-the encoder one of these m; both are taken greedily and then levelled. What a group is, and how many
-stripes it must have, is not decided here. Invariants:
+A domain's chunks are also consecutive, so each stripe gets at most ceil(chunks / L) of them. The data layout therefore
+depends only on L, which the caller chooses (place.py). Parity goes to m of the group's other hosts, one of which is the
+encoder. Both choices are made greedily and then balanced. Invariants:
 
-* a stripe's data are on distinct hosts, and its parity is on hosts without its data while the group has any;
-* no chain of moves of parity chunks (of encodings) leads from a host to one that has two less.
+- A stripe's data is on distinct hosts. Its parity is on hosts without its data, if the group has any.
+- No chain of moves can shift a parity chunk, or an encoder role, from one host to a host that has two fewer.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from .redundancy import HostInfo, Redundancy, SlotInfo, chunk_count
 
 @dataclass(eq=False)
 class Row:
-    """A stripe being made."""
+    """A stripe under construction."""
 
     data: list[tuple[SlotInfo, int]]
     """Slot and chunk index."""
@@ -34,14 +33,14 @@ class Row:
 
 @dataclass(frozen=True)
 class _Seats:
-    """The group's hosts in dealing order, and how many shards a domain may hold."""
+    """The group's hosts in assignment order, and the limit on shards per domain."""
 
     ring: list[int]
     domain_of: Mapping[int, str]
     cap: int
 
     def free(self, row: Row) -> list[int]:
-        """Hosts without the stripe's data; all of them if each has some."""
+        """Return the hosts without data of this stripe, or all hosts if each has some."""
         holders = {slot.host for slot, _ in row.data}
         return [host for host in self.ring if host not in holders] or self.ring
 
@@ -59,10 +58,10 @@ def fill(
     load: Counter[int],
     duties: Counter[int],
 ) -> list[Row]:
-    """As many stripes as `shape` says, with at most so many shards a domain as it says.
+    """Build the group's stripes. `shape` is the number of stripes and the limit on shards per domain.
 
-    `load` and `duties` count each host's parity chunks and encodings over all groups so far: where groups share hosts,
-    one evens out the other.
+    `load` and `duties` count each host's parity chunks and encoder roles over all groups so far, so that groups that
+    share hosts balance each other.
     """
     stripes, cap = shape
     domain_of = {host.host: host.domain for host in hosts}
@@ -91,7 +90,7 @@ def _deal(slots: Sequence[SlotInfo], ring: Sequence[int], chunk: int, stripes: i
 
 
 def _give_parity(row: Row, number: int, m: int, seats: _Seats, load: Counter[int]) -> None:
-    """m hosts, the least loaded first, that hold nothing of the stripe and whose domain has room, while there are."""
+    """Choose m parity hosts. Prefer hosts with no shard of the stripe, then domains with room, then low load."""
     free, used, domain_of = seats.free(row), seats.used(row), seats.domain_of
     turn = number % len(free)
     free = free[turn:] + free[:turn]
@@ -102,7 +101,7 @@ def _give_parity(row: Row, number: int, m: int, seats: _Seats, load: Counter[int
         load[keeper] += 1
 
 
-# ---- levelling --------------------------------------------------------------------------------------------
+# ---- balancing --------------------------------------------------------------------------------------------
 
 
 def _level_parity(rows: Sequence[Row], seats: _Seats, load: Counter[int]) -> None:
@@ -139,10 +138,11 @@ def _level(
     targets: Callable[[Row, int], Sequence[int]],
     move: Callable[[Row, int, int], None],
 ) -> None:
-    """Shift load along chains of moves until no chain leads from a host to one with two less.
+    """Shift load along chains of moves until no chain leads from a host to one whose load is lower by two.
 
-    Chains, since a full host and an empty one may share no stripe in which they could trade. `loads` are the hosts
-    that a stripe loads, `targets` where it could load instead. Each shift lowers the sum of squares: this ends.
+    Chains are needed because an overloaded host and an idle one may have no stripe in common. `loads` returns the hosts
+    that a stripe loads, and `targets` the hosts that it could load instead. Each shift lowers the sum of squared loads,
+    so the loop terminates.
     """
     at: dict[int, dict[Row, None]] = {}
     for row in rows:
@@ -169,7 +169,7 @@ def _chain(
     load: Counter[int],
     targets: Callable[[Row, int], Sequence[int]],
 ) -> list[tuple[int, int, Row]]:
-    """The shortest chain of moves (last first) from `start` to a host with two less; no two moves in one stripe."""
+    """Find the shortest chain from `start` to a host with two less load: last move first, one move per stripe."""
     came: dict[int, tuple[int, Row]] = {}
     queue = deque([start])
     while queue:

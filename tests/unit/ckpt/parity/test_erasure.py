@@ -1,4 +1,4 @@
-"""The erasure codec: which shards bring back which, what it refuses, and which engine it lets work."""
+"""The erasure codec: reconstruction, input validation, and the choice of engine."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def using(request: pytest.FixtureRequest) -> ErasureEngine:
 
 
 def stripe(code: Code, nbytes: int, using: ErasureEngine | None = None, seed: int = 0) -> list[bytes]:
-    """All n shards, the data random."""
+    """All n shards, with random data."""
     data = [random.Random(seed + at).randbytes(nbytes) for at in range(code.k)]
     parity = [bytearray(nbytes) for _ in range(code.m)]
     encode(code, data, parity, using=using)
@@ -67,7 +67,7 @@ def test_data_are_kept_as_they_are_and_the_first_parity_is_xor(k: int, m: int) -
     assert min(b"".join(code.row(shard) for shard in range(k, k + m))) > 0
 
 
-def test_the_matrices_are_those_that_other_processes_and_releases_have() -> None:
+def test_the_matrices_are_stable_across_processes_and_releases() -> None:
     assert Code(4, 2).matrix.hex() == "010000000001000000000100000000010101010101d95cac"
     assert Code(8, 3).matrix[64:].hex() == "01010101010101010137274954b5e1d90127d9a15c3cac5a"
     assert Code(1, 2).matrix.hex() == "010101"
@@ -75,7 +75,7 @@ def test_the_matrices_are_those_that_other_processes_and_releases_have() -> None
 
 
 @pytest.mark.parametrize(("k", "m"), [(0, 1), (1, 0), (-1, 2), (61, 4), (64, 1), (2.0, 1), (True, 1)])
-def test_a_code_outside_the_limits_is_refused_and_the_limits_are_said(k: int, m: int) -> None:
+def test_a_code_outside_the_limits_is_refused_and_the_limits_are_reported(k: int, m: int) -> None:
     with pytest.raises(ConfigError, match=r"at least 1 data and 1 parity shard, and at most 64") as caught:
         Code(k, m)
     assert f"data_shards={k} parity_shards={m}" in str(caught.value)
@@ -102,7 +102,7 @@ def test_an_inverse_times_its_matrix_is_one_and_a_singular_matrix_has_none() -> 
 
 
 @pytest.mark.parametrize(("k", "m"), CODES)
-def test_whatever_up_to_m_shards_are_lost_they_come_back(k: int, m: int) -> None:
+def test_any_m_lost_shards_are_reconstructed(k: int, m: int) -> None:
     code, nbytes = Code(k, m), 37
     shards = stripe(code, nbytes)
     patterns = 0
@@ -116,7 +116,7 @@ def test_whatever_up_to_m_shards_are_lost_they_come_back(k: int, m: int) -> None
 
 
 def test_known_answers(using: ErasureEngine) -> None:
-    """First parity by eye: 1 + 2 + 4 + 8 = 15 without carries. The second, of row 01 d9 5c ac, by logarithms."""
+    """The first parity is 1 ^ 2 ^ 4 ^ 8 = 15. The second (row 01 d9 5c ac) was computed with logarithms."""
     parity = [bytearray(3), bytearray(3)]
     encode(Code(4, 2), [b"\x01\x00\x80", b"\x02\x01\xff", b"\x04\x00\x55", b"\x08\x00\xaa"], parity, using=using)
     assert [bytes(shard).hex() for shard in parity] == ["0f0180", "cad932"]
@@ -135,7 +135,7 @@ def test_parity_is_written_in_place_whatever_the_buffer(using: ErasureEngine) ->
 
 
 def parity_of(code: Code, data: Sequence[bytes]) -> list[bytes]:
-    """Straight from the coefficients."""
+    """Computed directly from the coefficients."""
     return [combined(code.row(shard), data) for shard in range(code.k, code.n)]
 
 
@@ -181,7 +181,7 @@ def test_a_spare_shard_at_hand_is_copied_and_a_lost_one_computed_in_one_call(usi
     assert {shard: bytes(target) for shard, target in want.items()} == {s: shards[s] for s in (5, 0, 2)}
 
 
-def test_empty_shards_and_empty_wishes_are_fine(using: ErasureEngine) -> None:
+def test_empty_shards_and_empty_requests_are_fine(using: ErasureEngine) -> None:
     encode(Code(2, 2), [b"", b""], [bytearray(), bytearray()], using=using)
     encode(Code(2, 2), [b"ab", b"cd"], [None, None], using=using)
     decode(Code(2, 1), {0: b"", 2: b""}, {1: bytearray()}, using=using)
@@ -195,7 +195,7 @@ def test_fewer_than_k_shards_are_refused_with_the_counts_and_the_missing() -> No
     target = bytearray(b"\xff" * 2)
     with pytest.raises(SnapshotIncomplete) as caught:
         decode(Code(4, 2), {0: b"ab", 4: b"cd", 5: None}, {1: target})
-    assert str(caught.value) == ("3 shards at hand, 4 needed [data_shards=4 parity_shards=2 missing=[1, 2, 3]]")
+    assert str(caught.value) == ("3 shards available, 4 needed [data_shards=4 parity_shards=2 missing=[1, 2, 3]]")
     assert target == b"\xff" * 2
 
 
@@ -207,8 +207,8 @@ def test_fewer_than_k_shards_are_refused_with_the_counts_and_the_missing() -> No
         ([b"ab", b"cde"], [bytearray(2)], r"lengths .*at_hand=\{0: 2, 1: 3\} wanted=\{2: 2\}"),
         ([b"ab", b"cd"], [bytearray(3)], r"lengths .*wanted=\{2: 3\}"),
         ([None, None], [b"ab"], r"read-only memory \[shard=2\]"),
-        ([memoryview(b"abcd")[::2], b"cd"], [bytearray(2)], r"one piece of memory: .*\[shard=0\]"),
-        ([7, b"cd"], [bytearray(2)], r"one piece of memory: .*\[shard=0\]"),
+        ([memoryview(b"abcd")[::2], b"cd"], [bytearray(2)], r"contiguous in memory: .*\[shard=0\]"),
+        ([7, b"cd"], [bytearray(2)], r"contiguous in memory: .*\[shard=0\]"),
     ],
 )
 def test_buffers_that_do_not_fit_are_refused_with_the_numbers(
@@ -275,7 +275,7 @@ class WrongTables(IsalEngine):
 
 
 class Spoilt:
-    """numpy's engine, after which something goes wrong."""
+    """The numpy engine, with an error injected into its output."""
 
     name: Final = "spoilt"
 
@@ -320,15 +320,15 @@ def test_a_library_that_is_not_there_or_not_isal_is_refused(name: str) -> None:
         load(name)
 
 
-def test_without_a_library_numpy_does_it_and_says_that_it_is_slow(caplog: pytest.LogCaptureFixture) -> None:
+def test_without_a_library_numpy_is_used_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         chosen = choose(["libholdfast-is-not-there.so.9"])
     assert chosen.name == "numpy"
-    assert "ISA-L is not there (pip install pyeclib)" in caplog.text
+    assert "ISA-L is not available (pip install pyeclib)" in caplog.text
     assert stripe(Code(4, 2), 1001, chosen) == stripe(Code(4, 2), 1001)
 
 
-def test_the_engine_is_chosen_once_whoever_asks_first() -> None:
+def test_the_engine_is_chosen_once_across_threads() -> None:
     together, found = threading.Barrier(8), []
     _chosen.cache_clear()
 
@@ -384,10 +384,9 @@ def test_threads_encode_at_once_and_each_gets_its_own_bytes(using: ErasureEngine
 
 
 def _other_thread_ran_inside(using: ErasureEngine) -> bool:
-    """Whether a thread that was let go just before an encode of 64 MB ran before its end.
+    """Whether a thread that is released just before a 64 MB encode runs before the encode ends.
 
-    The interpreter takes the GIL from nobody meanwhile (switch interval), so only a call that gives it up lets
-    the thread run.
+    A long switch interval prevents preemption, so the thread runs only if the call releases the GIL.
     """
     data = [np.full(16 << 20, at, np.uint8) for at in range(4)]
     parity = [np.zeros(16 << 20, np.uint8) for _ in range(2)]
@@ -414,14 +413,14 @@ def _other_thread_ran_inside(using: ErasureEngine) -> bool:
     return order == ["other", "encoded"]
 
 
-def test_python_goes_on_while_the_library_works() -> None:
+def test_the_library_releases_the_gil() -> None:
     using = isal()
     deadline = time.monotonic() + 60  # a busy machine may wake the other thread too late, some of the times
     while not _other_thread_ran_inside(using):
         assert time.monotonic() < deadline, "no other thread ran during any encode: the GIL was held"
 
 
-def test_the_test_for_that_would_see_a_held_gil(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gil_probe_detects_a_held_gil(monkeypatch: pytest.MonkeyPatch) -> None:
     name = isal_name()
     monkeypatch.setattr(ctypes, "CDLL", ctypes.PyDLL)
     holding = IsalEngine(name)

@@ -1,4 +1,4 @@
-"""What is asked for in words, where shards then lie, and what is refused, said or sent."""
+"""Parsing of redundancy codes, shard placement, its errors and warnings, and its JSON form."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def sharing_sets(placement: Placement) -> set[frozenset[int]]:
         ("auto", 1000, "rs:12+4"),
     ],
 )
-def test_words_mean_what_the_table_says(text: str, hosts: int, said: str) -> None:
+def test_redundancy_names_parse_to_the_documented_codes(text: str, hosts: int, said: str) -> None:
     redundancy = Redundancy.parse(text, hosts)
     assert str(redundancy) == said
     assert Redundancy.parse(said, hosts) == redundancy
@@ -84,25 +84,25 @@ def test_words_mean_what_the_table_says(text: str, hosts: int, said: str) -> Non
         ("RS:6+2", 8, "is not one of"),
         ("rs:6+2\n", 8, "is not one of"),
         ("rs:٦+2", 8, "is not one of"),
-        ("rs:6+2", 4, "redundancy rs:6+2 needs 8 hosts and there are 4: ask for rs:2+2 or rs:3+1 or auto"),
-        ("rs:6+2", 1, "one host has nobody to keep its parity: ask for none or auto"),
+        ("rs:6+2", 4, "redundancy rs:6+2 needs 8 hosts but the job has 4; use rs:2+2 or rs:3+1 or auto"),
+        ("rs:6+2", 1, "a single host has no peer to store its parity, so use none or auto"),
         ("rs:0+2", 8, "K and M must be at least 1"),
         ("rs:6+0", 8, "K and M must be at least 1"),
         ("rs:60+5", 80, "K+M at most 64"),
-        ("mirror", 1, "mirror needs at least 2 hosts and there is 1: ask for none or auto"),
+        ("mirror", 1, "mirror needs at least 2 hosts but there is 1; use none or auto"),
         ("xor", 1, "xor needs at least 2 hosts"),
-        ("xor", 65, "wider than 64 shards: ask for rs:12+4 or rs:7+1"),
+        ("xor", 65, "wider than 64 shards; use rs:12+4 or rs:7+1"),
         ("auto", 0, "there must be at least 1"),
     ],
 )
-def test_what_cannot_be_had_is_refused_with_what_could(text: str, hosts: int, line: str) -> None:
+def test_an_impossible_code_is_refused_with_alternatives(text: str, hosts: int, line: str) -> None:
     with pytest.raises(ConfigError) as error:
         Redundancy.parse(text, hosts)
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_after_losses_k_pays_before_m() -> None:
+def test_after_losses_k_shrinks_before_m() -> None:
     asked = Redundancy(6, 2)
     assert [str(asked.fitted(n)) for n in range(9, 0, -1)] == [
         "rs:6+2", "rs:6+2", "rs:5+2", "rs:4+2", "rs:3+2", "rs:2+2", "rs:1+2", "rs:1+1", "none",
@@ -112,7 +112,7 @@ def test_after_losses_k_pays_before_m() -> None:
         asked.fitted(0)
 
 
-# ---- where shards lie -------------------------------------------------------------------------------------
+# ---- shard placement  -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("k", "m"), OFFERED)
@@ -152,7 +152,7 @@ def test_many_hosts_are_cut_into_groups_and_leftover_hosts_join_the_last() -> No
 
 
 @pytest.mark.parametrize(("hosts", "rack", "k", "m"), [(16, 4, 6, 2), (16, 4, 12, 4), (128, 8, 8, 3), (128, 8, 1, 1)])
-def test_any_whole_rack_may_go(hosts: int, rack: int, k: int, m: int) -> None:
+def test_the_loss_of_any_rack_is_tolerated(hosts: int, rack: int, k: int, m: int) -> None:
     placement = layout(hosts, k, m, rack=rack)
     assert placement.warnings == ()
     for first in range(0, hosts, rack):
@@ -199,7 +199,7 @@ def test_replicas_keep_their_own_parity_where_they_are_enough_hosts() -> None:
     assert all(len({chunk.slot % 2 for chunk in stripe.data}) == 1 for stripe in placement.stripes)
     parity = {placement.parity_bytes(host) for host in range(8)}
     assert max(parity) - min(parity) <= placement.chunk
-    # Sets of four hosts are too narrow for 6+2; a stripe of unlike slots is computed from what travels.
+    # Sets of four hosts are too narrow for 6+2; a stripe that mixes sets is encoded over the network.
     narrow = [SlotInfo(i, i, 64 * MB, replicas=i // 4) for i in range(8)]
     assert not any(stripe.local for stripe in place(narrow, machines(8), Redundancy(6, 2), 1).stripes)
     alone = [SlotInfo(i, i, 64 * MB) for i in range(8)]
@@ -207,14 +207,14 @@ def test_replicas_keep_their_own_parity_where_they_are_enough_hosts() -> None:
 
 
 def test_the_domain_rule_comes_before_local_parity() -> None:
-    # Each set fills one rack: alone it could not outlive the rack, mixed it can.
+    # Each set fills one rack: it survives the rack's loss only if mixed with other sets.
     slots = [SlotInfo(i, i, 64 * MB, replicas=i // 4) for i in range(8)]
     placement = place(slots, machines(8, 4), Redundancy(2, 2), 1, strict=True)
     assert not any(stripe.local for stripe in placement.stripes)
     assert tolerance(placement) == 2
 
 
-def test_fewer_hosts_than_k_plus_m_shorten_stripes_and_say_what_it_costs() -> None:
+def test_fewer_hosts_than_k_plus_m_shorten_stripes_and_warn_of_the_cost() -> None:
     placement = layout(5, 6, 2)
     assert all(len(stripe.data) == 3 and len(set(shards(placement, stripe))) == 5 for stripe in placement.stripes)
     assert tolerance(placement) == 2
@@ -246,7 +246,7 @@ def test_chunks_are_cut_so_that_unequal_images_waste_little() -> None:
     assert len(layout(8, 6, 2).stripes) == 8
 
 
-def test_an_empty_image_has_a_stripe_so_that_somebody_knows_of_its_slot() -> None:
+def test_an_empty_image_has_a_stripe_so_that_its_slot_is_tracked() -> None:
     slots = [SlotInfo(0, 0, 0), SlotInfo(1, 1, 5 * MB), SlotInfo(2, 2, 5 * MB)]
     placement = place(slots, machines(3), Redundancy(2, 1), 1)
     chunks = [chunk for stripe in placement.stripes for chunk in stripe.data if chunk.slot == 0]
@@ -267,11 +267,11 @@ def test_without_redundancy_nothing_is_placed_and_any_loss_is_a_loss() -> None:
 @pytest.mark.parametrize(
     ("slots", "hosts", "line"),
     [
-        ([SlotInfo(0, 0, 1), SlotInfo(0, 1, 1)], machines(2), "slot 0 is there twice"),
+        ([SlotInfo(0, 0, 1), SlotInfo(0, 1, 1)], machines(2), "slot 0 is listed twice"),
         ([SlotInfo(0, 7, 1)], machines(2), "slot 0 is on host 7"),
         ([SlotInfo(0, 0, -1)], machines(2), "-1 bytes"),
         ([SlotInfo((1 << 20) - 1, 0, 1)], machines(2), "not below 1048575"),
-        ([], [HostInfo(0, "a"), HostInfo(0, "a")], "2 hosts, 1 of them different"),
+        ([], [HostInfo(0, "a"), HostInfo(0, "a")], "2 hosts, 1 of them distinct"),
         ([], [], "0 hosts"),
         ([], [HostInfo(0, "")], "failure domain"),
         ([], [HostInfo(0, "a\nb")], "failure domain"),
@@ -283,7 +283,7 @@ def test_contradictory_input_is_refused(slots: list[SlotInfo], hosts: list[HostI
 
 
 def test_the_largest_layout_is_quick_and_small() -> None:
-    """Beside a loop that does nothing but count, in turns: machines differ, and one is not the same all day."""
+    """Timed in alternation with a counting loop, because speed varies between machines and over time."""
     spent, counted = [], []
     for _ in range(5):
         start = time.thread_time()
@@ -296,7 +296,7 @@ def test_the_largest_layout_is_quick_and_small() -> None:
     assert len(placement.to_json()) < 256 << 10
 
 
-# ---- what a loss leaves -----------------------------------------------------------------------------------
+# ---- after a host loss  -----------------------------------------------------------------------------------
 
 
 def test_a_decodable_step_needs_shards_of_that_very_step() -> None:
@@ -319,7 +319,7 @@ def test_survivable_counts_down_and_below_zero() -> None:
 # ---- as text ----------------------------------------------------------------------------------------------
 
 
-def test_a_placement_survives_its_text_and_its_digest_tells_it_from_others() -> None:
+def test_a_placement_round_trips_through_json_and_has_a_distinct_digest() -> None:
     placement = place(ranks(9, 2, 5 * MB + 13), machines(9, 3), Redundancy(6, 2), 7)
     assert Placement.from_json(placement.to_json()) == placement
     assert len(placement.digest()) == 32
@@ -397,7 +397,7 @@ def test_a_placement_that_was_tampered_with_is_refused(change: Change) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "null", "{", "[" * 100_000, "1" * 10_000, " " * (TEXT_MAX + 1)])
-def test_what_is_no_placement_at_all_is_refused(text: str) -> None:
+def test_text_that_is_not_a_placement_is_refused(text: str) -> None:
     with pytest.raises(ProtocolViolation):
         Placement.from_json(text)
 
@@ -431,7 +431,7 @@ def staged(order: Sequence[int], domains: Sequence[str], per_host: int = 1) -> P
 
 @pytest.mark.parametrize("per_host", [1, 3])
 @pytest.mark.parametrize("hosts", range(4, 14))
-def test_no_copy_lies_beside_its_stage_where_hosts_have_domains_of_their_own(hosts: int, per_host: int) -> None:
+def test_no_copy_is_stored_next_to_its_stage_where_hosts_have_domains_of_their_own(hosts: int, per_host: int) -> None:
     for seed in range(20):
         order = random.Random(seed).sample(range(hosts), hosts)
         placement = staged(order, [f"host-{host}" for host in range(hosts)], per_host)
@@ -442,13 +442,13 @@ def test_no_copy_lies_beside_its_stage_where_hosts_have_domains_of_their_own(hos
 def test_stages_next_to_each_other_in_racks_of_two_are_kept_in_the_other_rack_and_apart() -> None:
     placement = staged([0, 1, 2, 3], ["a", "a", "b", "b"])
     assert keepers(placement) == {(0, 2), (2, 0), (1, 3), (3, 1)}
-    # Stages 0 2 | 1 3: each of the other rack's hosts is beside one of them, but for 0 and 3.
+    # Stages 0 2 | 1 3: each of the other rack's hosts is adjacent to one of them, except 0 and 3.
     placement = staged([0, 2, 1, 3], ["a", "a", "b", "b"])
     assert {(0, 3), (3, 0)} < keepers(placement)
     assert all({a, b} & {0, 1} and {a, b} & {2, 3} for a, b in keepers(placement))
 
 
-def test_domains_come_before_stages_and_what_cannot_be_kept_apart_is_said() -> None:
+def test_domains_come_before_stages_and_adjacent_copies_produce_a_warning() -> None:
     placement = staged([0, 1], ["host-0", "host-1"])
     assert placement.warnings == (
         "hosts 0 and 1 have adjacent stages and one keeps the other's copy: losing both loses a stage and its "

@@ -1,4 +1,4 @@
-"""What a restarted protector needs in order to count again: the topology, and no wait for a step that is gone."""
+"""A restarted parity service must get the topology again, and must not wait for a step that is gone."""
 
 from __future__ import annotations
 

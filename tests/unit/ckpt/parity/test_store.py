@@ -1,4 +1,4 @@
-"""The parts of the protector that need no process: records, halves to overwrite, the page."""
+"""The parts of the parity service that need no process: seal records, buffer choice, and the shared page."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ ENTRIES = [ArenaEntry("w", "weight", "U8", (5000,), 0, 5000), ArenaEntry("r", "e
 
 
 def sealed(metadata: Any = None) -> tuple[Half, SealRecord, bytes]:
-    """A sealed half, its record and its tail."""
+    """A sealed buffer, its record and its tail."""
     half = Half(bytearray(arena_bytes(ENTRIES, metadata)), JOB)
     half.format()
     for entry in half.begin(7, bytes(32), 2, ENTRIES, metadata):
@@ -109,7 +109,7 @@ def test_a_record_survives_json() -> None:
     ],
     ids=repr,
 )
-def test_a_record_with_an_odd_field_is_refused(change: dict[str, Any]) -> None:
+def test_a_record_with_an_invalid_field_is_refused(change: dict[str, Any]) -> None:
     value = sealed()[1].to_json()
     with pytest.raises(ProtocolViolation):
         SealRecord.from_json({**value, **change})
@@ -154,11 +154,11 @@ def test_the_image_ends_at_the_extra_of_replicated_state_only() -> None:
 def test_a_chunk_that_is_not_in_a_record_is_an_error_and_no_other_chunk() -> None:
     record = sealed()[1]
     assert record.chunk(0) == record.chunks[0]
-    with pytest.raises(SnapshotError, match="without that chunk"):
+    with pytest.raises(SnapshotError, match="has no such chunk"):
         record.chunk(4096)
 
 
-# ---- which half is overwritten --------------------------------------------------------------------------
+# ---- which buffer is overwritten ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_a_chunk_that_is_not_in_a_record_is_an_error_and_no_other_chunk() -> Non
         ([WholeParity(0, 1, 9), WholeParity(1, 2, 6)], 6, set(), 0),
     ],
 )
-def test_the_kept_half_and_the_one_that_is_whole_everywhere_are_spared(
+def test_the_retained_buffer_and_one_complete_everywhere_are_not_overwritten(
     kept: list[WholeParity], keep: int, everywhere: set[tuple[int, int]], overwritten: int
 ) -> None:
     assert choose_half(kept, keep, lambda number, step: (number, step) in everywhere) == overwritten
@@ -196,7 +196,7 @@ def test_the_kept_half_and_the_one_that_is_whole_everywhere_are_spared(
         ([(6, "CORRUPT"), (5, "SEALED")], 0),
     ],
 )
-def test_a_rebuilt_step_takes_the_place_of_what_is_not_whole_or_else_of_the_older(
+def test_a_rebuilt_step_replaces_an_incomplete_buffer_or_else_the_older(
     held: list[tuple[int, str]], filled: int
 ) -> None:
     there = [HalfInfo(3, half, step, state, 100) for half, (step, state) in enumerate(held)]
@@ -204,10 +204,10 @@ def test_a_rebuilt_step_takes_the_place_of_what_is_not_whole_or_else_of_the_olde
     assert least_needed([1], there) == 1, "the other one was not offered"
 
 
-# ---- the page, the news ---------------------------------------------------------------------------------
+# ---- the page, change signals----------------------------------------------------------------------------
 
 
-def test_a_page_says_what_was_stored_and_is_read_only() -> None:
+def test_a_page_returns_what_was_stored_and_is_read_only() -> None:
     writer = ProtectedPageWriter()
     with ProtectedPage(writer.descriptor()) as page:
         assert page.read() == (-1, -1)
@@ -221,7 +221,7 @@ def test_a_page_says_what_was_stored_and_is_read_only() -> None:
     writer.close()
 
 
-def test_a_reader_of_the_page_never_sees_half_of_a_pair() -> None:
+def test_a_reader_of_the_page_never_sees_a_torn_pair() -> None:
     writer = ProtectedPageWriter()
     ended = threading.Event()
 
@@ -240,7 +240,7 @@ def test_a_reader_of_the_page_never_sees_half_of_a_pair() -> None:
     writer.close()
 
 
-def test_news_that_came_before_the_wait_end_it_at_once_and_pass_one_way() -> None:
+def test_an_earlier_change_ends_a_wait_at_once_and_propagates_one_way() -> None:
     news = ChangeCounter()
     local = ChangeCounter(news)
     seen, there = local.count, news.count
@@ -283,7 +283,7 @@ def test_a_duty_names_the_slots_whose_records_are_needed_and_the_group_that_must
     ],
     ids=repr,
 )
-def test_an_odd_inventory_is_refused(answer: dict[str, Any]) -> None:
+def test_an_invalid_inventory_is_refused(answer: dict[str, Any]) -> None:
     with pytest.raises(ProtocolViolation):
         parse_inventory(answer)
 
@@ -295,13 +295,13 @@ def test_a_chunk_knows_its_blocks() -> None:
     assert blocks_of(0) == 0
 
 
-def test_a_chunk_of_parity_is_called_whole_only_when_each_of_its_blocks_was_taken() -> None:
+def test_a_chunk_of_parity_is_reported_complete_only_if_every_block_was_accepted() -> None:
     asked: list[str] = []
 
     def take(call: Call) -> dict[str, Any]:
         asked.append(call.header["op"])
         if len(asked) == 1:
-            raise SnapshotIncomplete("the records of that step are not here yet")
+            raise SnapshotIncomplete("the seal records of this step have not arrived yet")
         return {}
 
     listener, address = listen("127.0.0.1")
@@ -338,7 +338,7 @@ def test_a_rebuild_of_another_step_ends_the_one_before_and_begins_when_that_has_
 
     def go_on() -> None:
         while not begun.wait(0.005) and time.monotonic() < deadline:
-            before._patience()
+            before._check_deadline()
 
     thread = threading.Thread(target=ask)
     with turns.turn(before):

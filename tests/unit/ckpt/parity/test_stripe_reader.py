@@ -1,4 +1,4 @@
-"""Shards read over a real connection in this process: several blocks at once, and what goes wrong between them."""
+"""Shards read over a real connection in this process: prefetching, and failures between blocks."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from holdfast.proto.errors import SnapshotIncomplete
 
 JOB, KEY = "job", Key("job", "token")
 NO: Any = None
-"""What these parts have and do not use here: a manager, parity."""
+"""Stands in for collaborators that these tests do not use: the snapshot manager and the parity store."""
 
 
 def held(nbytes: int, seed: int) -> LocalHalf:
-    """A sealed half with its record, in memory of this process."""
+    """A sealed buffer with its record, in memory of this process."""
     entries = [ArenaEntry("w", "weight", "U8", (nbytes,), 0, nbytes)]
     half = Half(bytearray(arena_bytes(entries, None)), JOB)
     half.format()
@@ -43,7 +43,7 @@ def held(nbytes: int, seed: int) -> LocalHalf:
 
 @dataclass
 class Machine:
-    """A host that serves one half, and what it was told to look at."""
+    """A host that serves one buffer and records the corruption reports that it receives."""
 
     held: LocalHalf
     suspected: list[LocalHalf] = field(default_factory=list)
@@ -138,13 +138,13 @@ def test_a_flipped_bit_anywhere_in_what_was_asked_for_at_once_is_found_at_its_bl
         found = [taken(one, block) for block in range(9)]
     assert found == [right(block) for block in range(9)]
     assert len(one.failed) == 1
-    assert one.failed[0].startswith("host 1: other bytes than were sealed")
+    assert one.failed[0].startswith("host 1: a block does not match its seal record")
     assert machines[0].suspected == [machines[0].held]
 
 
-def test_bytes_of_the_next_fill_are_never_returned_and_accuse_nobody(start: Start) -> None:
-    # More than sockets hold is under way, so the host is in the middle of sending when its half is overwritten; or, if
-    # this thread had to wait for a core, between two blocks, and then it says at once that it has them no more.
+def test_bytes_of_the_next_fill_are_never_returned_and_are_not_reported_as_corruption(start: Start) -> None:
+    # More data is in flight than the sockets hold, so the buffer is overwritten while the host is sending. If this
+    # thread is descheduled, that happens between two blocks, and the host reports at once that the data is gone.
     machines, sources = start(20 * BLOCK_BYTES, options=ProtectorOptions(window=16))
     machine = machines[0]
     right = [machine.right(block) for block in range(20)]
@@ -154,13 +154,13 @@ def test_bytes_of_the_next_fill_are_never_returned_and_accuse_nobody(start: Star
         entries = [ArenaEntry("w", "weight", "U8", (20 * BLOCK_BYTES,), 0, 20 * BLOCK_BYTES)]
         for entry in machine.held.half.begin(8, bytes(32), 0, entries, None):
             machine.held.half.view(entry)[:] = bytes(entry.nbytes)
-        with pytest.raises(SnapshotIncomplete, match=r"overwritten while it was read|not held here"):
+        with pytest.raises(SnapshotIncomplete, match=r"overwritten while it was read|not on this host"):
             found += [taken(one, block) for block in range(1, 20)]
     assert found == right[: len(found)]
     assert machine.suspected == []
 
 
-def test_a_host_that_failed_somebody_after_it_was_asked_is_left_for_another(start: Start) -> None:
+def test_a_host_that_fails_after_the_prefetch_is_replaced_by_another(start: Start) -> None:
     machines, sources = start(3 * BLOCK_BYTES, 3 * BLOCK_BYTES)
     avoid: set[int] = set()
     with reader(sources, machines, avoid=avoid) as one:
