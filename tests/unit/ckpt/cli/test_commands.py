@@ -271,7 +271,7 @@ def test_what_cannot_work_is_refused_before_anything_is_written(capsys: Capture,
     before = sorted(saved.parent.iterdir())
     assert "already exists" in complaint(capsys, "convert", saved, saved, code=2)
     assert "more memory" in complaint(capsys, "convert", saved, saved.parent / "b", "--max-memory", "1M", code=2)
-    assert "folder to write to" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=2)
+    assert "parent folder does not exist" in complaint(capsys, "convert", saved, saved.parent / "x" / "y", code=2)
     assert "unknown target" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "onnx", code=2)
     assert "remove it" in complaint(capsys, "convert", saved, saved.parent / "b", "--to", "hf", "--resume", code=2)
     assert sorted(saved.parent.iterdir()) == before

@@ -47,7 +47,7 @@ def test_buffers_that_differ_between_ranks_are_not_silently_taken_from_the_first
         value["module"]["scale"] = Tensor("F32", (1,), lambda: [np.float32([2.5]).tobytes()])
 
     rewritten(tmp_path / "out/global_step4", "mp_rank_01_model_states.pt", slopes)
-    with pytest.raises(LossyError, match=r"hold different values.*name=scale"):
+    with pytest.raises(LossyError, match=r"differs between ranks.*name=scale"):
         write_as("hf", Reader(open_any(tmp_path / "out")), tmp_path / "hf")
     assert ckpt(["adopt", str(tmp_path / "out")]) == LossyError.exit_code, "a manifest would forget the other copy"
 

@@ -186,14 +186,14 @@ def test_an_unsupported_tensor_is_reported_and_blocks_no_other(
     capsys: Capture, tmp_path: Path, odd: torch.Tensor
 ) -> None:
     torch.save({"x": odd, "w": torch.ones(2)}, tmp_path / "a.pt")
-    with pytest.warns(UserWarning, match="not understood here"):
+    with pytest.warns(UserWarning, match="of an unsupported kind"):
         assert load(tmp_path / "a.pt").keys() == {"w"}
-    with pytest.raises(CheckpointError, match=r"no such tensor.*not understood here"):
+    with pytest.raises(CheckpointError, match=r"no such tensor.*of an unsupported kind"):
         load(tmp_path / "a.pt", names=["x"])
     for verb in ("convert", "export"):
         capsys.readouterr()
         assert run(verb, tmp_path / "a.pt", tmp_path / "out") == 7
-        assert "not understood here" in (said := capsys.readouterr().err)
+        assert "of an unsupported kind" in (said := capsys.readouterr().err)
         assert ": x" in said
 
 
