@@ -1,10 +1,10 @@
-"""How the processes beside the ranks begin, speak and end: snapshot manager, protector, saver.
+"""The daemon's side of its life cycle, shared by the coordinator, snapshot manager, parity service and saver.
 
-    parser() ──▶ begin(): the job's token ──▶ work of its own ──▶ tell(): a line of JSON to the agent ──▶ exit code
+    parser() ──▶ begin(): take the job token ──▶ the daemon's work ──▶ tell(): JSON lines to the agent ──▶ exit
 
-The agent's side is launcher/agent/services/process.py: it holds their standard input, which ends when the agent
-does. Exit 2: bad
-arguments; 3: another process has the socket. Needs neither torch nor numpy.
+launch.py is the parent's side. The agent holds the daemon's standard input open, so end of file means that the agent
+has exited. Exit code 2 means bad arguments, and 3 means that another process owns the socket. This module imports
+neither torch nor numpy.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NoReturn
 
 _STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-"""Signals by which people and schedulers stop a job, or tell it that its time is nearly over."""
+"""Signals that users and schedulers send to stop a job or to warn that its time limit is near."""
 
 
 @contextlib.contextmanager
 def deaf_children() -> Iterator[None]:
-    """What is started in here never hears of the signals that stop a job, from its first instruction on.
+    """Block the job's stop signals in every process started in this context, from its first instruction.
 
-    Schedulers send them to every process, whatever its session. They are for the agent, which ends the others in order.
+    Schedulers send these signals to all processes, regardless of session. Only the agent should react to them, because
+    it shuts the other processes down in order.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
     try:
@@ -41,62 +42,62 @@ def deaf_children() -> Iterator[None]:
 
 
 def parser(prog: str, *, nice: int = 0) -> argparse.ArgumentParser:
-    """With the arguments that all of them take."""
+    """Return a parser with the arguments that all daemons accept."""
     made = argparse.ArgumentParser(prog=prog, allow_abbrev=False)
     made.add_argument("--job", required=True, metavar="ID")
-    made.add_argument("--token-env", required=True, metavar="VARIABLE", help="where the job token is")
-    made.add_argument("--news-fd", type=int, default=-1, metavar="N", help="where the agent reads lines of JSON")
+    made.add_argument("--token-env", required=True, metavar="VARIABLE", help="variable that holds the job token")
+    made.add_argument("--news-fd", type=int, default=-1, metavar="N", help="pipe for JSON lines to the agent")
     made.add_argument("--nice", type=int, default=nice, metavar="N")
     return made
 
 
 def begin(arguments: argparse.Namespace, name: str) -> str:
-    """Take the job's token, log to stderr as `name`, and lead a session that ignores Ctrl-C. Returns the token."""
+    """Log to stderr as `name`, start a new session that ignores Ctrl-C, and return the job token."""
     token = os.environ.pop(arguments.token_env, "")
     if not token:
         fail(2, f"{arguments.token_env} is not set; the agent sets it")
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format=f"%(asctime)s {name} %(levelname)s %(message)s")
-    with contextlib.suppress(PermissionError):  # we lead a session already
+    with contextlib.suppress(PermissionError):  # already a session leader
         os.setsid()
     os.chdir("/")
     os.nice(arguments.nice)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each half and each connection takes some
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # every buffer and connection needs descriptors
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    faulthandler.register(signal.SIGUSR1)  # where every thread is, to the log
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGUSR1})  # the agent starts us deaf
+    faulthandler.register(signal.SIGUSR1)  # logs the stacks of all threads
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGUSR1})  # the parent starts daemons with it blocked
     return token
 
 
 def fail(code: int, message: str) -> NoReturn:
-    """One line on stderr, and the end."""
+    """Print a one-line error to stderr and exit with `code`."""
     print(f"holdfast: error: {message}", file=sys.stderr)
     raise SystemExit(code)
 
 
 def own_socket(name: str, owner: str) -> socket.socket:
-    """An abstract socket that listens. Its name is the lock: free exactly when no `owner` of this job runs here."""
+    """Listen on an abstract socket. Its name acts as a lock: one `owner` per job and host."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(f"\0{name}")
     except OSError as error:
         listener.close()
         if error.errno == errno.EADDRINUSE:
-            fail(3, f"another {owner} has the socket {name}")
+            fail(3, f"another {owner} is already using the socket {name}")
         fail(2, f"cannot listen on the socket {name}: {error}")
     listener.listen(128)
     return listener
 
 
 def tell(arguments: argparse.Namespace, news: Mapping[str, object]) -> None:
-    """One line for the agent, if there is one."""
+    """Send one JSON line to the agent, if there is an agent."""
     if arguments.news_fd >= 0:
         with contextlib.suppress(BrokenPipeError):
             os.write(arguments.news_fd, json.dumps(news).encode() + b"\n")
 
 
 def leave(code: int) -> NoReturn:
-    """End. Threads may be reading arenas or sockets: the interpreter is not taken down around them."""
+    """Exit without finalizing the interpreter, because threads may still be reading arenas or sockets."""
     sys.stderr.flush()
     os._exit(code)

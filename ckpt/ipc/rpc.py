@@ -1,20 +1,19 @@
-"""One framed RPC between the processes of a job: a JSON header, bytes behind it, errors as values.
+"""Framed RPC between the processes of a job: a JSON header, a binary payload, and errors as values.
 
-    frame     | 4 B length of the header | 4 B length of the payload | JSON object | payload |    unix: + a descriptor
+    frame     | 4 B header length | 4 B payload length | JSON object | payload |    unix sockets: + one descriptor
     request   {"op": …, …} ─▶ operation ─▶ {…} or {"error": {"code", "message", "fields"}}        answered in order
 
-    same host   Client ── hello: job, token, role … ──▶ Server(greet=Doorman(…))     the kernel vouches for the user
-    other hosts connect() ◀── nonces, HMAC(token) ────▶ Server(greet=key.welcome)    the token itself never travels
+    same host   Client ── hello: job, token, role … ──▶ Server(greet=Doorman(…))     the kernel identifies the user
+    other hosts connect() ◀── nonces, HMAC(token) ────▶ Server(greet=key.welcome)    the token is never sent
 
-Each connection has a thread of its own at the server: who asks for something long keeps only itself waiting. Both
-proofs name their side and the job, so one side's is never the other's, and both nonces, so an old one proves nothing.
-They say who speaks; they do not hide or sign what is said. Not here: what is asked, what is tried again. Invariants:
+The server runs one thread per connection, so a slow request delays only its own caller. Each proof covers its side, the
+job and both nonces, so it cannot be reflected or replayed. Proofs authenticate the peer; they do not encrypt or sign
+the traffic. Retries are up to the caller. Invariants:
 
-* nothing is answered before the caller has shown who it is; a bad frame or request ends its own connection only;
-* every wait has a deadline, for a frame as a whole and not for each byte; no length is trusted before it is compared
-  with its limit;
-* a client on which a call broke off is closed, so no call ever gets another's answer;
-* a descriptor that arrives is taken by a request that announces one, or closed with the connection.
+* No request is answered before authentication. A bad frame or request closes only its own connection.
+* Every wait has a deadline, per frame and not per byte. Every length is checked against its limit before use.
+* A client is closed when a call is interrupted, so no call ever receives the answer to another call.
+* A received descriptor is either taken by a request that announces one or closed with the connection.
 """
 
 from __future__ import annotations
@@ -48,14 +47,14 @@ MAGIC: Final = b"HFP1"
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = 32
 FDS_MAX: Final = 4
-"""Descriptors that may wait at one end of a connection; a message takes one at most."""
+"""Limit on received descriptors queued at one end of a connection. A message carries at most one."""
 HELLO_S: Final = 5.0
-"""A caller has shown who it is by then; ours do it in their constructor."""
+"""Deadline for a caller to authenticate. Holdfast's clients do so in their constructor."""
 PATIENCE_S: Final = 5.0
-"""A frame that has begun is whole after this and what its length takes, in either direction."""
+"""Deadline to finish sending or receiving a frame, before the allowance for its length."""
 CONNECTIONS_MAX: Final = 512
 _SLOWEST_BYTES_PER_S: Final = 1_000_000
-"""A peer slower than this is as good as lost."""
+"""A peer slower than this is treated as lost."""
 _SOCKET_BYTES: Final = 4 << 20
 _INTEGER_MAX: Final = 1 << 62
 _LENGTHS: Final = struct.Struct("!II")
@@ -77,31 +76,28 @@ Values = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class FrameLimits:
-    """The longest frame that is taken."""
+    """Size limits for an incoming frame."""
 
     header_bytes: int
     payload_bytes: int = 0
 
 
 WIDE: Final = FrameLimits(1 << 20, 8 << 20)
-"""Between hosts."""
+"""Limits for connections between hosts."""
 
 
 def error_value(error: HoldfastError) -> dict[str, Any]:
-    """An error as JSON: its name, message and fields, never an object."""
+    """Serialize an error as JSON: only its class name, message and fields."""
     fields = {key: value if isinstance(value, (int, str)) else str(value) for key, value in error.fields.items()}
     return {"code": type(error).__name__, "message": error.message, "fields": fields}
 
 
 def error_from(value: object) -> HoldfastError:
-    """The error that the other end described; an unknown name is a ProtocolViolation."""
+    """Rebuild the error that the peer sent. An unknown class name becomes a ProtocolViolation."""
     if not isinstance(value, dict) or not isinstance(value.get("fields", {}), dict):
-        return ProtocolViolation("an error that cannot be read")
+        return ProtocolViolation("the peer sent a malformed error")
     fields = {str(key): item for key, item in value.get("fields", {}).items() if key not in ("message", "self")}
     return _ERRORS.get(str(value.get("code")), ProtocolViolation)(str(value.get("message")), **fields)
-
-
-# ---- frames -------------------------------------------------------------------------------------------------
 
 
 class Channel:
@@ -111,29 +107,29 @@ class Channel:
         self.sock: Final = sock
         self.patience_s = patience_s
         self.until = math.inf
-        """Whatever is waited for ends by then, too."""
+        """Monotonic time that additionally bounds every wait."""
         self.owed = 0
-        """Answers that have not been taken."""
+        """Number of requests whose answers have not been read yet."""
         self._limits = limits
         self._fds: deque[int] = deque()
         self._local = sock.family == socket.AF_UNIX
         if not self._local:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # requests are small and many are under way
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # requests are small and pipelined
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def packed(self, header: Values, payload_bytes: int = 0) -> bytes:
-        """A frame up to its payload. ProtocolViolation: it is too long for the other end."""
+        """Encode a frame without its payload. Raises ProtocolViolation if the header is too long."""
         body = json.dumps(header, separators=(",", ":"), allow_nan=False).encode()
         if len(body) > self._limits.header_bytes:
-            raise ProtocolViolation("a message that is too long", nbytes=len(body), limit=self._limits.header_bytes)
+            raise ProtocolViolation("the message is too long", nbytes=len(body), limit=self._limits.header_bytes)
         return _LENGTHS.pack(len(body), payload_bytes) + body
 
     def send(self, header: Values, payload: Bytes = b"", *, fd: int = -1) -> None:
-        """One frame; the payload goes from where it lies, a descriptor with the first byte."""
+        """Send one frame without copying the payload. A descriptor is sent with the first byte."""
         self.send_raw(self.packed(header, len(payload)), payload, fd=fd)
 
     def send_raw(self, head: bytes, payload: Bytes = b"", *, fd: int = -1) -> None:
-        """Bytes, in one sendmsg() as a rule."""
+        """Send raw bytes, usually in one sendmsg() call."""
         first, rest = memoryview(head), memoryview(payload)
         deadline = self._deadline(len(first) + len(rest))
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, _FD.pack(fd))] if fd >= 0 else []
@@ -143,24 +139,24 @@ class Channel:
             rest, first, rights = rest[max(0, sent - len(first)) :], first[sent:], []
 
     def receive(self, *, wait_s: float = 0.0) -> tuple[dict[str, Any], int]:
-        """The next header and the length of its payload, which the caller takes. EOFError: the end.
+        """Return the next header and its payload length. The caller must read the payload.
 
-        `wait_s`: for the first byte, if that may take longer than the rest.
+        `wait_s` is a longer timeout for the first byte. Raises EOFError if the peer has closed the connection.
         """
         lengths = bytearray(_LENGTHS.size)
         came = self._some(memoryview(lengths), time.monotonic() + (wait_s or self.patience_s))
         self.take(memoryview(lengths)[came:])
         header_bytes, payload_bytes = _LENGTHS.unpack(lengths)
         if header_bytes > self._limits.header_bytes or payload_bytes > self._limits.payload_bytes:
-            raise ProtocolViolation("a frame that is too long", header=header_bytes, payload=payload_bytes)
+            raise ProtocolViolation("the frame is too long", header=header_bytes, payload=payload_bytes)
         body = bytearray(header_bytes)
         self.take(memoryview(body))
         try:
             header = json.loads(body)
         except (ValueError, RecursionError) as error:
-            raise ProtocolViolation("a header that is not JSON", reason=str(error)) from error
+            raise ProtocolViolation("the header is not JSON", reason=str(error)) from error
         if not isinstance(header, dict):
-            raise ProtocolViolation("a header that is not an object")
+            raise ProtocolViolation("the header is not an object")
         return header, payload_bytes
 
     def take(self, into: memoryview) -> None:
@@ -170,26 +166,26 @@ class Channel:
             into = into[self._some(into, deadline) :]
 
     def payload(self, nbytes: int) -> bytes:
-        """The next bytes, in memory of their own."""
+        """Read the next `nbytes` into a new buffer."""
         data = bytearray(nbytes)
         self.take(memoryview(data))
         return bytes(data)
 
     def take_fd(self) -> int:
-        """The descriptor that the message just taken announced; the caller owns it."""
+        """Return the descriptor that the last message announced. The caller owns it."""
         if not self._fds:
-            raise ProtocolViolation("a message without the descriptor that it announces")
+            raise ProtocolViolation("the message announces a descriptor but carries none")
         return self._fds.popleft()
 
     # ---- requests -----------------------------------------------------------------------------------------
 
     def request(self, header: Values, payload: Bytes = b"") -> None:
-        """Ask something, to be answered later."""
+        """Send a request without waiting for its answer."""
         self.send(header, payload)
         self.owed += 1
 
     def answer(self, *, wait_s: float = 0.0) -> tuple[dict[str, Any], int]:
-        """The next answer and the length of its payload, which the caller takes. Raises what the peer refused with."""
+        """Return the next answer and the length of its unread payload, or raise the error that the peer sent."""
         answer, nbytes = self.receive(wait_s=self.patience_s + wait_s)
         self.owed -= 1
         if "error" in answer:
@@ -202,20 +198,22 @@ class Channel:
         return answer, self.payload(nbytes)
 
     def wake(self) -> None:
-        """From another thread: what its owner waits for ends. Closing it here could leave the owner waiting for
-        a descriptor that is no more, or for somebody else's."""
+        """Interrupt the owner's wait from another thread.
+
+        Closing the socket instead could leave the owner waiting on a closed or reused descriptor.
+        """
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End it; the owner only."""
+        """Close the connection. Only the owning thread may call this."""
         self.wake()
         self.sock.close()
         while self._fds:
             os.close(self._fds.popleft())
 
     def _some(self, into: memoryview, deadline: float) -> int:
-        """Bytes that are there, one at least."""
+        """Read the available bytes, waiting for at least one."""
         self._patience(deadline)
         if self._local:
             room = socket.CMSG_SPACE(_FD.size * FDS_MAX)
@@ -224,7 +222,7 @@ class Channel:
                 if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                     self._fds.extend(fd for (fd,) in _FD.iter_unpack(raw[: len(raw) - len(raw) % _FD.size]))
             if flags & socket.MSG_CTRUNC or len(self._fds) > FDS_MAX:
-                raise ProtocolViolation("more descriptors than any message has, or than this process may open")
+                raise ProtocolViolation("received too many descriptors for a message or for this process's limit")
         else:
             count = self.sock.recv_into(into)
         if not count:
@@ -241,44 +239,41 @@ class Channel:
         self.sock.settimeout(left if left < math.inf else None)
 
 
-# ---- who calls ----------------------------------------------------------------------------------------------
-
-
 class Key:
-    """What processes of one job know, on whatever host: proved to each other, never sent."""
+    """The secret shared by a job's processes on all hosts. They prove that they have it and never send it."""
 
     def __init__(self, job: str, token: str) -> None:
         self._key = hashlib.sha256(b"holdfast protector\0" + token.encode()).digest()
         self._job = hashlib.sha256(job.encode()).digest()
 
     def proof(self, role: bytes, first: bytes, second: bytes) -> bytes:
-        """That `role` knows the key, to whoever chose one of the nonces."""
+        """Compute the proof that `role` has the key, for the side that chose one of the nonces."""
         return hmac.digest(self._key, MAGIC + role + self._job + first + second, "sha256")
 
     def introduce(self, channel: Channel) -> None:
-        """The caller's side. PeerLost: the other side does not know the key."""
+        """Run the client side of the handshake. Raises PeerLost if the server does not have the key."""
         mine = os.urandom(NONCE_BYTES)
         channel.send_raw(MAGIC + mine)
         answer = channel.payload(NONCE_BYTES + PROOF_BYTES)
         theirs, proof = answer[:NONCE_BYTES], answer[NONCE_BYTES:]
         if not hmac.compare_digest(proof, self.proof(b"server", mine, theirs)):
-            raise PeerLost("a peer without the job key")
+            raise PeerLost("the peer does not have the job key")
         channel.send_raw(self.proof(b"client", theirs, mine))
 
     def welcome(self, channel: Channel) -> dict[str, Any]:
-        """The server's side. ProtocolViolation for whoever is not one of us."""
+        """Run the server side of the handshake. Raises ProtocolViolation if the caller is not part of the job."""
         begin = channel.payload(len(MAGIC) + NONCE_BYTES)
         if begin[: len(MAGIC)] != MAGIC:
-            raise ProtocolViolation("not a process of ours")
+            raise ProtocolViolation("the peer is not a Holdfast process")
         theirs, mine = begin[len(MAGIC) :], os.urandom(NONCE_BYTES)
         channel.send_raw(mine + self.proof(b"server", theirs, mine))
         if not hmac.compare_digest(channel.payload(PROOF_BYTES), self.proof(b"client", mine, theirs)):
-            raise ProtocolViolation("a peer without the job key")
+            raise ProtocolViolation("the peer does not have the job key")
         return {"role": "peer"}
 
 
 def connect(address: str, key: Key, *, patience_s: float) -> Channel:
-    """A connection to a process of another host that proved that it knows the key. PeerLost if there is none."""
+    """Open an authenticated connection to a process on another host. Raises PeerLost on failure."""
     channel: Channel | None = None
     try:
         sock = socket.create_connection(split(address), timeout=patience_s)
@@ -295,18 +290,18 @@ def connect(address: str, key: Key, *, patience_s: float) -> Channel:
 
 @dataclass(frozen=True, slots=True)
 class Doorman:
-    """Greets processes of this host: of our own user, with the job's token, in one of these roles."""
+    """Authenticates local callers: they need the same user, the job token, and one of `roles`."""
 
     what: str
-    """Who we are, such as "snapshot manager"."""
+    """The server's name in messages, such as "snapshot manager"."""
     job: str
     token: str
     roles: Collection[str]
 
     def __call__(self, channel: Channel) -> dict[str, Any]:
-        """What the caller says of itself. A refusal is told, and then raised as an OSError."""
+        """Return the caller's hello message. A refusal is sent to the caller and then raised as an OSError."""
         if (uid := user_of(channel.sock)) != os.getuid():
-            raise ProtocolViolation("a process of another user", uid=uid)
+            raise ProtocolViolation("the caller belongs to another user", uid=uid)
         hello, nbytes = channel.receive()
         if hello.get("op") != "hello" or nbytes:
             raise ProtocolViolation("the first message is not hello", op=repr(hello.get("op"))[:40])
@@ -314,9 +309,9 @@ class Doorman:
         if not hmac.compare_digest(str(hello.get("token")).encode(errors="surrogatepass"), self.token.encode()):
             refusal = ConfigError("wrong job token")
         elif hello.get("job") != self.job:
-            refusal = ConfigError(f"the {self.what} of another job", job=self.job)
+            refusal = ConfigError(f"the {self.what} belongs to another job", job=self.job)
         elif not isinstance(role, str) or role not in self.roles:
-            refusal = ConfigError("an unknown role", role=role)
+            refusal = ConfigError("unknown role", role=role)
         if refusal is not None:
             channel.send({"error": error_value(refusal)})
             raise ConnectionRefusedError(str(refusal))
@@ -324,22 +319,19 @@ class Doorman:
         return hello
 
 
-# ---- the server ---------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A request, while it is answered."""
+    """A request that is being handled."""
 
     channel: Channel
     caller: Values
-    """What it said of itself; "role" at least."""
+    """The caller's hello message, which has at least "role"."""
     header: dict[str, Any]
     payload: memoryview
-    """Valid until the answer."""
+    """Valid until the answer is sent."""
 
     def answer(self, values: Values, payload: Bytes = b"", *, fd: int = -1) -> None:
-        """Answer it now, with more than values; owns `fd`."""
+        """Send the answer now, optionally with a payload or a descriptor. Takes ownership of `fd`."""
         try:
             self.channel.send(values, payload, fd=fd)
         finally:
@@ -347,12 +339,12 @@ class Call:
                 os.close(fd)
 
     def integer(self, key: str, high: int = _INTEGER_MAX, *, low: int = 0) -> int:
-        """A field of the request that is a whole number in [low, high]; ProtocolViolation if it is not."""
+        """Return a request field that must be an integer in [low, high], or raise ProtocolViolation."""
         return integer(self.header, key, high, low=low)
 
 
 def integer(values: Values, key: str, high: int = _INTEGER_MAX, *, low: int = 0) -> int:
-    """A field that is a whole number in [low, high]; ProtocolViolation if it is not."""
+    """Return a field that must be an integer in [low, high], or raise ProtocolViolation."""
     value = values.get(key)
     if type(value) is not int or not low <= value <= high:
         raise ProtocolViolation(f"{key} is not a number in {low}..{high}", value=repr(value)[:40])
@@ -360,16 +352,17 @@ def integer(values: Values, key: str, high: int = _INTEGER_MAX, *, low: int = 0)
 
 
 Operation = Callable[[Call], Values | None]
-"""Returns the values of the answer, or None if it has answered. A HoldfastError is an answer too, but for a
-ProtocolViolation, which ends the connection."""
+"""Returns the answer's values, or None if it has already answered. A HoldfastError that it raises is sent as the
+answer, except for ProtocolViolation, which closes the connection.
+"""
 Operations = Mapping[str, tuple[Collection[str], Operation]]
-"""By name: the roles that may ask for it, and what it is."""
+"""Maps an operation's name to the roles allowed to call it and its handler."""
 _UNKNOWN: Final[tuple[Collection[str], Operation]] = (), lambda call: None
 _STRANGER: Final[Values] = {"role": ""}
 
 
 class Server:
-    """Accepts connections, and answers each in a thread of its own, one request after the other."""
+    """Accepts connections and serves each in its own thread, one request at a time."""
 
     def __init__(
         self,
@@ -381,7 +374,7 @@ class Server:
         patience_s: float = PATIENCE_S,
         idle_s: float = math.inf,
     ) -> None:
-        """`greet`: finds out who calls. `idle_s`: a connection without a request for so long is closed."""
+        """`greet` authenticates a caller. A connection without a request for `idle_s` is closed."""
         self._listener = listener
         self._greet = greet
         self._operations = operations
@@ -397,10 +390,10 @@ class Server:
         self._poll.register(self._wake_fd, select.POLLIN)
         listener.setblocking(False)
         self.refused = 0
-        """Connections that were turned away, or ended for what they sent."""
+        """Number of connections that were refused, or closed for a protocol violation."""
 
     def callers(self) -> list[Values]:
-        """What each connection said of itself; its "role" is empty until it has shown who it is."""
+        """Return each connection's hello message. Its "role" is empty until it has authenticated."""
         with self._lock:
             return list(self._callers.values())
 
@@ -411,7 +404,7 @@ class Server:
         self._listener.close()
 
     def accept(self, timeout_s: float = math.inf) -> None:
-        """Take the next connection. Returns without one after `timeout_s`, at wake(), and when callers() changed."""
+        """Accept one connection. Also returns after `timeout_s`, on wake(), and when callers() changes."""
         ready = dict(self._poll.poll(None if timeout_s == math.inf else 1000 * timeout_s))
         if self._wake_fd in ready:
             os.eventfd_read(self._wake_fd)
@@ -423,7 +416,7 @@ class Server:
         os.eventfd_write(self._wake_fd, 1)
 
     def close(self) -> None:
-        """Accept nobody any more (any thread). Connections that are open go on."""
+        """Stop accepting connections (any thread). Open connections continue to be served."""
         self._closed = True
         self.wake()
 
@@ -433,20 +426,20 @@ class Server:
         try:
             sock, _ = self._listener.accept()
             channel = Channel(sock, self._patience_s, self._limits)
-        except BlockingIOError:  # the caller is gone already
+        except BlockingIOError:  # the caller has already disconnected
             return
         except OSError as error:
-            log.warning("no connection accepted: %s", error)
-            threading.Event().wait(0.05)  # out of descriptors: somebody has to close one first
+            log.warning("could not accept a connection: %s", error)
+            threading.Event().wait(0.05)  # out of descriptors: wait for one to be closed
             return
         with self._lock:
             self._callers[channel] = _STRANGER
             count = len(self._callers)
         try:
             if count > CONNECTIONS_MAX:
-                raise RuntimeError(f"there are {CONNECTIONS_MAX}")
+                raise RuntimeError(f"the limit of {CONNECTIONS_MAX} connections is reached")
             threading.Thread(target=self._serve, args=(channel,), name="serve", daemon=True).start()
-        except RuntimeError as error:  # or the system gives us no thread: what we hold matters more than one caller
+        except RuntimeError as error:  # or no thread could be started; the server's state matters more than one caller
             log.warning("connection refused: %s", error)
             self._end(channel, refused=True)
 
@@ -470,14 +463,14 @@ class Server:
             return
         except ProtocolViolation as error:
             refused = True
-            log.warning("connection of %s ended: %s", caller["role"] or "a stranger", error)
+            log.warning("closed the connection from %s: %s", caller["role"] or "an unknown caller", error)
         except OSError as error:
-            log.info("connection of %s lost: %s", caller["role"] or "a stranger", error)
+            log.info("lost the connection from %s: %s", caller["role"] or "an unknown caller", error)
         finally:
             self._end(channel, refused=refused)
 
     def _end(self, channel: Channel, *, refused: bool) -> None:
-        with self._lock:  # callers() says that it is gone when it is
+        with self._lock:  # a connection leaves callers() and closes atomically
             self.refused += refused
             del self._callers[channel]
             channel.close()
@@ -487,7 +480,7 @@ class Server:
         op, role = call.header.get("op"), call.caller["role"]
         roles, operation = self._operations.get(op if isinstance(op, str) else "", _UNKNOWN)
         if role not in roles:
-            raise ProtocolViolation("an operation that is unknown, or not for that role", op=repr(op)[:40], role=role)
+            raise ProtocolViolation("unknown operation, or not allowed for this role", op=repr(op)[:40], role=role)
         try:
             values = operation(call)
         except ProtocolViolation:
@@ -498,18 +491,15 @@ class Server:
             call.answer(values)
 
 
-# ---- the client on the same host ----------------------------------------------------------------------------
-
-
 class Client:
-    """Blocking calls to a process of this host, from any thread, one at a time. After PeerLost it is closed."""
+    """Blocking calls to a local process, from any thread, one at a time. It is closed after PeerLost."""
 
     def __init__(
         self, name: str, what: str, *, limits: FrameLimits, timeout_s: float, hello_s: float, **hello: Any
     ) -> None:
-        """`name`: of the abstract socket; `what`: who listens there; `hello`: what the caller says of itself.
+        """Connect to the abstract socket `name` and send `hello`. `what` names the server in messages.
 
-        PeerLost: nobody answers there. ConfigError: we are refused.
+        Raises PeerLost if the server does not answer, and ConfigError if it refuses the connection.
         """
         self._what = what
         self._timeout_s = timeout_s
@@ -523,18 +513,18 @@ class Client:
         try:
             sock.settimeout(hello_s)
             sock.connect(f"\0{name}")
-            if (uid := user_of(sock)) != os.getuid():  # anybody can take a name that he can guess
-                raise ConnectionRefusedError(f"the socket is user {uid}'s")
+            if (uid := user_of(sock)) != os.getuid():  # any user can bind a name that can be guessed
+                raise ConnectionRefusedError(f"the socket belongs to user {uid}")
             self.pid: Final = int(self._call("hello", hello_s, **hello)["pid"])
         except OSError as error:
             self.close()
-            raise PeerLost(f"no {what}", socket=name, reason=str(error)) from error
+            raise PeerLost(f"cannot reach the {what}", socket=name, reason=str(error)) from error
         except BaseException:
             self.close()
             raise
 
     def close(self) -> None:
-        """End the connection. Wakes a call that is under way in another thread with PeerLost."""
+        """Close the connection. A call in progress in another thread raises PeerLost."""
         self._closed = True
         self._channel.wake()
         if self._lock.acquire(timeout=PATIENCE_S):
@@ -545,7 +535,7 @@ class Client:
 
     @property
     def is_lost(self) -> bool:
-        """Whether either side has ended the connection. Makes no call."""
+        """Whether either side has closed the connection. Sends no request."""
         return self._closed or has_ended(self._channel.sock)
 
     def __enter__(self) -> Self:
@@ -564,10 +554,10 @@ class Client:
         want_fd: bool = False,
         **values: Any,
     ) -> dict[str, Any]:
-        """Send one request and wait for its answer, with its descriptor as "fd" if one is wanted."""
-        # Another thread's call may be one that takes time: that is no reason to think the other process lost.
+        """Send one request and return its answer. With `want_fd`, the answer's descriptor is under "fd"."""
+        # Another thread's call may be slow for a good reason, so the wait for the lock uses the full timeout.
         if not self._lock.acquire(timeout=self._timeout_s):
-            raise PeerLost(f"the {self._what} keeps another call waiting", op=op, timeout_s=self._timeout_s)
+            raise PeerLost(f"an earlier call to the {self._what} is still pending", op=op, timeout_s=self._timeout_s)
         channel = self._channel
         try:
             if self._closed:
@@ -578,7 +568,7 @@ class Client:
                 channel.send_raw(head, payload, fd=fd)
                 reply, nbytes = channel.receive(wait_s=math.inf)
                 if nbytes:
-                    raise ProtocolViolation("an answer with more than values", nbytes=nbytes)
+                    raise ProtocolViolation("the answer has an unexpected payload", nbytes=nbytes)
                 if want_fd and "error" not in reply:
                     reply["fd"] = channel.take_fd()
             except (OSError, EOFError, ProtocolViolation) as error:
@@ -586,7 +576,7 @@ class Client:
                 reason = "no answer in time" if isinstance(error, TimeoutError) else str(error)
                 raise PeerLost(f"lost the {self._what}", op=op, reason=reason) from error
             except BaseException:
-                self._abandon()  # such as KeyboardInterrupt: the answer would be taken for the next call's
+                self._abandon()  # e.g. KeyboardInterrupt: the next call would read this call's answer
                 raise
         finally:
             self._lock.release()

@@ -1,4 +1,4 @@
-"""Listening sockets for both families of addresses, made in this one place; and waiting for any one descriptor."""
+"""Socket helpers: IPv4 and IPv6 listeners, peer credentials, and waiting on a single descriptor."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _SIOCGIFADDR: Final = 0x8915  # man 7 netdevice; Python does not name it
 
 
 class HasDescriptor(Protocol):
-    """A file, a socket."""
+    """An object with a file descriptor, such as a file or a socket."""
 
     def fileno(self) -> int:
-        """Its descriptor."""
+        """Return the file descriptor."""
         ...
 
 
 def readable(what: int | HasDescriptor, timeout_s: float = 0.0) -> bool:
-    """Whether there is something to read, or an end, within `timeout_s`; of a pidfd: whether that process has ended.
+    """Whether data or end of file arrives within `timeout_s`. For a pidfd, whether the process has exited.
 
-    By poll: select() refuses descriptors above 1023, which a process with many connections or files has.
+    Uses poll(), because select() rejects descriptors above 1023, which a process with many open files has.
     """
     poller = select.poll()
     poller.register(what, select.POLLIN)
@@ -33,7 +33,7 @@ def readable(what: int | HasDescriptor, timeout_s: float = 0.0) -> bool:
 
 
 def has_ended(sock: socket.socket) -> bool:
-    """Whether the peer has closed the connection, or another thread the socket. Reads nothing and never waits."""
+    """Whether the peer or another thread has closed the socket. Never reads and never blocks."""
     poller = select.poll()
     try:
         poller.register(sock, select.POLLRDHUP)
@@ -43,9 +43,9 @@ def has_ended(sock: socket.socket) -> bool:
 
 
 def listen(host: str, port: int = 0, *, backlog: int = 64) -> tuple[socket.socket, str]:
-    """A socket that listens on this host's address or name; port 0 takes a free one. Returns it with its HOST:PORT.
+    """Listen on a local address or host name, and return the socket with its HOST:PORT.
 
-    Raises OSError.
+    Port 0 picks a free port. Raises OSError.
     """
     found = socket.getaddrinfo(bare_host(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, address = found[0][0], found[0][4]
@@ -54,13 +54,13 @@ def listen(host: str, port: int = 0, *, backlog: int = 64) -> tuple[socket.socke
 
 
 def user_of(sock: socket.socket) -> int:
-    """Who is at the other end of a unix socket; the kernel vouches for it."""
+    """Return the user ID of a unix socket's peer, as reported by the kernel."""
     _, uid, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return int(uid)
 
 
 def interface_of(address: str) -> str:
-    """The network interface of this host that has that IPv4 address; "" if none is known to."""
+    """Return the local network interface with that IPv4 address, or "" if none is found."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         for _, name in socket.if_nameindex():
             try:

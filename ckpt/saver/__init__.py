@@ -1,17 +1,18 @@
-"""The saver: the process of a host that turns sealed snapshots into universal checkpoints while training goes on.
+"""The checkpoint saver: one process per host that writes sealed snapshots to disk while training continues.
 
-    page       words shared with the ranks: what is due, and that the saver lives
-    choose     which step, under which name, from whom: decisions
-    copy       out of the arenas into memory of its own, verified
-    compose    from the ranks' shares to one checkpoint's tensors and metadata
-    service    the loop around them
+    shared_page         memory shared with the ranks: the due step and the saver's heartbeat
+    step_selection      which step to save, under which name, and from which host
+    snapshot_copy       verified copy from the arenas into the saver's own memory
+    compose             the ranks' shares combined into the tensors and metadata of one universal checkpoint
+    disk_space          early pruning when the disk is full
+    service             the main loop
 
 Several hosts write one checkpoint together:
 
-    describe   what a host tells of its shares, without the bytes
-    parts      who writes what, and one checkpoint from the parts: decisions
-    attempt    the folder in which they tell it
-    multihost  the same loop: the host that has rank 0's state leads
+    share_description   what a host publishes about its shares, without the tensor data
+    parts               which host writes what, and how the parts are merged
+    attempt             the shared folder through which the hosts communicate
+    multihost           the main loop, led by the host that has rank 0's state
 
-Imports no torch. The trainer never waits for it.
+The saver does not import torch, and training never waits for it.
 """

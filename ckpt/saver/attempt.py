@@ -1,19 +1,20 @@
-"""An attempt of several hosts to write one checkpoint: a hidden folder beside it, in which each tells what others need.
+"""One attempt by several hosts to write a checkpoint. The hosts communicate through files in a hidden folder.
 
-    runs/.step-00000010.tmp-RUN-ID@HOST/    made by the host that leads, and removed by it, whatever came of it
-      HOST.held-N       which steps of which slots this host has whole; again when that changes    every host
-      HOST.choice       the step, and on which host each slot's share is copied                    the leader
-      HOST.shares       what it has copied, without the bytes                                      who was chosen
-      HOST.part/        what it has written, durable
-      HOST.beat-N       instead of N-1, every second, for as long as it is at work
-      HOST.failed-WHY   a name alone: it fits on a disk that is full
-      checkpoint/       the leader's, from all parts: committed by renaming it to runs/step-00000010
+    runs/.step-00000010.tmp-RUN-ID@HOST/    created by the leader, which also removes it whatever the outcome
+      HOST.held-N       complete snapshots on this host, by slot; republished on change     every host
+      HOST.choice       the step, and the host that copies each slot's share                the leader
+      HOST.shares       descriptions of the copied shares, without tensor data              chosen hosts
+      HOST.part/        this host's part of the checkpoint, durable
+      HOST.beat-N       heartbeat: replaces N-1 every second while the host takes part
+      HOST.failed-WHY   an empty file, so that it fits on a full disk
+      checkpoint/       merged by the leader, and committed by renaming it to runs/step-00000010
 
-RUN stands for the run of the job and HOST for one process of a saver, so nothing of an earlier run, or of a saver that
-was started again, is taken for part of this. Needs neither locks nor equal clocks: a name appears by rename, with all
-of its content, and never gets another one; every look lists the folder anew; silence is measured by the clock of who
-waits. Decides nothing (parts.py), and writes no payload (multihost.py). Invariant: nobody waits for a host that does
-not beat for longer than SILENT_S, nor for an attempt that was removed.
+RUN identifies the run of the job and HOST one saver process, so files from an earlier run or from a restarted saver are
+never mistaken for part of this attempt. The protocol needs neither locks nor synchronized clocks: a file appears by
+rename with its complete content and never changes, every poll lists the folder again, and the waiting host measures
+silence with its own clock.
+
+Invariant: no host waits longer than SILENT_S for a host without heartbeats, or waits for a removed attempt.
 """
 
 from __future__ import annotations
@@ -39,16 +40,16 @@ BEAT_S: Final = 1.0
 SILENT_S: Final = 10.0
 POLL_S: Final = 0.2
 _REASON_MAX: Final = 120
-"""A file's name has at most 255 bytes."""
+"""A file name is limited to 255 bytes."""
 
 
 def attempt_name(step: int, run: str, host: str) -> str:
-    """Of a new attempt, which `host` leads. It would save that step; the hosts may have another one in common."""
+    """Name a new attempt led by `host`. `step` is tentative: the hosts may have a different step in common."""
     return f".{name_of(step)}.tmp-{run}-{os.urandom(8).hex()}@{host}"
 
 
 def begun(folder: Path, run: str) -> list[Path]:
-    """The attempts of this run that are there."""
+    """Return the existing attempt folders of this run."""
     try:
         return [path for path in leftovers(folder) if f".tmp-{run}-" in path.name]
     except OSError:
@@ -56,7 +57,7 @@ def begun(folder: Path, run: str) -> list[Path]:
 
 
 class Attempt:
-    """One host's end of it: a context manager, in which the host beats, and tells the others of its own failure."""
+    """One host's side of an attempt. As a context manager it sends heartbeats and publishes its own failure."""
 
     def __init__(self, folder: Path, host: str, disk: Disk) -> None:
         self.folder: Final = folder
@@ -65,57 +66,57 @@ class Attempt:
         self._host = host
         self._disk = disk
         self._held: tuple[int, Holdings] = (0, {})
-        self._heard: dict[str, tuple[str, float]] = {}  # host -> its last beat, since when
+        self._heard: dict[str, tuple[str, float]] = {}  # host -> its last heartbeat, and when that was first seen
         self._looked_s = 0.0
         self._left = threading.Event()
         self._beats = threading.Thread(target=self._beat, name="saver-attempt", daemon=True)
 
-    # ---- telling --------------------------------------------------------------------------------------
+    # ---- publishing-----------------------------------------------------------------------------------
 
-    def tell(self, what: str, value: Any) -> None:
-        """Let the others have it, under a name that was not there yet."""
+    def publish(self, what: str, value: Any) -> None:
+        """Publish a value to the other hosts, under a name that has not been used yet."""
         path = self.folder / f"{self._host}.{what}"
         aside = self.folder / f".{path.name}"
-        with explained(path, "telling other hosts of a checkpoint"):
+        with explained(path, "publishing checkpoint progress to other hosts"):
             self._disk.write_file(aside, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
             self._disk.rename(aside, path)
 
     def hold(self, held: Holdings) -> None:
-        """Tell what this host has whole, if that is news."""
+        """Publish this host's complete snapshots if they have changed."""
         count, before = self._held
         if held != before:
-            self.tell(f"held-{count:09}", list(held.items()))
+            self.publish(f"held-{count:09}", list(held.items()))
             self._held = count + 1, held
 
     def _beat(self) -> None:
         for count in itertools.count(1):
-            with contextlib.suppress(OSError):  # the others see that it is missing
+            with contextlib.suppress(OSError):  # the other hosts notice the missing heartbeat
                 os.close(self._disk.open(self.folder / f"{self._host}.beat-{count:09}"))
                 self._disk.unlink(self.folder / f"{self._host}.beat-{count - 1:09}")
             if self._left.wait(BEAT_S):
                 return
 
-    # ---- hearing --------------------------------------------------------------------------------------
+    # ---- reading --------------------------------------------------------------------------------------
 
     def names(self) -> set[str]:
-        """What was told so far. SnapshotIncomplete: the attempt is over."""
+        """Return the names published so far. Raises SnapshotIncomplete if the attempt is over."""
         try:
             return {name for name in os.listdir(self.folder) if not name.startswith(".")}
         except OSError as error:
             raise SnapshotIncomplete("this attempt is over", reason=error.strerror) from None
 
     def read(self, host: str, what: str) -> Any:
-        """What a host told."""
+        """Return a value that `host` has published."""
         path = self.folder / f"{host}.{what}"
-        with explained(path, "reading what a host tells of a checkpoint"):
+        with explained(path, "reading another host's checkpoint progress"):
             return json.loads(path.read_bytes())
 
     def held(self, names: Iterable[str]) -> dict[str, Holdings]:
-        """What each host that has answered has whole."""
+        """Return the complete snapshots of each host that has answered."""
         return {host: dict(self.read(host, f"held-{count}")) for host, count in _newest(names, "held").items()}
 
     def gather(self, what: str, hosts: Collection[str], meanwhile: Callable[[], None] = lambda: None) -> None:
-        """Wait until each of these hosts has told it. Raises as names() and check() do."""
+        """Wait until all `hosts` have published `what`. Raises the errors of names() and check()."""
         while True:
             names = self.names()
             missing = [host for host in hosts if f"{host}.{what}" not in names]
@@ -126,7 +127,7 @@ class Attempt:
             self.pause()
 
     def check(self, names: Iterable[str], awaited: Iterable[str] = ()) -> None:
-        """PeerLost if a host has failed, or one that is waited for is silent."""
+        """Raise PeerLost if any host has failed or an awaited host has gone silent."""
         for name in names:
             host, failed, reason = name.partition(".failed-")
             if failed:
@@ -137,41 +138,41 @@ class Attempt:
             if beats.get(host, "") != beat:
                 self._heard[host] = beats.get(host, ""), now
             elif now - since > SILENT_S:
-                raise PeerLost("a host was lost while a checkpoint was written", host=_shown(host))
+                raise PeerLost("a host was lost while a checkpoint was being written", host=_shown(host))
 
     def wanted(self) -> None:
-        """For who writes, any thread: raises when nobody waits for it any more. Looks once a second."""
+        """Raise if the attempt is over or has failed, so that writers stop (any thread). Checks once a second."""
         if time.monotonic() - self._looked_s > BEAT_S:
             self._looked_s = time.monotonic()
             self.check(self.names())
 
     def pause(self) -> None:
-        """Before the next look."""
+        """Wait before the next poll."""
         self._left.wait(POLL_S)
 
-    # ---- coming and going -----------------------------------------------------------------------------
+    # ---- context manager - -----------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         if self.leader == self._host:
-            with explained(self.folder, "making the folder of a checkpoint"):
+            with explained(self.folder, "creating the checkpoint folder"):
                 self._disk.mkdir(self.folder)
         self._beats.start()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, HoldfastError) and not isinstance(error, PeerLost):  # another host's, or silence says it
+        if isinstance(error, HoldfastError) and not isinstance(error, PeerLost):  # PeerLost is not this host's failure
             reason = re.sub(r"[^\w ,-]+", " ", error.message)[:_REASON_MAX]
-            with contextlib.suppress(OSError):  # then its beats end
+            with contextlib.suppress(OSError):  # the others then notice that its heartbeats stop
                 os.close(self._disk.open(self.folder / f"{self._host}.failed-{reason}"))
         self._left.set()
         self._beats.join()
 
 
 def _newest(names: Iterable[str], what: str) -> dict[str, str]:
-    """Host -> the highest N of its HOST.what-N."""
+    """Map each host to the highest N among its HOST.what-N files."""
     return dict(sorted(name.split(f".{what}-") for name in names if f".{what}-" in name))
 
 
 def _shown(host: str) -> str:
-    """As people know it."""
+    """Return the host name without the per-process suffix."""
     return host.rpartition(".")[0]

@@ -1,15 +1,15 @@
-"""From the ranks' shares of one step to the tensors and metadata of one checkpoint. No files, no torch.
+"""Combine the ranks' shares of one step into the tensors and metadata of one checkpoint. No I/O and no torch.
 
-    rank 0: weights, moments, steps of units 0..2; groups; scheduler ...  ┐
-    rank 1: ... of units 3..5                                             ├──▶ parts + Details ──▶ save_universal
-    rank 2: replica of rank 0: its part of the same units                 ┘
+    rank 0: weights and optimizer state of layers 0..2; groups; scheduler ...  ┐
+    rank 1: the same for layers 3..5                                           ├──▶ parts + Details ──▶ save_universal
+    rank 2: a replica of rank 0, with its share of the same layers             ┘
 
-What belongs to the model goes in by name, once, whoever held it; what belongs to a rank (generators, the user's
-objects) is kept for each rank as it was encoded, so that the same layout gets it back exactly. Invariants:
+Model state is stored once, by name, whichever rank held it. Per-rank state (RNG state and the user's objects) is stored
+for each rank in its encoded form, so that the same layout restores it exactly. Invariants:
 
-* a tied parameter becomes an alias only if every state of both copies has the same bits, or there is one copy;
-* whole tensors that differ between replicas are all kept (`of_replica`); the first replica's is the model's;
-* shares that were not made in the same generation are refused.
+* A tied parameter becomes an alias only if all states of both copies are bit-identical, or there is one copy.
+* Complete tensors that differ between replicas are all stored (`of_replica`). The model gets the first replica's.
+* Shares from different generations are rejected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ STEP_FORMATS: Final = {"F32": "<f", "F64": "<d", "I64": "<q", "I32": "<i"}
 
 @dataclass(frozen=True, slots=True)
 class Extra:
-    """A tensor in a rank's metadata: its place in the checkpoint."""
+    """A tensor inside a rank's metadata, with its name in the checkpoint."""
 
     name: str
     state: str
@@ -49,7 +49,7 @@ class Extra:
 
 @dataclass(slots=True)
 class Share:
-    """One rank's share, its metadata read."""
+    """One rank's share with its decoded metadata."""
 
     taken: Taken | Description
     extras: list[Extra]
@@ -63,7 +63,7 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class Composed:
-    """What save_universal() wants, and what is to be said of it."""
+    """The arguments for save_universal(), and the values needed to rank the checkpoint."""
 
     parts: list[Part]
     details: Details
@@ -72,18 +72,18 @@ class Composed:
     validation_due: bool
 
     def rated(self, metric: float | None) -> Details:
-        """The details, with the figure by which the best checkpoints are picked."""
+        """Return the details with the metric by which the best checkpoints are selected."""
         what = "validation_loss" if self.validates else "loss"
         trainer = {**self.details.metadata["trainer"], "metric": metric, "metric_is": what}
         return replace(self.details, metadata={**self.details.metadata, "trainer": trainer})
 
 
 def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) -> Composed:
-    """Put the shares of one step together. SnapshotIncomplete if they are not of one history."""
+    """Combine the shares of one step. Raises SnapshotIncomplete if they come from different generations."""
     shares = [_share(one) for one in sorted(taken, key=lambda one: one.slot)]
     generations = {share.origin["generation"] for share in shares}
     if len(generations) > 1:
-        raise SnapshotIncomplete("the ranks' states were made in different generations", generations=generations)
+        raise SnapshotIncomplete("the ranks' states come from different generations", generations=generations)
     tensors, steps, step_dtype = _tensors(shares)
     aliases = _aliases(shares, tensors, steps)
     groups = _groups(shares, aliases)
@@ -125,18 +125,18 @@ Held = dict[tuple[str, str], _Holders]
 
 
 def of_replica(state: str, replica: int) -> str:
-    """The name of a state that this replica has for itself: batch statistics, the weights of a local expert."""
+    """Return the name of a replica's own copy of a state, such as batch statistics or a local expert's weights."""
     return f"{state}{_REPLICA}{replica}"
 
 
 def _differ(*copies: tuple[Taken | Description, ArenaEntry]) -> bool:
-    """Whether each is a whole tensor, and not all are the same one."""
+    """Whether all copies are complete tensors and at least two of them differ."""
     whole = all(entry.stop - entry.start == entry.elements for _, entry in copies)
     return whole and len({(entry.shape, one.digest(entry)) for one, entry in copies}) > 1
 
 
 def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str]:
-    """Who holds which state; each parameter's step as a number, and the type of the tensor that it was."""
+    """Return the holders of each state, each parameter's step count as a number, and the dtype of those counts."""
     held: Held = {}
     steps: dict[str, int | float] = {}
     for share in shares:
@@ -155,7 +155,7 @@ def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str
     kinds = {(e.dtype, e.shape) for (_, state), found in held.items() if state == "step" for _, e in found}
     dtype, shape = next(iter(kinds), ("", ()))
     if len(kinds) != 1 or shape != () or dtype not in STEP_FORMATS:
-        return held, steps, ""  # tensors like any other
+        return held, steps, ""  # store the step counts as ordinary tensors
     for name, state in [key for key in held if key[1] == "step"]:
         one, entry = held.pop((name, state))[0]
         (value,) = struct.unpack(STEP_FORMATS[dtype], one.view(entry))
@@ -164,7 +164,7 @@ def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str
 
 
 def _aliases(shares: Sequence[Share], held: Held, steps: Mapping[str, int | float]) -> dict[str, str]:
-    """Tied name -> the name that has the states, where both copies are equal to the bit."""
+    """Map each tied name to the name that stores its states, if both copies are bit-identical."""
     states: dict[str, set[str]] = {}
     for name, state in held:
         states.setdefault(name, set()).add(state)
@@ -178,22 +178,22 @@ def _aliases(shares: Sequence[Share], held: Held, steps: Mapping[str, int | floa
             and steps.get(owner) == steps.get(second)
             and all(_same(held[owner, state], held[second, state]) for state in states[owner])
         )
-        if equal or (owner in states and second not in states):  # or one tensor, which is kept by its first name only
+        if equal or (owner in states and second not in states):  # or one tensor, stored under its first name only
             aliases[second] = owner
     return aliases
 
 
 def _same(these: _Holders, those: _Holders) -> bool:
-    """Whether two tensors have the same bits. Where other hosts tell of theirs, only if both are cut alike."""
+    """Whether two tensors are bit-identical. With remote shares, both must also be sharded alike."""
     ours, theirs = ({(entry.start, entry.stop): (one, entry) for one, entry in held} for held in (these, those))
     if ours.keys() == theirs.keys():
         return all(one.digest(entry) == theirs[at][0].digest(theirs[at][1]) for at, (one, entry) in ours.items())
-    first, second = _whole(these), _whole(those)
+    first, second = _full_digest(these), _full_digest(those)
     return first is not None and first == second
 
 
-def _whole(held: _Holders) -> bytes | None:
-    """Digest of all elements, each once: holders keep parts (ZeRO-1). None if some lie on other hosts."""
+def _full_digest(held: _Holders) -> bytes | None:
+    """Digest a tensor that is sharded over its holders (ZeRO-1), each element once. None if a part is remote."""
     parts = []
     reached = 0
     for one, entry in sorted(held, key=lambda each: (each[1].start, -each[1].stop)):
@@ -225,7 +225,7 @@ def _extra_parts(shares: Sequence[Share]) -> Iterator[Part]:
 
 
 def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamGroup, ...]:
-    """The ranks' parameter groups, those with the same index and settings as one."""
+    """Merge the ranks' parameter groups that have the same index and settings."""
     merged: dict[tuple[int, str], tuple[dict[str, Any], list[str]]] = {}
     for share in shares:
         small = partial(_setting, share)
@@ -244,7 +244,7 @@ def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamG
 
 
 def _setting(share: Share, value: Any) -> Small | None:
-    """A hyper-parameter that is a tensor, with its bytes."""
+    """Return the bytes of a tensor-valued hyperparameter, or None for any other value."""
     if not isinstance(value, Extra) or not is_setting(value.entry):
         return None
     return Small(value.entry.dtype, value.entry.shape, bytes(share.taken.view(value.entry)))
@@ -282,7 +282,7 @@ def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | N
 
 
 def plain(value: Any) -> Any:
-    """A value for people and other tools, as JSON; exactly it is in the slots' blobs."""
+    """Convert a value to JSON for people and other tools. The exact value is stored in the slots' blobs."""
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):

@@ -1,4 +1,4 @@
-"""Room for the next checkpoint on a disk that holds only as many as are to be kept.
+"""Free space for the next checkpoint on a disk that fits only the retained checkpoints.
 
 Old checkpoints are normally pruned after a new one is committed, which needs space for one more. Without that space the
 same ones are pruned before the write. Invariant: the newest committed checkpoint is never removed.

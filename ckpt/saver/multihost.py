@@ -1,20 +1,21 @@
-"""The saver of a job of several hosts: one on each, and all write one checkpoint together, into a folder they share.
+"""The checkpoint saver of a multi-host job. Each host runs one, and they write together to a shared folder.
 
-    who leads     due ──▶ rank 0 says which step all ranks leave untouched ──▶ begins an attempt (attempt.py)
-    every host    tells which steps it has
-    who leads     chooses the step, and on which host each rank's share is copied
-    every host    copy ▸ describe ──▶ compose ▸ assign: the same on all (parts.py) ──▶ writes its part
-    who leads     merge ▸ MANIFEST ▸ COMMIT ▸ rename ▸ latest ▸ prune
+    leader        a step is due ──▶ rank 0 names the step that all ranks retain ──▶ start an attempt (attempt.py)
+    every host    publish the steps that it has
+    leader        choose the step, and the host that copies each rank's share
+    every host    copy ▸ describe ──▶ compose ▸ assign (the same result on all hosts, parts.py) ──▶ write its part
+    leader        merge ▸ MANIFEST ▸ COMMIT ▸ rename ▸ latest ▸ prune
 
-The host whose memory has rank 0's state leads: rank 0 reads from its page what is due, and from no other. The others
-need not know who that is: they look for an attempt that somebody has begun, and take part in it until it is over. Who
-is about to begin one looks first, too; of two that begin at the same moment one gives way. (After a recovery there may
-be a copy of rank 0's state on another host.) At the end of the job the last checkpoint is written in the same way, and
-the others wait for it; a host that ends alone leads that one itself.
-The loop, and what a failure costs, are service.py's. Invariants:
+The leader is the host that has rank 0's state in memory, because rank 0 reads the due step only from that host's page.
+Followers need not know the leader: they poll for a new attempt and take part until it is over. After a recovery a
+second host may have a copy of rank 0's state, so a leader also polls before it starts an attempt, and one of two
+simultaneous attempts yields. The final checkpoint of a job is written in the same way and the followers wait for it. A
+host that stops alone leads that checkpoint itself.
 
-* a checkpoint gets its name by one rename, after every host that was chosen said that its part is durable;
-* an attempt that fails for whatever reason leaves no folder, or one that who leads next removes.
+service.py has the main loop and the handling of failures. Invariants:
+
+* A checkpoint is committed by one rename, after every chosen host has reported that its part is durable.
+* A failed attempt leaves either no folder or one that the next leader removes.
 """
 
 from __future__ import annotations
@@ -54,44 +55,44 @@ from .step_selection import Holdings, committed_steps, common, holders, holdings
 log = logging.getLogger("holdfast.saver")
 
 LOOK_S: Final = 0.5
-"""Between two looks for an attempt that another host has begun."""
+"""Interval between polls for another host's attempt."""
 GATHER_S: Final = 15.0
-"""Longest that an attempt waits for hosts that have what is missing: one is replaced, or has not stopped yet."""
+"""Longest wait for hosts that have missing shares. Such a host may be under replacement or not yet stopped."""
 FOLLOW_S: Final = 1.0
-"""A host that ends waits so long for one that leads, then does so itself: it may be the only one that was stopped."""
+"""How long a stopping host waits for a leader before it leads. It may be the only host that was stopped."""
 AGAIN_S: Final = 3.0
-"""And so long for another attempt, when one has ended that was not for what this host has."""
+"""How long it waits for another attempt after one that did not save its newest step."""
 NEWEST_S: Final = 2.0
-"""The last checkpoint waits so long for hosts that still copy the newest step, before it takes an older one."""
+"""How long the final checkpoint waits for hosts still copying the newest step before it uses an older one."""
 COPY_SHARE: Final = 0.05
-"""Part of the allowance for a host's snapshots that is added to both: one half, copied into memory that exists."""
+"""Fraction of the host's size allowance added to GATHER_S. It covers copying one buffer into allocated memory."""
 
 
 class MultiHostSaver(Saver):
-    """See the module's docstring. One thread, one that beats, and one more during an attempt."""
+    """A Saver that cooperates with other hosts. Uses a main thread, a heartbeat thread, and one more per attempt."""
 
     def __init__(
         self,
         connect: Callable[[], SmpClient],
         page: SaverPage,
         options: Options,
-        tell: Callable[[dict[str, Any]], None],
+        report: Callable[[dict[str, Any]], None],
         disk: Disk | None = None,
         *,
         run: str,
         host: str,
     ) -> None:
-        """`run`: what the savers of this run of the job have in common, and no others."""
-        super().__init__(connect, page, options, tell, disk)
+        """`run` identifies this run of the job: all of its savers share it, and no other savers do."""
+        super().__init__(connect, page, options, report, disk)
         self._run = run
-        self._host = f"{host}.{os.urandom(4).hex()}"  # a saver that was started again is another one
+        self._host = f"{host}.{os.urandom(4).hex()}"  # a restarted saver counts as a different host
         self._leads = False
         self._known: set[Path] = set()
-        """Attempts that this host has begun, or has taken part in."""
+        """Attempts that this host has started or taken part in."""
         self._look_at = 0.0
 
     def _clear_leftovers(self) -> None:
-        """Who leads does that: here another host may be writing."""
+        """Do nothing, because another host may be writing. A host removes leftovers when it becomes the leader."""
 
     def _turn(self, halves: tuple[HalfInfo, ...]) -> bool:
         leads = self._leading(holdings(self._under(halves)))
@@ -108,12 +109,12 @@ class MultiHostSaver(Saver):
         return due or other is not None
 
     def _last(self) -> bool:
-        """The newest state that some host has whole of every rank."""
+        """Save the newest step for which every rank's snapshot is complete on some host."""
         self._page.due = NO_STEP
         try:
             held = self._held()
         except PeerLost as error:
-            log.warning("no last checkpoint: %s", error)
+            log.warning("cannot write the final checkpoint: %s", error)
             return False
         leads = self._leading(held)
         steps = sorted(step for slot in self._slots for step in held.get(slot, ()))
@@ -124,44 +125,44 @@ class MultiHostSaver(Saver):
             if other is not None:
                 since, before = time.monotonic(), committed_steps(self._options.folder)
                 wanted, until = self._join(other) or wanted, time.monotonic() + AGAIN_S
-                # Where one has waited in vain for a host that is lost, each of the others would, in turn.
+                # If a leader timed out on a lost host, do not let every other host repeat that wait in turn.
                 may_lead = time.monotonic() - since < SILENT_S or committed_steps(self._options.folder) != before
             elif leads or (may_lead and time.monotonic() > until):
                 saved = self._lead(max(held[0]) if leads else wanted, last=True)
-                if saved or self._begun() is None:  # else it gave way
+                if saved or self._begun() is None:  # otherwise it yielded to another attempt
                     return saved
             elif time.monotonic() > until:
                 newest = self._newest_saved()
-                log.warning("no host leads a last checkpoint after step %d", newest)
+                log.warning("no host started a final checkpoint newer than step %d", newest)
                 return newest >= steps[0]
             else:
                 threading.Event().wait(POLL_S)
         return True
 
     def _held(self) -> Holdings:
-        """What this host has whole, of the newest partition."""
+        """Return this host's complete snapshots from the newest partition."""
         return holdings(self._under(self._need_client().list()))
 
     def _leading(self, held: Holdings) -> bool:
-        """Whether this host leads. When it begins to, it removes what others left, and sees what is saved."""
+        """Whether this host leads. A new leader removes leftover attempts and checks which step is saved."""
         if 0 in held and not self._leads:
-            # A host that lives still loses its attempt by this, and nothing else.
+            # At worst, this aborts the attempt of a host that is still alive.
             for path in interrupted(self._options.folder):
                 self._remove(path)
             self._saved = self._newest_saved()
             self._next = next_due(self._saved, self._options.every)
-            log.info("leads: step %d is saved, %d is next", self._saved, self._next)
+            log.info("this host is the leader: step %d is saved, %d is next", self._saved, self._next)
         self._leads = 0 in held
         return self._leads
 
     def _begun(self) -> Path | None:
-        """An attempt of another host, in which this one has not taken part."""
+        """Return another host's attempt that this host has not taken part in, if any."""
         return next((path for path in begun(self._options.folder, self._run) if path not in self._known), None)
 
     # ---- every host -----------------------------------------------------------------------------------
 
     def _join(self, folder: Path) -> int:
-        """Take part in an attempt until it is over. Its step, if it is for the last checkpoint of the job; else 0."""
+        """Take part in an attempt until it is over. Returns its step if it is the final checkpoint, else 0."""
         self._known.add(folder)
         last = 0
         try:
@@ -173,19 +174,22 @@ class MultiHostSaver(Saver):
                 last = step if choice["last"] else 0
                 if self._host in hosts.values():
                     self._write_part(attempt, step, hosts)
-                attempt.gather("end", [leader])  # which nobody tells: the folder goes, or who leads is lost
+                attempt.gather("end", [leader])  # never published: the wait ends when the folder or the leader is gone
         except HoldfastError as error:
             log.info("%s: %s", folder.name, error)
         return last
 
     def _write_part(self, attempt: Attempt, step: int, hosts: dict[int, str]) -> tuple[Composed, Work, float]:
-        """Copy the shares that this host is to copy, and write its part. What all write; when all had copied."""
+        """Copy this host's assigned shares and write its part.
+
+        Returns the composed checkpoint, the work of all hosts, and the time at which all had finished copying.
+        """
         client = self._need_client()
         taken = take(
             client, step, self._under(client.list()), [slot for slot, host in hosts.items() if host == self._host]
         )
         try:
-            attempt.tell("shares", [describe(one) for one in taken])
+            attempt.publish("shares", [describe(one) for one in taken])
             chosen = sorted(set(hosts.values()))
             attempt.gather("shares", chosen)
             copied = time.monotonic()
@@ -201,10 +205,10 @@ class MultiHostSaver(Saver):
         finally:
             free(taken)
 
-    # ---- who leads ------------------------------------------------------------------------------------
+    # ---- the leader-----------------------------------------------------------------------------------
 
     def _lead(self, step: int, *, last: bool = False) -> bool:
-        """Begin an attempt, and commit what comes of it. Whether what all hosts have is on disk then."""
+        """Start an attempt and commit its result. Returns whether the hosts' common step is on disk afterwards."""
         started = time.monotonic()
         folder = self._options.folder / attempt_name(step, self._run, self._host)
         self._known.add(folder)
@@ -214,25 +218,25 @@ class MultiHostSaver(Saver):
                 step, hosts = self._choose(attempt, step, last=last)
                 if last and step <= self._newest_saved():
                     return True
-                attempt.tell("choice", {"step": step, "hosts": list(hosts.items()), "last": last})
+                attempt.publish("choice", {"step": step, "hosts": list(hosts.items()), "last": last})
                 composed, work, copied = self._write_part(attempt, step, hosts)
                 checkpoint = self._commit(attempt, composed, work, step, last=last)
         except HoldfastError as error:
             if not self._made_room(error):
                 return self._failed(step, error)
             self._remove(folder)
-            return self._lead(step, last=last)  # of a later step, if the ranks have overwritten this one
+            return self._lead(step, last=last)  # saves a later step if the ranks have overwritten this one
         finally:
             self._remove(folder)
         self._written(step, checkpoint, started=started, copied=copied)
         return True
 
     def _choose(self, attempt: Attempt, step: int, *, last: bool) -> tuple[int, dict[int, str]]:
-        """The step to save, and on which host each slot's share is copied, as soon as those that answer have all.
+        """Choose the step and the host that copies each slot's share, once the answering hosts cover all slots.
 
-        After a recovery rank 0 may hold an older one, which a rank that was rebuilt elsewhere has not.
+        After a recovery, rank 0 may hold an older step that a rank rebuilt on another host does not have.
         """
-        # Only the deadline grows with the state: a scheduler's grace period does not wait for the newest step.
+        # Only the deadline grows with the state size: a scheduler's grace period does not wait for the newest step.
         start, allowance = time.monotonic(), allowance_s(self._need_client().held_bytes()) * COPY_SHARE
         deadline, older_at = start + allowance + GATHER_S, start + min(NEWEST_S, GATHER_S / 2)
         while True:
@@ -240,28 +244,28 @@ class MultiHostSaver(Saver):
             held = {**attempt.held(names), self._host: self._held()}
             steps = [one for one in common(held.values(), self._slots) if last or one >= self._next]
             if steps and (not last or steps[-1] >= step or time.monotonic() > older_at):
-                # Ranks keep `step` for the saver; an earlier one may be in a spare buffer, which they overwrite.
+                # Ranks retain `step` for the saver. An earlier step may be in a spare buffer, which they overwrite.
                 step = steps[-1] if last else step if step in steps else steps[0]
                 return step, holders(held, self._slots, step)
             attempt.check(names)
             other = self._begun()
             if other is not None and other.name < attempt.folder.name:
-                raise SnapshotIncomplete("another host has begun, too, and goes on")
+                raise SnapshotIncomplete("another host started an attempt that takes precedence")
             if self._stopping.is_set() and not last:
-                raise SnapshotIncomplete("the job ends")
+                raise SnapshotIncomplete("the job is ending")
             if time.monotonic() > deadline:
                 ranks = [slot for slot in self._slots if not any(step in one.get(slot, ()) for one in held.values())]
-                raise PeerLost("no saver that answers has the state of some ranks", step=step, ranks=ranks)
+                raise PeerLost("no reachable saver has the state of some ranks", step=step, ranks=ranks)
             attempt.pause()
 
     def _commit(self, attempt: Attempt, composed: Composed, work: Work, step: int, *, last: bool) -> Checkpoint:
-        """One checkpoint from the parts of all: their files are moved, not copied."""
+        """Merge the parts of all hosts into one checkpoint. Files are moved, not copied."""
         attempt.gather("part", work)
         parts = {host: open_checkpoint(attempt.folder / f"{host}.part") for host in work}
         names = renamed(parts)
         layout = merge(work, parts, names)
         folder = attempt.folder / "checkpoint"
-        with explained(folder, "putting the parts of a checkpoint together"):
+        with explained(folder, "merging the parts of a checkpoint"):
             self._disk.mkdir(folder)
             for (host, path), name in names.items():
                 self._disk.mkdir((folder / name).parent)
@@ -276,11 +280,11 @@ class MultiHostSaver(Saver):
         try:
             remove_hidden(folder, self._disk)
         except (CheckpointError, OSError) as error:
-            log.info("left %s: %s", folder, error)
+            log.info("could not remove %s: %s", folder, error)
 
 
 def _own(attempt: Attempt, chosen: list[tuple[Part, int, int]], taken: dict[int, Taken]) -> Iterator[Part]:
-    """What this host writes, from its memory."""
+    """Yield the parts that this host writes, backed by its own memory."""
     for part, start, stop in chosen:
         assert isinstance(part.data, RemoteBytes)
         data = partial(_bytes, attempt, taken[part.data.slot], part.data.entry, start, stop)
@@ -289,7 +293,7 @@ def _own(attempt: Attempt, chosen: list[tuple[Part, int, int]], taken: dict[int,
 
 
 def _bytes(attempt: Attempt, share: Taken, entry: ArenaEntry, start: int, stop: int) -> memoryview:
-    """Elements [start, stop) of the tensor that the entry is of. Raises once nobody waits for this host's part."""
+    """Return elements [start, stop) of the entry's tensor. Raises if the attempt is over or has failed."""
     attempt.wanted()
     item = ITEM_BYTES[entry.dtype]
     return share.view(entry)[(start - entry.start) * item : (stop - entry.start) * item]

@@ -1,15 +1,15 @@
-"""The saver's loop: wait for a due step, copy it, write it, tidy up, say so.
+"""The checkpoint saver's main loop: wait for a due step, copy it, write it, report it and prune.
 
-    watch snapshots ──▶ pick ──▶ copy (ranks leave it untouched) ──▶ due = nothing ──▶ compose ▸ write ▸ latest ▸ prune
+    watch snapshots ──▶ pick ──▶ copy (ranks retain the step) ──▶ nothing is due ──▶ compose ▸ write ▸ latest ▸ prune
           ▲                                                                                            │
           └──────────────────────── due = next multiple after the newest step ◀───────────────────────┘
 
-While it writes nothing is due: training that is faster than the disk gets fewer checkpoints, never fewer snapshots.
-Whatever fails costs that checkpoint only, and is told; the next one is tried. Ends at stop(), or when the script is at
-its next trainer, after a last checkpoint of the newest state that all ranks have whole. Invariants:
+Nothing is due during a write, so training that outpaces the disk gets fewer checkpoints but never fewer snapshots. A
+failure is reported and costs only that checkpoint. The loop ends on stop() or when the script moves to its next
+trainer, after a final checkpoint of the newest step that is complete on all ranks. Invariants:
 
-* nothing is due before the saver beats, and nothing stays due while it does not look;
-* "latest" and pruning follow a commit; only a disk without room for one more checkpoint is pruned before (room.py).
+* Nothing is due before the saver's heartbeats start, and nothing stays due while the saver is not watching.
+* "latest" is updated and old checkpoints are pruned after a commit. Only a full disk is pruned earlier (disk_space.py).
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ BEAT_S: Final = 0.5
 WATCH_S: Final = 0.2
 """How long stop() may go unnoticed."""
 RECONNECT_S: Final = 5.0
-"""Without a snapshot manager for so long there is no job any more: its agent restarts it within milliseconds."""
+"""The job is considered over after this long without a snapshot manager. The agent restarts one in milliseconds."""
 RETRY_S: Final = 0.1
 VALIDATION_S: Final = 60.0
-"""Longest that a written checkpoint waits for the validation of its step to be rated; else it goes unrated."""
+"""Longest wait for the validation loss of a checkpoint's step. After that it is saved without a metric."""
 _METRIC_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What to save, where, and what to keep."""
+    """When and where to save checkpoints, and how many to retain."""
 
     folder: Path
     every: int
@@ -68,42 +68,42 @@ class Options:
     """Step that the job starts from."""
     job: str
     trainer: int = 1
-    """Number of the one in the script whose steps these are; once the ranks are at the next one, all is saved."""
+    """Number of the script's trainer to save. Its final checkpoint is written when the ranks reach the next one."""
 
 
 class Saver:
-    """See the module's docstring. One thread, and one that beats."""
+    """The checkpoint saver of a single host. Uses a main thread and a heartbeat thread."""
 
     def __init__(
         self,
         connect: Callable[[], SmpClient],
         page: SaverPage,
         options: Options,
-        tell: Callable[[dict[str, Any]], None],
+        report: Callable[[dict[str, Any]], None],
         disk: Disk | None = None,
     ) -> None:
         self._connect = connect
         self._page = page
         self._options = options
-        self._tell = tell
+        self._report = report
         self._disk = disk or Disk()
         self._client: SmpClient | None = None
         self._stopping = threading.Event()
         self._ended = threading.Event()
         self._slots: Collection[int] = range(options.world_size)
         self._divided: dict[int, Collection[int]] = {}
-        """Partition of the job -> its ranks, as their snapshots tell."""
+        """Maps a partition number to its ranks, as recorded in their snapshots."""
         self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
-        self._told: str = ""
+        self._last_reason = ""
         self._was_full = False
 
     def stop(self) -> None:
-        """The job ends: write what is newest, and return from run(). Safe in a signal handler."""
+        """Make run() write the newest state and return. Safe to call from a signal handler."""
         self._stopping.set()
 
     def run(self) -> bool:
-        """Until stop(), or until there is no snapshot manager any more. Whether the newest state is on disk then."""
+        """Run until stop() or until the snapshot manager is gone. Returns whether the newest state is on disk."""
         beats = threading.Thread(target=self._beat, name="saver-beat", daemon=True)
         beats.start()
         try:
@@ -118,7 +118,7 @@ class Saver:
                     since = 0
                     continue
                 if self._turn(halves):
-                    since = 0  # what came meanwhile was not looked at
+                    since = 0  # changes during the save have not been seen
             return self._last() and not self._newest_is_damaged()
         finally:
             self._page.due = NO_STEP
@@ -126,19 +126,19 @@ class Saver:
             beats.join()
 
     def _under(self, halves: Iterable[HalfInfo], partition: int | None = None) -> tuple[HalfInfo, ...]:
-        """Those that were made under a partition, the newest if none is said; and whose are to be saved then."""
+        """Return the complete snapshots of a partition (default: the newest), and select its ranks for saving."""
         ranks = range(self._options.world_size)
-        whole = [half for half in halves if half.whole and half.slot != PARITY_SLOT]  # parity is of no partition
+        whole = [half for half in halves if half.whole and half.slot != PARITY_SLOT]  # parity has no partition
         number = max((half.partition for half in whole), default=0) if partition is None else partition
         found = tuple(half for half in whole if half.partition == number)
         if found and number not in self._divided:
-            with contextlib.suppress(SnapshotError):  # overwritten meanwhile: the next look will tell
+            with contextlib.suppress(SnapshotError):  # overwritten meanwhile: retried on the next poll
                 self._divided[number] = ranks_of(self._need_client(), found[0]) or ranks
         self._slots = self._divided.get(number, ranks)
         return found
 
     def _turn(self, halves: tuple[HalfInfo, ...]) -> bool:
-        """Save what is due, if it is there. Whether that took a while."""
+        """Save the due step if it is available. Returns whether a save was attempted, which takes time."""
         halves = self._under(halves)
         self._page.due = self._next
         step = pick(halves, self._slots, self._next)
@@ -154,7 +154,7 @@ class Saver:
         return self._client
 
     def _reconnect(self) -> bool:
-        """Whether there is a snapshot manager again; its agent restarts it."""
+        """Wait for the agent to restart the snapshot manager. Returns False if it does not come back."""
         deadline = time.monotonic() + RECONNECT_S
         while not self._stopping.wait(RETRY_S) and time.monotonic() < deadline:
             if self._client is not None:
@@ -173,29 +173,29 @@ class Saver:
     # ---- one checkpoint -------------------------------------------------------------------------------
 
     def _last(self) -> bool:
-        """The newest state that is whole: what a job that is stopped, or done, or failed, leaves. Whether it is there.
+        """Save the newest complete state when the job stops, finishes or fails. Returns whether it is on disk.
 
-        Nothing is lost either by a job that was about to train and has no step yet: it has memory, but nothing in it.
+        A job that has allocated its buffers but completed no step has nothing to lose, and also counts as saved.
         """
         self._page.due = NO_STEP
         try:
             there = self._need_client().list()
         except PeerLost as error:
-            log.warning("no last checkpoint: %s", error)
+            log.warning("cannot write the final checkpoint: %s", error)
             return False
         step, halves = None, tuple[HalfInfo, ...]()
-        self._saved = self._newest_saved()  # what was written may have been removed since
+        self._saved = self._newest_saved()  # a written checkpoint may have been removed since
         safe = all(half.step <= max(self._saved, 0) + 1 for half in there)
         for partition in sorted({half.partition for half in there if half.slot in self._slots}, reverse=True):
-            if step is None:  # when the job had just gone over to the newest one, the one before is whole
+            if step is None:  # right after repartitioning, only the previous partition is complete
                 halves = self._under(there, partition)
                 step = pick_last(halves, self._slots, self._saved)
-                safe |= bool(common([holdings(halves)], self._slots))  # else steps were trained that a rank has lost
+                safe |= bool(common([holdings(halves)], self._slots))  # otherwise a rank has lost trained steps
         if step is None:
             return bool(there) and safe
         newest = step
         while step is not None and not self._save(step, halves, last=True):
-            halves = tuple(half for half in halves if half.step < step)  # damaged: the one before is better than none
+            halves = tuple(half for half in halves if half.step < step)  # damaged: fall back to an earlier step
             step = pick_last(halves, self._slots, self._saved)
         return step == newest
 
@@ -209,12 +209,12 @@ class Saver:
         return max(damaged, default=NO_STEP) > max(self._newest_saved(), 0)
 
     def _save(self, step: int, halves: tuple[HalfInfo, ...], *, last: bool = False) -> bool:
-        """Copy, write, tidy up. Afterwards the next one is due, whether this one came to be (True) or not."""
+        """Copy and write one step, then prune. Returns whether the checkpoint was written."""
         started = time.monotonic()
         try:
             taken = take(self._need_client(), step, halves, self._slots)
         except SnapshotIncomplete as error:
-            log.info("step %d is not to be had: %s", step, error)  # overwritten meanwhile: look again
+            log.info("step %d is not available: %s", step, error)  # overwritten meanwhile: poll again
             self._stopping.wait(RETRY_S)
             return False
         except (SnapshotError, PeerLost) as error:
@@ -233,10 +233,10 @@ class Saver:
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
         self._saved = max(self._saved, step)
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
-        self._told, self._page.failed = "", False
+        self._last_reason, self._page.failed = "", False
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
         seconds = {"seconds": round(time.monotonic() - started, 3), "copy_seconds": round(copied - started, 3)}
-        self._tell({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
+        self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
         self._tidy(step)
 
     def _write(self, step: int, taken: list[Taken], *, last: bool) -> Checkpoint:
@@ -256,7 +256,7 @@ class Saver:
             composed.parts.clear()  # views of memory that is about to be freed
 
     def _metric(self, composed: Composed, step: int, *, last: bool) -> float | None:
-        """By what it is rated: the validation loss if the job validates, else the loss of its step."""
+        """Return the checkpoint's metric: the validation loss if the job validates, otherwise the step's loss."""
         if not composed.validates:
             return composed.loss
         if not composed.validation_due:
@@ -275,20 +275,20 @@ class Saver:
         return max((half.step for half in halves if half.slot in self._slots), default=NO_STEP)
 
     def _failed(self, step: int, error: HoldfastError) -> bool:
-        """Tell it, and go on with the next one; of a step that is not whole nobody needs to hear. False."""
+        """Report a failure and schedule the next checkpoint. An incomplete step is only logged. Returns False."""
         if isinstance(error, SnapshotIncomplete):
-            log.info("step %d is not whole: %s", step, error)
+            log.info("step %d is incomplete: %s", step, error)
             self._next = step + 1
             return False
         self._page.due, self._page.failed = NO_STEP, True
         self._next = next_due(max(step, self._newest()), self._options.every)
         reason = str(error)
-        first = reason.partition("[")[0] != self._told
-        self._told = reason.partition("[")[0]
+        first = reason.partition("[")[0] != self._last_reason
+        self._last_reason = reason.partition("[")[0]
         storage = isinstance(error, StorageError) or is_disk_full(error)
         if is_disk_full(error) and len(committed_steps(self._options.folder)) == 1:
             reason += "; the only checkpoint is not removed to make room, so the disk must hold two"
-        self._tell({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
+        self._report({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
         return False
 
     # ---- the folder -----------------------------------------------------------------------------------
@@ -301,8 +301,8 @@ class Saver:
         return [Candidate(path.name, step, metric_of(path)) for step, path in there.items()]
 
     def _prepare_folder(self) -> None:
-        """Before each checkpoint: somebody may have moved the folder away, and it may have no room for another."""
-        with contextlib.suppress(OSError):  # the write will tell
+        """Before each checkpoint, recreate the folder if it was moved away, and prune early if space is short."""
+        with contextlib.suppress(OSError):  # the write reports the error
             self._options.folder.mkdir(parents=True, exist_ok=True)
         there = committed_steps(self._options.folder)
         if there and (self._was_full or may_not_fit(there[max(there)])):
@@ -322,36 +322,36 @@ class Saver:
             if names:  # a full disk may have left "latest" at one of them
                 write_latest(options.folder, found[-1].name, self._disk)
         except CheckpointError as error:
-            log.warning("making room for a checkpoint: %s", error)
+            log.warning("could not make room for a checkpoint: %s", error)
         return len(committed_steps(options.folder)) < len(found)
 
     def _tidy(self, step: int) -> None:
-        """Point to the new one, and let old ones go. What fails here costs disk space, not a checkpoint."""
+        """Update "latest" and prune old checkpoints. A failure here costs disk space, not a checkpoint."""
         options = self._options
         try:
             write_latest(options.folder, name_of(step), self._disk)
             names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
             prune(options.folder, names, self._disk)
         except CheckpointError as error:
-            self._tell({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
+            self._report({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
 
     def _clear_leftovers(self) -> None:
-        """Remove what savers before this one were killed in the middle of; a folder that somebody holds is theirs."""
+        """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
         with contextlib.suppress(OSError):
             for path in interrupted(self._options.folder):
                 fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     self._disk.remove_tree(path)
-                    log.info("removed %s of an interrupted write", path)
+                    log.info("removed %s left by an interrupted write", path)
                 except OSError as error:
-                    log.info("left %s: %s", path, error)
+                    log.info("did not remove %s: %s", path, error)
                 finally:
                     os.close(fd)
 
 
 def interrupted(folder: Path) -> list[Path]:
-    """Folders of checkpoints that were never committed; one that is being written is among them."""
+    """Return the folders of uncommitted checkpoints, including one that is still being written."""
     with contextlib.suppress(OSError):
         found = [path for path in leftovers(folder) if path.name.startswith(".step-")]
         return [path for path in found if path.is_dir() and not path.is_symlink()]
@@ -359,7 +359,7 @@ def interrupted(folder: Path) -> list[Path]:
 
 
 def metric_of(path: Path) -> float | None:
-    """By what a checkpoint is rated; None if it is not."""
+    """Return the metric recorded in a checkpoint, or None if it has none."""
     try:
         with (path / "state" / "trainer.json").open("rb") as file:
             value = json.loads(file.read(_METRIC_BYTES_MAX)).get("metric")

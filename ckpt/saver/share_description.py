@@ -1,9 +1,9 @@
-"""What a host tells of a share that it has copied: all but the bytes, so that every host can compose for all.
+"""Describe a copied share without its tensor data, so that every host can compose the full checkpoint. No I/O.
 
     Taken (memory) ── describe() ──▶ JSON ──▶ Description ── compose() ──▶ parts whose data is RemoteBytes
 
-The digests of all entries come along: copies of tied parameters and buffers of replicas are compared by them. So do
-the bytes of scalar steps and of hyper-parameters that are tensors, which become numbers of the manifest. Pure.
+A description has the digest of every entry, which is used to compare tied parameters and the buffers of replicas. It
+also has the bytes of scalar step counts and of tensor-valued hyperparameters, which become numbers in the manifest.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ SETTING_BYTES_MAX: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class RemoteBytes:
-    """Stands for the bytes of one entry, which are in the memory of the host that has copied the slot's share."""
+    """Placeholder for an entry's bytes, which are in the memory of the host that copied the slot's share."""
 
     slot: int
     entry: ArenaEntry
 
     def __call__(self) -> Buffer:
-        raise AssertionError("the host that has the bytes writes them")
+        raise AssertionError("only the host that has the bytes can write them")
 
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """One slot's share of the state after `step`; stands for a Taken in compose()."""
+    """One slot's share of the state after `step`. compose() accepts it in place of a Taken."""
 
     slot: int
     step: int
@@ -43,24 +43,24 @@ class Description:
 
     @property
     def entries(self) -> tuple[ArenaEntry, ...]:
-        """In the order of the share's table."""
+        """The entries in the order of the share's table."""
         return tuple(self.digests)
 
     def view(self, entry: ArenaEntry) -> memoryview:
-        """The bytes of a scalar step, or of a hyper-parameter."""
+        """Return the bytes of a scalar step count or a hyperparameter."""
         return memoryview(self.scalars[entry])
 
     def data(self, entry: ArenaEntry) -> RemoteBytes:
-        """Where its bytes are."""
+        """Return a placeholder for the entry's bytes."""
         return RemoteBytes(self.slot, entry)
 
     def digest(self, entry: ArenaEntry) -> bytes:
-        """Of the bytes of one entry."""
+        """Return the digest of the entry's bytes."""
         return self.digests[entry]
 
     @staticmethod
     def of(value: Any) -> Description:
-        """From what describe() made."""
+        """Parse the result of describe()."""
         digests, scalars = {}, {}
         for name, state, dtype, shape, start, stop, offset, digest, scalar in value["entries"]:
             entry = ArenaEntry(name, state, dtype, tuple(shape), start, stop, offset)
@@ -71,12 +71,12 @@ class Description:
 
 
 def is_setting(entry: ArenaEntry) -> bool:
-    """Whether it is a hyper-parameter of the optimizer: a rate that is a tensor, not a table that one keeps there."""
+    """Whether the entry is an optimizer hyperparameter such as a tensor learning rate, and not a large table."""
     return entry.state == "extra" and entry.name.startswith("groups[") and entry.nbytes <= SETTING_BYTES_MAX
 
 
 def describe(taken: Taken) -> dict[str, Any]:
-    """A share as JSON."""
+    """Describe a share as JSON."""
     rows = []
     for e in taken.entries:
         scalar = (e.state == "step" and e.nbytes <= STEP_BYTES_MAX) or is_setting(e)

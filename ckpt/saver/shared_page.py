@@ -1,13 +1,14 @@
-"""The page that the saver shares with its host's ranks: a few words, so that neither ever calls the other.
+"""A memory page shared by the checkpoint saver and its host's ranks, so that neither calls the other.
 
-    saver   DUE, BEAT_NS                 first step of which a checkpoint is wanted now; "I live"
-    rank 0  LOSS, VALIDATED              validation loss of a step, which is known only after its snapshot began
-    rank 0  RESERVED                     the step that every rank holds whole and leaves untouched for the saver
-    saver   FAILED                       its last attempt to write a checkpoint failed
-    agent   TRAINER                      number of the script's trainer that the ranks are at
+    writer  words                meaning
+    saver   DUE, BEAT_NS         first step for which a checkpoint is due; heartbeat
+    rank 0  LOSS, VALIDATED      validation loss of a step, which is known only after its snapshot has started
+    rank 0  RESERVED             the step that is complete on every rank and retained for the saver
+    saver   FAILED               the last attempt to write a checkpoint failed
+    agent   TRAINER              number of the script's current trainer
 
-One file of one page that the agent makes before either starts; each word has one writer and is stored at once.
-Invariants: a due step that nobody set reads as NO_STEP; a loss is read together with the step that it is of.
+The agent creates the one-page file before the saver and the ranks start. Each word has one writer and is stored
+atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always read together with its step.
 """
 
 from __future__ import annotations
@@ -29,41 +30,41 @@ _MASK: Final = (1 << 64) - 1
 class SaverWord(IntEnum):
     """Index of each 8-byte word."""
 
-    DUE = 0  # step + 1; 0: nothing is wanted
+    DUE = 0  # step + 1; 0 if nothing is due
     BEAT_NS = 1  # monotonic clock
     VALIDATED = 2  # step + 1, stored after the loss
     LOSS = 3  # bits of a double
-    RESERVED = 4  # step + 1; 0: none
-    TRAINER = 5  # 0: the first
+    RESERVED = 4  # step + 1; 0 if none
+    TRAINER = 5  # 0 means the first
     FAILED = 6
 
 
 class SaverPage:
-    """Either end. Does not own the file's name."""
+    """A mapping of the page, for either side. It does not remove the file."""
 
     def __init__(self, path: Path | str) -> None:
         """Raises ConfigError if there is no such page."""
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError as error:
-            raise ConfigError(f"no page of the saver: {error.strerror}", path=str(path)) from error
+            raise ConfigError(f"cannot open the saver's shared page: {error.strerror}", path=str(path)) from error
         try:
             self._map = mmap.mmap(fd, PAGE_BYTES)
         except (OSError, ValueError) as error:
-            raise ConfigError(f"the page of the saver cannot be mapped: {error}", path=str(path)) from error
+            raise ConfigError(f"cannot map the saver's shared page: {error}", path=str(path)) from error
         finally:
             os.close(fd)
         self._words = memoryview(self._map).cast("Q")
 
     @staticmethod
     def create(path: Path) -> None:
-        """Make the file, with nothing in it; one that is there stays, for ranks may have mapped it."""
+        """Create a zeroed file. An existing file is left alone, because ranks may have mapped it."""
         if not path.exists():
             path.write_bytes(bytes(PAGE_BYTES))
 
     @property
     def due(self) -> int:
-        """The first step of which a checkpoint is wanted; NO_STEP for none."""
+        """The first step for which a checkpoint is due, or NO_STEP."""
         return self._words[SaverWord.DUE] - 1
 
     @due.setter
@@ -73,7 +74,7 @@ class SaverPage:
 
     @property
     def beat_ns(self) -> int:
-        """When the saver last said that it lives."""
+        """Monotonic time of the saver's last heartbeat."""
         return self._words[SaverWord.BEAT_NS]
 
     @beat_ns.setter
@@ -82,7 +83,7 @@ class SaverPage:
 
     @property
     def reserved(self) -> int:
-        """The step that all ranks of the job leave untouched, until nothing is due; NO_STEP for none."""
+        """The step that all ranks retain until nothing is due, or NO_STEP."""
         return self._words[SaverWord.RESERVED] - 1
 
     @reserved.setter
@@ -91,7 +92,7 @@ class SaverPage:
 
     @property
     def trainer(self) -> int:
-        """Number of the script's trainer that the ranks are at."""
+        """Number of the script's current trainer."""
         return self._words[SaverWord.TRAINER] or 1
 
     @trainer.setter
@@ -108,19 +109,19 @@ class SaverPage:
         self._words[SaverWord.FAILED] = int(failed)
 
     def validated(self, step: int, loss: float) -> None:
-        """Rank 0: the validation loss of `step`."""
+        """Publish the validation loss of `step`. Called by rank 0."""
         self._words[SaverWord.VALIDATED] = 0
         (self._words[SaverWord.LOSS],) = struct.unpack("<Q", struct.pack("<d", loss))
         self._words[SaverWord.VALIDATED] = step + 1
 
     def validation(self, step: int) -> float | None:
-        """The validation loss of `step`, if it is there."""
+        """Return the validation loss of `step`, or None if it is not available."""
         if self._words[SaverWord.VALIDATED] != step + 1:
             return None
         (loss,) = struct.unpack("<d", struct.pack("<Q", self._words[SaverWord.LOSS]))
         return float(loss) if self._words[SaverWord.VALIDATED] == step + 1 else None
 
     def close(self) -> None:
-        """Let go of it."""
+        """Unmap the page."""
         self._words.release()
         self._map.close()

@@ -1,13 +1,12 @@
-"""Out of the arenas into memory of our own, and only then is it ours: verified, and of one fill from end to end.
+"""Copy snapshots from the arenas into the saver's own memory, and verify each copy.
 
-    open ▸ table ▸ copy of the data ▸ digest of the copy == what was sealed, if it was yet ▸ still that fill? ▸ Taken
+    open ▸ read the table ▸ copy ▸ compare with the sealed digest, if any ▸ check for an overwrite ▸ Taken
 
-The copy is the only thing that ranks wait for with their next snapshots, so nothing else happens meanwhile; what
-comes after (composing, writing) reads only our own memory. Memory is asked for before it is taken. Invariants:
+Ranks hold back their next snapshots only during this copy, so the saver does nothing else meanwhile. Composing and
+writing read only the copy. Available memory is checked before it is allocated. Invariants:
 
-* a Taken holds exactly the bytes that were sealed, or, where the manager has not judged them yet, those that it will
-  judge, whatever the ranks do after;
-* free() gives all of it back.
+* A Taken holds exactly the bytes that were sealed, or that the manager is about to seal, whatever the ranks do later.
+* free() releases all of its memory.
 """
 
 from __future__ import annotations
@@ -33,42 +32,45 @@ _CHUNK_BYTES: Final = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """One slot's share of the state after `step`, in our memory."""
+    """One slot's share of the state after `step`, copied into the saver's memory."""
 
     slot: int
     step: int
     entries: tuple[ArenaEntry, ...]
     metadata: Any
-    """As it was encoded."""
+    """The metadata, still encoded."""
     memory: mmap.mmap
 
     def view(self, entry: ArenaEntry) -> memoryview:
-        """The bytes of one entry."""
+        """Return the bytes of one entry."""
         start = entry.offset - HEADER_BYTES
         return memoryview(self.memory)[start : start + entry.nbytes]
 
     def data(self, entry: ArenaEntry) -> memoryview:
-        """The same, for who writes it."""
+        """Return the bytes of one entry for the checkpoint writer."""
         return self.view(entry)
 
     def digest(self, entry: ArenaEntry) -> bytes:
-        """Of the bytes of one entry: two copies of a state are compared by it."""
+        """Return the digest of one entry, which is used to compare two copies of a state."""
         return digest_of(self.view(entry))
 
     def free(self) -> None:
-        """Give the memory back; if somebody still holds a view (an error's traceback may), when that goes."""
+        """Release the memory. If a view still exists (in a traceback, for example), it is released with that view."""
         with contextlib.suppress(BufferError):
             self.memory.close()
 
 
 def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterable[int]) -> list[Taken]:
-    """The shares of all `slots` after `step`. SnapshotIncomplete: overwritten meanwhile, or there is no memory."""
-    # A half is preferred to a spare buffer, which its rank may clear at any time.
+    """Copy the shares of all `slots` after `step`.
+
+    Raises SnapshotIncomplete if one was overwritten, and SnapshotError if memory is short.
+    """
+    # Prefer a main buffer to a spare, which its rank may clear at any time.
     ordered = sorted(halves, key=lambda half: -half.half)
     where = {half.slot: half for half in ordered if half.step == step and half.whole}
     wanted = sorted(slots)
     if missing := [slot for slot in wanted if slot not in where]:
-        raise SnapshotIncomplete("not held here, or no longer", step=step, slots=missing)
+        raise SnapshotIncomplete("the snapshot is not on this host or was overwritten", step=step, slots=missing)
     needed, have = sum(where[slot].nbytes for slot in wanted), room()
     if needed > have.available_bytes - RESERVE_BYTES:
         raise SnapshotError(
@@ -85,7 +87,7 @@ def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterab
 
 
 def ranks_of(client: SmpClient, held: HalfInfo) -> list[int]:
-    """The ranks of the job when that snapshot was made; empty: all. SnapshotError: it is there no more."""
+    """Return the job's ranks at the time of a snapshot (empty means all). Raises SnapshotError if it is gone."""
     with client.open(held.slot, held.half) as mapped:
         table = mapped.half.read(held.step)
     extras = [None for entry in table.entries if entry.state == "extra"]
@@ -94,7 +96,7 @@ def ranks_of(client: SmpClient, held: HalfInfo) -> list[int]:
 
 
 def free(taken: Iterable[Taken]) -> None:
-    """Give the memory of all back."""
+    """Release the memory of all copies."""
     for one in taken:
         one.free()
 
@@ -105,7 +107,7 @@ def _take(client: SmpClient, held: HalfInfo) -> Taken:
         table = half.read(held.step)
         start, nbytes = HEADER_BYTES, half.word(HeaderWord.DATA_BYTES)
         if start + nbytes > half.nbytes:
-            raise SnapshotCorrupt("the data does not lie in the arena", slot=held.slot, step=held.step)
+            raise SnapshotCorrupt("the data extends beyond the arena", slot=held.slot, step=held.step)
         memory = mmap.mmap(-1, max(nbytes, 1))
         try:
             with memoryview(memory) as ours:
@@ -117,7 +119,7 @@ def _take(client: SmpClient, held: HalfInfo) -> Taken:
             half.confirm(table)
             if sealed is not None and found != sealed:
                 client.corrupt(held.slot, held.half, held.step)
-                raise SnapshotCorrupt("the data is not what was sealed", slot=held.slot, step=held.step)
+                raise SnapshotCorrupt("the data does not match its sealed digest", slot=held.slot, step=held.step)
         except BaseException:
             memory.close()
             raise
@@ -125,8 +127,8 @@ def _take(client: SmpClient, held: HalfInfo) -> Taken:
 
 
 def _seal(half: Half, held: HalfInfo) -> bytes | None:
-    """The digest that the half's fill was sealed with; None as long as nobody has judged it."""
-    state, *_ = half.peek()  # before the digest, which is stored first
+    """Return the digest that the buffer was sealed with, or None if it is not sealed yet."""
+    state, *_ = half.peek()  # read the state first, because the writer stores the digest first
     if state is HalfState.CORRUPT:
-        raise SnapshotCorrupt("the half is marked corrupt", slot=held.slot, step=held.step)
+        raise SnapshotCorrupt("the snapshot buffer is marked corrupt", slot=held.slot, step=held.step)
     return half.sealed_digest() if state is HalfState.SEALED else None

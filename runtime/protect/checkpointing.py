@@ -1,12 +1,12 @@
-"""`protect(..., checkpoint_dir=...)`: checkpoints that the script asks for, under any launcher or none.
+"""Disk checkpoints for `protect(..., checkpoint_dir=...)`, under any launcher or none.
 
-    under `holdfast run`   the rank names the folder to its agent, which starts the host's saver
-    elsewhere              the host's first rank starts it; every rank of the host holds its standard input
+    under `holdfast run`   the rank sends the folder to its agent, which starts the host's saver
+    otherwise              the host's first rank starts the saver, and all local ranks hold its stdin open
 
-    a rank ends, or gets SIGTERM ──▶ lets go ──▶ the last one waits while the saver writes the newest whole step
+    a rank exits or gets SIGTERM ──▶ closes its end ──▶ the last rank waits until the newest complete step is written
 
-A launcher waits for its ranks and for nobody else, so one rank stays. If all are killed the saver writes all the same.
-Not here: what is written when (ckpt/saver), how it is read (recovery/disk.py).
+Launchers wait only for their ranks, which is why one rank stays. If all ranks are killed, the saver still writes the
+checkpoint. ckpt/saver writes checkpoints and recovery/disk.py reads them.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ END_S: Final = 600.0
 
 @dataclass(frozen=True, slots=True)
 class CheckpointRequest:
-    """The arguments of protect() that are about the disk."""
+    """The checkpoint arguments of protect()."""
 
     folder: str | os.PathLike[str] | None = None
     every: int | None = None
 
     def applied_to(self, identity: Identity) -> Identity:
-        """A rank that saves to the folder, and goes on from the newest checkpoint there. Raises ConfigError."""
+        """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
         if self.every is not None and (self.every < 1 or self.folder is None):
             raise ConfigError(f"checkpoint_every={self.every} must be at least 1, and needs checkpoint_dir")
-        if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line wins
+        if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line has priority
             return identity
         if not identity.snapshots:
-            raise ConfigError("checkpoint_dir needs snapshots, which checkpoints are written from: turn them on")
+            raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = parse_path(self.folder, "checkpoint_dir").absolute()
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -62,15 +62,15 @@ class CheckpointRequest:
 
 
 class SharedSaver:
-    """A rank's hold on the saver of its host, where there is no agent. Any thread."""
+    """A rank's handle on its host's saver when there is no agent. Thread-safe."""
 
     def __init__(self, address: str) -> None:
-        """`address`: that of the one who has started it, and still holds it."""
+        """`address` comes from the rank that started the saver, which must still hold its own handle."""
         pid, page = address.split()
         self.address: Final = address
         self.page: Final = f"/proc/{pid}/fd/{page}"
         self._process = os.pidfd_open(int(pid))
-        self._mapped = SaverPage(self.page)  # its path ends with the saver
+        self._mapped = SaverPage(self.page)  # the path disappears when the saver exits
         self._holding = [os.open(f"/proc/{pid}/fd/0", os.O_WRONLY)]
         self._released = os.open(f"/proc/{pid}/fd/0", os.O_RDONLY)
         self._lock = threading.Lock()
@@ -78,7 +78,7 @@ class SharedSaver:
 
     @staticmethod
     def start(identity: Identity, every: int | None, run: str) -> SharedSaver:
-        """`run`: what the hosts of a job of several have in common; empty for one host."""
+        """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
         page = os.memfd_create("holdfast-saver-page")
         os.ftruncate(page, PAGE_BYTES)
         command = [sys.executable, "-m", "holdfast.ckpt.saver", "--smp", identity.smp, "--job", identity.job]
@@ -100,9 +100,9 @@ class SharedSaver:
             return SharedSaver(f"{process.pid} {page}")
 
     def leave(self, host_bytes: int = 0) -> None:
-        """This rank copies nothing more. The last one of the host returns when the saver has written `host_bytes`.
+        """Release the saver. The host's last rank waits for the final checkpoint, of about `host_bytes`.
 
-        If that checkpoint fails, this process will exit with 1.
+        If that checkpoint fails, this process will exit with code 1.
         """
         with self._lock:
             self._let_go()
@@ -118,6 +118,6 @@ class SharedSaver:
 
 
 def _fail_at_exit() -> None:
-    """Python's exit handlers cannot set the exit code, and os._exit() would skip the script's own. C's run last."""
+    """Exit with 1 from a C exit handler. Python's cannot set the code, and os._exit() would skip the script's."""
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exits.FAILED), None)

@@ -1,14 +1,14 @@
-"""A protected script without `holdfast run`: torchrun, accelerate or srun start its ranks, and all anew if one is lost.
+"""protect() without `holdfast run`: torchrun, accelerate or srun starts the ranks, and restarts all if one dies.
 
-    launcher on this host ◀─ pidfd ─ snapshot manager: started by the first rank that comes, ends with the launcher
-        └── ranks ═══ torch's own store ═══ from which step can all go on?   of each step: are all past it, with a copy?
+    launcher on this host ◀─ pidfd ─ snapshot manager: started by the first local rank, exits with the launcher
+        └── ranks ═══ torch's store ═══ which step can all ranks resume from? has each step been snapshotted by all?
 
-There is neither an agent nor a coordinator, and nobody to ask: the ranks come to the same answers by counting. What one
-of them holds lies on its own host, so that replicas share the work of copying with those of their host only. Not here:
-hosts that are lost, ranks that hang, which need `holdfast run`; checkpoints (saving.py). Invariants:
+There is no agent and no coordinator, so the ranks agree through counters in the store. Snapshots stay on their own
+host, so a replica shares the copying only with local replicas. Lost hosts and hung ranks are not handled; they need
+`holdfast run`. Invariants:
 
-* nothing outlives the launcher for longer than a last checkpoint takes: neither the memory nor its ranks;
-* a snapshot is overwritten only once a newer one is whole on all ranks.
+* Neither the snapshots nor the ranks outlive the launcher by more than the time of a final checkpoint.
+* A snapshot is overwritten only after a newer one is complete on all ranks.
 """
 
 from __future__ import annotations
@@ -55,29 +55,30 @@ from .checkpointing import SharedSaver
 log = logging.getLogger(__name__)
 
 MARKS: Final = ("TORCHELASTIC_RUN_ID", "SLURM_STEP_ID")
-"""What launchers that start ranks anew give to these, and have not themselves; the innermost first."""
+"""Variables that restarting launchers set for their ranks but not for themselves, innermost launcher first."""
 LEFT_S: Final = 3600
-"""So long nobody may come for the memory, whatever has become of the launcher: others may be late to a rendezvous."""
+"""How long the snapshot manager stays without clients. It is generous because a rendezvous may be slow."""
 COPY_S: Final = 10.0
 POLL_FIRST_S: Final = 0.0005
 POLL_MOST_S: Final = 0.05
 RANK_BITS: Final = 16
 DUE_MOST: Final = 1 << 30
-"""One counter of 63 bits a step holds the ranks that are past it, those that hold it, and when a checkpoint is due."""
+"""One 63-bit counter per step packs the ranks past it, the ranks that hold it, and the due checkpoint step."""
 ONE_HOST: Final = (
-    "if a process dies, all go on from the memory of this host; only `holdfast run` makes up for lost hosts and ranks "
-    "that hang"
+    "if a process dies, all ranks resume from this host's memory; recovery from lost hosts and hung ranks requires "
+    "`holdfast run`"
 )
 SHARED: Final = (
-    "torchrun's restarts fail, as it is started here (pytorch issue 135712): give it --rdzv-backend c10d, and set "
+    "torchrun cannot restart ranks with its current options (pytorch issue 135712): pass --rdzv-backend c10d and set "
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"
 )
 
 
 def launcher_of(environment: Mapping[str, str], parent: int, proc: Path = Path("/proc")) -> tuple[int, str]:
-    """(pid, name of the job on this host) of who started this rank, also through other programs; (0, "") for nobody.
+    """Find the launcher of this rank, looking through any wrapper programs above `parent`, its parent process.
 
-    `parent`: of this process. The name is of this launch only, and nobody has to be told it.
+    Returns the launcher's PID and the job's name on this host, or (0, "") if there is no launcher. The name is unique
+    to this launch, and every local rank derives the same one without communication.
     """
     mark = next((name for name in MARKS if name in environment), "")
     while mark and parent and _has(proc / str(parent) / "environ", mark):
@@ -88,7 +89,7 @@ def launcher_of(environment: Mapping[str, str], parent: int, proc: Path = Path("
 
 
 def _job_of(launcher: int, mark: str, proc: Path = Path("/proc")) -> str:
-    # Containers may share the names of sockets, and have numbers of their own for processes.
+    # Containers may share socket names while having separate PID namespaces.
     born, numbers = _stat(proc, launcher)[19], os.readlink(proc / "self" / "ns" / "pid")
     job = repr((os.getuid(), mark, launcher, born, numbers))
     return "holdfast-" + hashlib.sha256(job.encode()).hexdigest()[:32]
@@ -97,31 +98,33 @@ def _job_of(launcher: int, mark: str, proc: Path = Path("/proc")) -> str:
 def _has(environ: Path, name: str) -> bool:
     try:
         return any(item.startswith(f"{name}=".encode()) for item in environ.read_bytes().split(b"\0"))
-    except PermissionError:  # of another user, so it is none of our processes
+    except PermissionError:  # another user's process, so not one of this job's
         return False
 
 
 def _stat(proc: Path, process: int) -> list[str]:
-    """State, parent, ... of a process, by man 5 proc; its name, which comes before, may hold anything."""
+    """Return the fields of /proc/PID/stat after the name (state, parent, ...), which may contain any character."""
     return (proc / str(process) / "stat").read_text().rpartition(")")[2].split()
 
 
 class Foreign:
-    """A rank's place among the others of its launcher. Main thread only, but for its own threads."""
+    """Coordinates a rank with its peers under an external launcher. Call it from the main thread only."""
 
     def __init__(self, session: Session, launcher: int, name: str, device: torch.device, every: int | None) -> None:
-        """Meet the others. `every`: steps between checkpoints, if the identity has a folder. Raises ConfigError."""
+        """Meet the other ranks. `every` is the checkpoint interval, if a folder is set. Raises ConfigError."""
         self.copied: Callable[[float], bool] = lambda patience_s: True
-        """Whether the copy under way is whole, within that time."""
+        """Waits up to the given time for the copy in progress, and returns whether it is complete."""
         self.on_keep: Callable[[Keep], None] = lambda keep: None
         self._launcher, self._name = os.pidfd_open(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
         store: Any = _get_default_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
-            raise ConfigError("protect() was called before: give it all modules, optimizers and others at once")
+            raise ConfigError(
+                "protect() was already called: pass all modules, optimizers and other objects in one call"
+            )
         part_from_children()
-        # A store of torchrun's own agent still has what the ranks before us said: their number is another.
+        # The store of torchrun's agent still has the keys of earlier attempts, so each attempt uses a random prefix.
         attempt = torch.tensor([secrets.randbits(62)], device=device)
         if grouped:
             dist.broadcast(attempt, 0)
@@ -131,7 +134,7 @@ class Foreign:
         if number == 1:
             _need_manager(name, self._launcher)
         if grouped:
-            dist.all_reduce(attempt)  # all have said where they are
+            dist.all_reduce(attempt)  # barrier: every rank has registered its host
         here = range(1, self._store.add(name, 0) + 1)
         self.near: Final = frozenset(int(self._store.get(f"{name} {number}")) for number in here)
         """The ranks on this host."""
@@ -139,7 +142,7 @@ class Foreign:
         session.identity = replace(session.identity, job=name, smp=name, token=name)
         if session.injector.faults:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
-        self._told: SimpleQueue[Holds] = SimpleQueue()
+        self._reports: SimpleQueue[Holds] = SimpleQueue()
         self._past = NO_STEP
         self._ending = False
         self._saver: SharedSaver | None = None
@@ -154,60 +157,61 @@ class Foreign:
         atexit.register(self._leave, os.getpid())
 
     def _lasting_page(self, name: str) -> LeasePage:
-        """It remembers which scripted faults have fired."""
+        """Return a lease page that survives restarts, to record which scripted faults have fired."""
         with SmpClient(name, job=name, token=name, role="rank", trainer=1) as client:
             mapped = client.arena(PARITY_SLOT - 1 - self._rank, 0, HEADER_BYTES + PAGE_BYTES)
         return LeasePage(memoryview(mapped.half.memory)[HEADER_BYTES:])
 
-    # ---- where to go on, and what is needed for it --------------------------------------------------
+    # ---- the resume step and snapshot retention --- --------------------------------------------------
 
     def resume_step(self, steps: Collection[int]) -> int:
-        """The newest step that all ranks can restore; 0: none. `steps`: what this one can. Waits for the slowest."""
+        """Return the newest step that all ranks can restore, or 0. `steps` are this rank's. Waits for all ranks."""
         store = self._store
         store.set(f"can {self._rank}", " ".join(map(str, steps)))
         if self._rank == 0:
-            told = [set(map(int, store.get(f"can {rank}").split())) for rank in range(self._world_size)]
-            step = max(set.intersection(*told), default=0)
+            offered = [set(map(int, store.get(f"can {rank}").split())) for rank in range(self._world_size)]
+            step = max(set.intersection(*offered), default=0)
             store.set("resume", str(step))
             if step:
-                _say(f"all ranks go on after step {step}")
-            elif any(told):
-                _say("no step is whole in the memory of all hosts: the job begins anew")
+                _notify(f"all ranks resume after step {step}")
+            elif any(offered):
+                _notify("no snapshot is complete on all hosts; restarting from step 0")
             elif os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0" and any(name in os.environ for name in MARKS):
-                _say(SHARED if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" else ONE_HOST)
+                _notify(SHARED if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" else ONE_HOST)
         step = int(store.get("resume"))
         threading.Thread(target=self._decide, args=(step,), name="holdfast-keeping", daemon=True).start()
         return step
 
     def holds(self, holds: Holds) -> None:
-        """This rank is past a step. Never waits, unless the process is about to end."""
+        """Report that this rank is past a step. Blocks only if the process is about to exit."""
         if self._ending:
-            threading.Event().wait()  # the saver reads the halves: no further step may overwrite one
-        if holds.step > self._past:  # what is said again waits for other hosts, or for the saver
+            threading.Event().wait()  # the saver is reading the buffers, so no further step may overwrite one
+        if holds.step > self._past:  # a repeated report only waits for other hosts or for the saver
             self._past = holds.step
-            self._told.put(holds)
+            self._reports.put(holds)
 
     def _decide(self, due: int) -> None:
-        """Of each step that all ranks are past: do all hold what was due then? All take the same steps, in order."""
+        """Decide which snapshots to retain once all ranks are past a step. All ranks see the same steps in order."""
         sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
         try:
             while True:
-                holds = self._told.get()
+                holds = self._reports.get()
                 held, wanted = self._count(holds, held=due in holds.steps)
                 sealed = due if held else sealed
                 saving = reserved({saving, sealed}, Durability(sealed, due=wanted))
                 if self._rank == 0:
-                    self._store.delete_key(f"step {before}")  # who has counted this one has done with that
+                    # every rank that counted this step is done with the previous one
+                    self._store.delete_key(f"step {before}")
                 before, due = holds.step, holds.step + 1
                 self.on_keep(Keep(0, holds.step, frozenset({sealed, saving} - {NO_STEP}), sealed, due=wanted))
-        except dist.DistError as error:  # whoever had the store has ended: so does the job, or this attempt
-            log.info("nothing is known of other ranks any more: %s", error)
+        except dist.DistError as error:  # the store's host process has exited, so the job or this attempt is ending
+            log.info("lost contact with the other ranks: %s", error)
             self.on_keep(Keep(0, holds.step, holds.steps, sealed))
 
     def _count(self, holds: Holds, *, held: bool) -> tuple[bool, int]:
-        """Wait until all ranks are past the step. Whether all `held`; from which step rank 0's saver wants one.
+        """Wait until all ranks are past the step. Returns whether all `held` it, and rank 0's due checkpoint step.
 
-        Asks again and again: who waits inside of torch when Python ends takes the process down with him.
+        This polls, because a thread blocked in torch at interpreter exit crashes the process.
         """
         what, due = f"step {holds.step}", min(holds.due, DUE_MOST) + 1 if self._rank == 0 else 0
         counted = self._store.add(what, 1 + (held << RANK_BITS) + (due << 2 * RANK_BITS))
@@ -218,7 +222,7 @@ class Foreign:
         due, holders = divmod(counted >> RANK_BITS, 1 << RANK_BITS)
         return holders == self._world_size, due - 1
 
-    # ---- the end ------------------------------------------------------------------------------------
+    # ---- shutdown-----------------------------------------------------------------------------------
 
     def _end_in_order(self) -> None:
         """End with the launcher; and on SIGTERM, with which it ends ranks when another is lost, not within a copy.
@@ -245,7 +249,7 @@ class Foreign:
         threading.Thread(target=told, name="holdfast-end", daemon=True).start()
 
     def _leave(self, process: int) -> None:
-        """Have the last committed step in memory, and on disk if that is asked for. Nothing in a child of `process`."""
+        """Finish the snapshot of the last committed step, and its checkpoint if enabled. No-op in a forked child."""
         if os.getpid() == process:
             self._ending = True
             self.copied(COPY_S)
@@ -259,7 +263,7 @@ class Foreign:
         while True:
             ready = {descriptor for descriptor, _ in poller.poll()}
             if self._launcher in ready:
-                os._exit(1)  # orphans do not train
+                os._exit(1)  # an orphaned rank must not keep training
             if signal.SIGTERM in os.read(signals, 4096) and ours():
                 break
         self._leave(os.getpid())
@@ -269,25 +273,25 @@ class Foreign:
 
 @cache
 def _own_store() -> Any:
-    """Of a process that has no group."""
+    """Return the store of a process that has no process group."""
     return torch._C._distributed_c10d.HashStore()
 
 
 def connect(session: Session, device: torch.device, every: int | None = None) -> Foreign | None:
-    """The others that this process was started with; None if nobody would go on from its state. Raises ConfigError."""
+    """Connect to the other ranks, or return None if nothing would resume from this state. Raises ConfigError."""
     launcher, name = launcher_of(os.environ, os.getppid())
     restarts = launcher and os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0"
     if not session.identity.snapshots or not (restarts or session.identity.checkpoints):
         return None
-    if not launcher:  # each rank is a host of its own
+    if not launcher:  # treat each rank as a separate host
         launcher, name = os.getpid(), _job_of(os.getpid(), "")
     if not dist.is_initialized() and session.identity.world_size > 1:
-        raise ConfigError("protect() comes after init_process_group(), or start the script with `holdfast run`")
+        raise ConfigError("call protect() after init_process_group(), or start the script with `holdfast run`")
     return Foreign(session, launcher, name, device, every)
 
 
 def _need_manager(name: str, launcher: int) -> None:
-    """Have a snapshot manager on this host that lives as long as the launcher. Raises ConfigError."""
+    """Ensure that this host has a snapshot manager that lives as long as the launcher. Raises ConfigError."""
     try:
         SmpClient(name, job=name, token=name, role="admin").close()
         return
@@ -311,7 +315,7 @@ def _need_manager(name: str, launcher: int) -> None:
 
 
 def _held_bytes(name: str) -> int:
-    """The size of this host's snapshots; 0 if the manager does not answer."""
+    """Return the size of this host's snapshots, or 0 if the manager does not answer."""
     try:
         with SmpClient(name, job=name, token=name, role="admin") as client:
             return client.held_bytes()
@@ -319,5 +323,5 @@ def _held_bytes(name: str) -> int:
         return 0
 
 
-def _say(line: str) -> None:
+def _notify(line: str) -> None:
     print(f"holdfast: {line}", file=sys.stderr, flush=True)

@@ -1,12 +1,12 @@
-"""Snapshots of a script's state, whose ranks have no barrier of ours to tell each other what they hold.
+"""Snapshots for protect(), whose ranks have no Holdfast barrier at which to exchange what they hold.
 
-    commit of s+1 ─┬─▶ Holds: "past s, I hold s and s-1 whole" ──▶ coordinator, once all ranks are past s
-                   └─▶ waits for a free half ◀── Keep: "only s is needed" ──────┘
-    optimizer.step of s+2 ▸ fence(): copied whole; or not begun for a while, then s+1 is left out
+    commit of s+1 ─┬─▶ Holds: "past s, snapshots s and s-1 are complete" ──▶ coordinator, once all ranks are past s
+                   └─▶ wait for a free buffer ◀── Keep: "only s is needed" ──────┘
+    optimizer.step of s+2 ▸ fence(): wait for the copy of s+1, or skip it if it does not start soon
 
-A rank may be steps ahead of another, so it never decides by itself what to overwrite: the newest step that all hold
-might be one that only it has dropped. Not here: the decision (launcher/coordinator/retention.py). Invariant: a half is
-overwritten only if its step was decided on, and is not among those that are kept; but for a stop (snapshot.py).
+One rank may be several steps ahead of another, so a rank never decides alone what to overwrite: it might drop the
+newest step that all ranks hold. launcher/coordinator/retention.py decides. Invariant: a buffer is overwritten only if a
+decision covers its step and does not retain it, except when the job is stopped (snapshot/writer.py).
 """
 
 from __future__ import annotations
@@ -35,44 +35,44 @@ FINISH_S: Final = 30.0
 PAUSE_S: Final = 0.05
 POLL_S: Final = 0.002
 SOON_S: Final = 0.25
-"""Ranks that add up gradients are at the same step, so the decision is on its way; others may be far apart."""
+"""Wait for a decision. Ranks that all-reduce gradients are in step, so it comes soon; others may be far apart."""
 
 
 def free_half(steps: Mapping[int, int], keep: Keep) -> int | None:
-    """The half to overwrite next, of those that hold these steps; None if each may be needed yet."""
+    """Return the buffer to overwrite next, given each buffer's step, or None if all may still be needed."""
     free = [half for half, step in steps.items() if step <= keep.decided and step not in keep.steps]
     return min(free, key=lambda half: steps[half], default=None)
 
 
 def worth_waiting(step: int, keep: Keep, now: Holdings) -> bool:
-    """Whether the loop gains by waiting while the snapshot of `step` has no free half.
+    """Whether the loop benefits from waiting while the snapshot of `step` has no free buffer.
 
-    Once the step before is decided on, no half becomes free until this rank commits again. From then on a pause only
-    lets parity and the saver catch up, so that the next step is kept: the job may be stopped after it.
+    Once the previous step is decided, no buffer becomes free until this rank commits again. A pause then only lets
+    parity and the saver catch up so that the next step gets a snapshot, which matters if the job is stopped after it.
     """
     parity_lags = keep.placement != 0 and now.parity < keep.sealed
     return keep.decided < step - 1 or parity_lags or NO_STEP < now.due <= keep.sealed
 
 
 class ScriptSnapshots(Snapshots):
-    """See the module's docstring. `kept` is called by any thread, the rest by the main thread."""
+    """Snapshots whose retention follows Keep decisions. Any thread may call `kept`; the rest is for the main thread."""
 
     def __init__(
         self, owner: ScriptState, session: Session, device: Device, *, every: int, tell: Callable[[Holds], None]
     ) -> None:
-        """`tell` gets what this rank holds, and must not wait."""
+        """`tell` receives what this rank holds, and must not block."""
         super().__init__(owner, session, device, every=every, exact=True)
         self._state = owner
         self._watched: CopyJob | None = None
         self._spared: CopyJob | None = None  # the waiting job, if a spare buffer has taken it
         self.reporter = Reporter(owner, session, device, tell)
-        self._superseded: list[int] = []  # halves with steps that this generation recomputes
-        self._mixed = NO_STEP  # the step that was left out because the replicas differed
+        self._superseded: list[int] = []  # buffers with steps that this generation recomputes
+        self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
-        self._late = False  # a decision did not come soon: none is waited for until one has come
+        self._late = False  # a decision was late, so do not wait again until one arrives
 
     def begin(self, step: int, *, must: bool = False) -> None:
-        """Copy the state after `step` once a half is free for it, unless it changes before. Never waits."""
+        """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks."""
         if not self.enabled:
             return
         if step % self.every and not must:
@@ -88,13 +88,13 @@ class ScriptSnapshots(Snapshots):
             self._go_on()
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
-        """What this rank has of the state up to `step`, and will not get more of."""
+        """Return this rank's final report of the snapshots that it has up to `step`."""
         now = self.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
         return Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
 
     def kept(self, keep: Keep) -> None:
-        """What all ranks hold was decided on."""
+        """Apply a retention decision."""
         with self._gate:
             self._keep = keep
             self._former = self._former if keep.sealed == NO_STEP else None
@@ -106,7 +106,7 @@ class ScriptSnapshots(Snapshots):
     def _go_on(self) -> None:
         if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
             self._mixed = self._waiting.step
-            self._leave_out()  # shares of different states would restore none of them
+            self._leave_out()  # shares of differing replicas could not restore any of them
         steps = {half: step for half, step in enumerate(self.steps()) if half != self._former}
         half = free_half(steps, self._keep) if self._waiting is not None else None
         if self._waiting is not None and half is not None:
@@ -116,13 +116,13 @@ class ScriptSnapshots(Snapshots):
             self._spared = waiting if self._start_spare(waiting) else None
 
     def copied(self, patience_s: float) -> bool:
-        """Whether the last step that was committed is copied, within that time plus an allowance (any thread)."""
+        """Wait `patience_s` plus a size allowance for the last committed step's copy (any thread). True if done."""
         with self._gate:
             self._gate.wait_for(lambda: self._waiting is None, SOON_S)
         return self.whole(patience_s + allowance_s(self.host_bytes))
 
     def complete(self) -> None:
-        """All steps are done: wait until all ranks hold the last state, for the script may do anything to it now."""
+        """After the last step, wait until all ranks hold the final state, since the script may now modify it."""
         step, until = self._owner.step, time.monotonic() + FINISH_S + allowance_s(self.host_bytes)
         if self.enabled and step % self.every:
             self.begin(step, must=True)
@@ -139,14 +139,14 @@ class ScriptSnapshots(Snapshots):
                 while self._keep is before and (left_s := until - time.monotonic()) > 0:
                     self._gate.wait(left_s)
                 if self._keep is before:
-                    log.warning("the state after the last step is not in memory: other ranks are not as far")
+                    log.warning("the final state has no complete snapshot: other ranks have not reached the last step")
                     break
-                if self._waiting is not None:  # for parity, or for the saver
+                if self._waiting is not None:  # it waits for parity or for the saver
                     self._gate.wait(PAUSE_S)
         self.fence()
 
     def fence(self) -> None:
-        """The state is about to change: wait for the copy of it, or leave it out if that does not begin soon."""
+        """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
         until = time.monotonic() + SOON_S
         with self._gate:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.
@@ -154,7 +154,7 @@ class ScriptSnapshots(Snapshots):
                 if self._steps[half := self._superseded.pop()] == NO_STEP and self.whole(0):
                     self._discard(half)
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
-                self._gate.wait(POLL_S)  # parity and the saver tell by pages in memory, and wake nobody
+                self._gate.wait(POLL_S)  # parity and the saver report through shared pages, which must be polled
                 self._late = self._waiting is not None and time.monotonic() > until
         if self._leave_out() and self._spared is None:
             self._count_skipped()
@@ -163,14 +163,15 @@ class ScriptSnapshots(Snapshots):
         job, self._watched = self._watched, None
         if job is not None and (names := job.changed()):
             self._state.copy_early(names)
-            with self._gate:  # a change may have begun before the copy ended; no rank counts on this step yet
+            with self._gate:  # the change may have started during the copy; no rank relies on this step yet
                 for index in [index for index, step in (self._steps | self._spares).items() if step == job.step]:
                     self._discard(index)
 
     def goes_on_from(self, step: int, before: int) -> None:
-        """All ranks go on from the state after `step`: what is newer will be done again, what is older nobody needs.
+        """Prepare to resume after `step`. Newer snapshots will be recomputed, and older ones are not needed.
 
-        If it was kept under another partition, `before`, it stays until all ranks hold a step under the present one.
+        If the step was snapshotted under another partition, `before`, it is retained until all ranks hold a step under
+        the current partition.
         """
         if not step and self._state.overwritten:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
@@ -186,7 +187,7 @@ class ScriptSnapshots(Snapshots):
             self._keep = Keep(decided=step, steps=frozenset({step}))
 
     def drop(self, slot: int, step: int | None = None) -> None:
-        """Nobody is to go on from what this host holds of that rank after `step`; None: after any."""
+        """Drop this host's snapshot of rank `slot` after `step`, or all of them if None, so that none is resumed."""
         for half in self.connect().list():
             if half.slot == slot and step in (None, half.step):
                 self.connect().drop(slot, half.half)

@@ -1,16 +1,16 @@
-"""The state of a script, as snapshots, checkpoints and recovery see it (owner.py): whatever it gives to protect().
+"""The StateOwner (state/owner.py) for the objects that a script passes to protect().
 
-    modules      parameters and buffers, by the model's own names (names.py)          ┐
-    optimizers   what they keep of these parameters (optimizer.py)                    ├─ entries()
-    the others   state_dict(): schedulers, scalers, samplers, averages, a user's own  ── metadata(), with generators
+    modules      parameters and buffers, by the model's own names (param_names.py)         ┐
+    optimizers   their state for those parameters (state/optimizer.py)                     ├─ entries()
+    others       state_dict() of schedulers, scalers, samplers, averages, user objects     ── metadata(), with RNG state
 
-A script has one unit, 0, which every rank hosts; of a DTensor it has a range of elements. So what some ranks kept any
-other number of ranks can load. Tensors are registered once: entries() looks whether they are still the same objects,
-and calls no state_dict() of modules or optimizers. Not here: when a step is committed (run.py), data (batches.py).
+The model counts as one layer, number 0, that every rank hosts, and a rank's part of a DTensor is a range of elements.
+Any number of ranks can therefore load what another number saved. Tensors are registered once: entries() only checks
+that they are still the same objects, and never calls state_dict() on modules or optimizers.
 
-Invariant: between two optimizer steps only entries with `early` change. A parameter that no optimizer trains and that
-was seen to change (an average, a codebook, an update by hand) is one from then on; so is any that changed while it was
-being copied (changes.py).
+Invariant: between two optimizer steps, only entries marked `early` change. A parameter that no optimizer trains is
+marked once it is seen to change (an average, a codebook, a manual update). So is any parameter that changed while it
+was being copied (snapshot/mutation_check.py).
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from .state_adapters import HookStates, Implicit, OptimizerExtras, active_layers
 
 log = logging.getLogger(__name__)
 MIRRORED_BYTES: Final = 3 << 20
-"""Ranks that share a snapshot mirror their other tensors to another host in one message, which holds 4 MiB."""
+"""Ranks that share a snapshot mirror their other tensors to another host in one message of at most 4 MiB."""
 _TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
 @dataclass(frozen=True, slots=True)
 class _Range:
-    """The elements of a DTensor that are here."""
+    """The local elements of a DTensor."""
 
     whole: tuple[int, ...]
     start: int
@@ -64,7 +64,7 @@ class _Range:
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """The state as load() left it, until the script's loop goes on."""
+    """The state as load() left it, remembered until the script's loop resumes."""
 
     tensors: Watch
     fingerprints: dict[str, Any]
@@ -72,7 +72,16 @@ class _Loaded:
 
 
 class ScriptState:
-    """Of one rank. Who commits a step sets `step` and `born`."""
+    """One rank's protected state. The code that commits a step sets `step` and `born`.
+
+    Args:
+        objects: Modules, optimizers, and objects with state_dict() and load_state_dict(), by name.
+        near: Ranks whose snapshots this rank can read. None means all.
+        parity: Whether other hosts may hold parity of those snapshots.
+
+    Raises:
+        ConfigError: An object cannot be snapshotted.
+    """
 
     def __init__(
         self,
@@ -84,13 +93,8 @@ class ScriptState:
         near: Collection[int] | None = None,
         parity: bool = False,
     ) -> None:
-        """`objects`: modules, optimizers, and what has state_dict() and load_state_dict(), by name; `near`: ranks whose
-        snapshots this one can read; None: all; `parity`: whether other hosts may hold parity of them.
-
-        Raises ConfigError, one line, for what cannot be kept.
-        """
         self.step = 0
-        self.born = 0  # generation that made the state
+        self.born = 0  # generation that produced the state
         self.overwritten = False  # whether load() has touched the initial weights
         self._rank = rank
         self._world_size = world_size
@@ -106,7 +110,9 @@ class ScriptState:
                 raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
         for name, value in self._trainers.items():
             if is_a(value, "ZeroRedundancyOptimizer"):
-                raise ConfigError(f"{name} is a ZeroRedundancyOptimizer, whose state is not kept: use fully_shard()")
+                raise ConfigError(
+                    f"{name} is a ZeroRedundancyOptimizer, which cannot be snapshotted: use fully_shard()"
+                )
         self._moving: set[str] = set()
         self._early: set[str] = set()
         self._thawed = False
@@ -119,7 +125,7 @@ class ScriptState:
         self.outside = Outside(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
-        # DDP skips the broadcast of buffers after a forward without gradients, such as a validation before the loop.
+        # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.
         self._flags.append(Flags(self.replicated, "require_forward_param_sync"))
         self._attributes = Attributes(self._named.modules)
         self._kept_attributes: dict[str, float] = {}
@@ -131,21 +137,21 @@ class ScriptState:
         blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
 
     def _check_others(self) -> int:
-        """The size of the tensors in their state_dicts. Raises ConfigError for what cannot be kept."""
+        """Return the size of the tensors in the other objects' state dicts. Raises ConfigError if one is unsupported."""
         nbytes = 0
         for name, value in self._others.items():
             _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
             for path, tensor in tensors:
                 _check(path, tensor)
                 if is_sharded(tensor):
-                    raise ConfigError(f"{path} is a DTensor: give the module that it belongs to")
+                    raise ConfigError(f"{path} is a DTensor: pass its module to protect()")
                 nbytes += tensor.nbytes
         return nbytes
 
     # ---- registering --------------------------------------------------------------------------------
 
     def _register(self) -> None:
-        """Find the parameters, and who trains them."""
+        """Find the parameters and the optimizers that train them."""
         self._named = found = named(self._modules)
         self._parameters: dict[str, torch.Tensor] = {}
         self._ranges: dict[str, _Range] = {}
@@ -158,7 +164,7 @@ class ScriptState:
                 self._ranges[name] = _Range(tuple(tensor.shape), start, local_of(tensor).shape)
             if name in found.parameters:
                 self._parameters[name] = tensor
-        # A forward scales the rows that this rank's batch names, so replicas differ.
+        # With max_norm, a forward rescales the embedding rows in this rank's batch, so replicas differ.
         parts = [part for module in self._modules.values() for part in module.modules()]
         scaled = {id(part.weight) for part in parts if isinstance(part, _TABLES) and part.max_norm is not None}
         self._moving |= {name for name, parameter in self._parameters.items() if id(parameter) in scaled}
@@ -182,8 +188,8 @@ class ScriptState:
                 name = names.get(id(parameter))
                 if name is None:
                     raise ConfigError(
-                        f"{label} trains a parameter of shape {list(parameter.shape)} that is in none of the modules "
-                        "given: give its module too, and make the optimizer after the model is wrapped and moved"
+                        f"{label} trains a parameter of shape {list(parameter.shape)} that is in no protected module: "
+                        "pass its module to protect(), and create the optimizer after the model is wrapped and moved"
                     )
                 if trainer_of.setdefault(name, label) != label:
                     raise ConfigError(f"{name} is trained by two optimizers, {trainer_of[name]} and {label}")
@@ -198,7 +204,7 @@ class ScriptState:
         return [len(group["params"]) for optimizer in self._trainers.values() for group in optimizer.param_groups]
 
     def _settle(self) -> None:
-        """Who has the same state, and what all of that is called."""
+        """Recompute the ranks with identical state, the plan digest and the origin."""
         self._peers = tuple(rank for rank in self._find_peers() if self._near is None or rank in self._near)
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
         layout = [
@@ -232,9 +238,9 @@ class ScriptState:
         }
 
     def _find_peers(self) -> tuple[int, ...]:
-        """Ranks that certainly have the same tensors, this one included.
+        """Return the ranks that are guaranteed to have the same tensors, including this one.
 
-        Wrappers make weights and gradients the same; torch's own optimizers follow from these, on every rank alike.
+        Wrappers keep weights and gradients equal, and the state of torch's own optimizers depends only on those.
         """
         alone = (self._rank,)
         replicas: dict[int, tuple[int, ...]] = {}
@@ -250,24 +256,24 @@ class ScriptState:
 
     @property
     def replicated(self) -> list[DistributedDataParallel]:
-        """The wrappers that keep modules the same on several ranks."""
+        """The DDP wrappers among the modules."""
         return self._named.replicated
 
     # ---- capture ------------------------------------------------------------------------------------
 
     partition = 0
-    """Another one begins when the job starts anew with another number of ranks."""
+    """The partition number. It changes when the job restarts with a different number of ranks."""
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """See StateOwner."""
         return self._peers if before.number == self.partition else before.stages[0].ranks
 
     def peers(self) -> tuple[int, ...]:
-        """Ranks that have the same tensors, this one included."""
+        """Return the ranks that have the same tensors, including this one."""
         return self._peers
 
     def entries(self) -> list[Entry]:
-        """Every tensor of the state, in a fixed order."""
+        """Return every tensor of the state, in a fixed order."""
         there = [held.get(key) for held, key in self._places]
         if not all(map(is_, there, self._whole)) or self._sizes != self._group_sizes():
             self._register()
@@ -289,7 +295,7 @@ class ScriptState:
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """Of all optimizers."""
+        """The parameter groups of all optimizers."""
         return [group for optimizer in self._trainers.values() for group in optimizer.param_groups]
 
     def keep_separately(self) -> None:
@@ -299,7 +305,7 @@ class ScriptState:
             self._settle()
 
     def _listed(self) -> bool:
-        """Whether the list of entries is of what is there now."""
+        """Whether the cached entries still match the live tensors."""
         unchanged = [kept.unchanged() for kept in self._kept]
         return all(unchanged) and self._memory == self._addresses() and self._trainable == self._requires_grad()
 
@@ -307,7 +313,7 @@ class ScriptState:
         return [parameter.requires_grad for parameter in self._parameters.values()]
 
     def _addresses(self) -> list[int]:
-        """Where the parameters lie: some optimizers, and FSDP2 at its first forward, put other memory in place."""
+        """Return the parameters' addresses. Some optimizers, and FSDP2 in its first forward, replace the storage."""
         return [parameter.data_ptr() for parameter in chain(self._whole, [p._local_tensor for p in self._cut])]
 
     def _list(self) -> None:
@@ -322,19 +328,19 @@ class ScriptState:
         self._entries = [replace(entry, early=True) if entry.name in self._early else entry for entry in self._entries]
 
     def watch(self) -> Watch:
-        """Of the entries that must stay as they are until the next optimizer step. Call after entries()."""
+        """Watch the entries that must not change before the next optimizer step. Call after entries()."""
         late = [entry for entry in self._entries if not entry.early]
         return Watch(self.step, [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in late])
 
     def copy_early(self, names: Collection[str]) -> None:
-        """These parameters change between optimizer steps."""
+        """Mark parameters that change between optimizer steps, so that they are cloned at commit."""
         self._early.update(names)
         self._list()
 
     def _look(self) -> None:
-        """Find parameters that change outside of the optimizers' steps."""
+        """Detect parameters that change outside optimizer steps."""
         if not self._thawed and any(parameter.requires_grad for parameter in self._frozen):
-            self._thawed = True  # DDP does not add up its gradients, so replicas differ from now on
+            self._thawed = True  # DDP does not reduce this parameter's gradients, so replicas differ from now on
             self._settle()
         versions = {name: parameter._version for name, parameter in self._still.items()}
         if versions == self._versions:
@@ -347,18 +353,20 @@ class ScriptState:
             self._list()
 
     def _entry(self, name: str, state: str, tensor: torch.Tensor, *, early: bool = False) -> Entry:
-        """What is here of a parameter or buffer, or of what an optimizer keeps of it."""
+        """Return the entry for the local part of a parameter, a buffer or an optimizer state tensor."""
         part = local_of(tensor)
         _check(f"{state} of {name}", part)
         cut = self._ranges.get(name)
         if cut is None or not part.dim():
             return Entry(name, state, part, early)
         if part.shape != cut.shape:
-            raise ConfigError(f"the optimizer's {state} of {name} is not cut as the parameter is: it cannot be kept")
+            raise ConfigError(
+                f"cannot snapshot optimizer state {state}: it is sharded differently from parameter {name}"
+            )
         return Entry(name, state, part, early, cut.whole, cut.start)
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What the optimizers will keep after their first step (optimizer.py); `at_most`: gradients that pile up."""
+        """Predict the optimizer state after the first step. `at_most` adds gradients that may accumulate."""
         piled = [self._entry(name, "gradient", p) for name, p in self._still.items() if at_most and p.requires_grad]
         if at_most and self._growth_bytes and self._entries and len(self._peers) == 1:
             room = torch.empty((), dtype=torch.uint8).expand(self._growth_bytes)
@@ -366,7 +374,7 @@ class ScriptState:
         return [*piled, *(entry for kept in self._kept for entry in kept.future_entries(at_most=at_most))]
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """The elements that are here; None: all."""
+        """Return the range of local elements, or None for the full tensor."""
         cut = self._ranges.get(name)
         return (cut.start, cut.start + cut.shape.numel()) if cut is not None and cut.whole == shape else None
 
@@ -399,17 +407,17 @@ class ScriptState:
         return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
     def _ranks(self) -> dict[str, list[int]]:
-        """For the saver, which otherwise waits for as many ranks as the job began with."""
+        """List the ranks after repartitioning. Otherwise the saver would wait for the job's original ranks."""
         return {"ranks": list(range(self._world_size))} if self.partition else {}
 
     # ---- restore ------------------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """What is in place may be of two steps."""
+        """Mark the state as invalid, because it may mix two steps."""
         self.step = NO_STEP
 
     def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
-        """Become the state after `step`: parameters and settings in place, then schedulers and all others."""
+        """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True
         self._grow(metadata.get("grown", []), metadata["groups"])
@@ -435,19 +443,19 @@ class ScriptState:
             if name not in metadata["user"] and isinstance(value, Implicit):
                 continue
             if name not in metadata["user"]:
-                raise ConfigError(f"the snapshot has no state of {name}: the script did not protect it then")
-            # Loaded twice, an object would lose the parts that the script has taken from it in between.
+                raise ConfigError(f"the snapshot has no state for {name}: it was not protected when it was taken")
+            # Loading an object twice would detach the parts that the script has taken from it in between.
             if self._loaded is None or self._loaded.fingerprints.get(name) != fingerprint(value.state_dict()):
                 value.load_state_dict(metadata["user"][name])
         origin = metadata["origin"]
         rng.restore(metadata["rng"], self._device)
-        if origin["replica"] != self._rank:  # a rank that was not there: two must not draw the same numbers
+        if origin["replica"] != self._rank:  # a new rank must not draw the same numbers as the one it copied
             rng.seed(self._device, rng.key(int(torch.randint(1 << 62, ())), self._rank))
         if origin["world_size"] != self._world_size and not self._rank and self._loaded is None:
             log.warning(
-                "%d ranks go on where %d were: sums of gradients may differ in their last bits",
-                self._world_size,
+                "world size changed from %d to %d: gradient sums may differ in their last bits",
                 origin["world_size"],
+                self._world_size,
             )
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
         if early := metadata.get("early"):
@@ -457,15 +465,15 @@ class ScriptState:
         self.step, self.born = step, origin["generation"]
 
     def set_attributes(self) -> list[str]:
-        """Give modules the numbers that they had in the state that was loaded; the names of those that cannot be."""
+        """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
         return self._attributes.restore(self._kept_attributes)
 
     def is_implicit(self, name: str) -> bool:
-        """Whether Holdfast has found this object by itself. Callbacks normally create such state after protect()."""
+        """Whether Holdfast found this object automatically. Callbacks normally create such state after protect()."""
         return isinstance(self._others.get(name), Implicit)
 
     def unrestored(self) -> list[str]:
-        """State that was in the snapshot, and had no object in this process to be restored into."""
+        """Return the names of snapshotted state that had no object in this process to be restored into."""
         return [name for value in self._others.values() if isinstance(value, Implicit) for name in value.missing]
 
     def _set_flags(self, kept: list[str]) -> None:
@@ -473,7 +481,7 @@ class ScriptState:
             flags.restore(text)
 
     def _grow(self, counts: list[int], groups: list[dict[str, Any]]) -> None:
-        """Add the parameter groups that the script had added after protect(). `counts`: groups of each optimizer."""
+        """Add the parameter groups that the script had added after protect(). `counts` is per optimizer."""
         for optimizer, count in zip(self._trainers.values(), counts, strict=False):
             for group in groups[len(optimizer.param_groups) : count]:
                 settings = {key: value for key, value in group.items() if key != "names"}
@@ -492,7 +500,7 @@ class ScriptState:
         self._loaded = _Loaded(Watch(0, own), self._fingerprints(), [flags.capture() for flags in self._flags])
 
     def changed(self) -> list[str]:
-        """Names of the tensors and objects that differ since mark(). Flags are set back at once."""
+        """Return the names of the tensors and objects that changed since mark(). Flags are reset immediately."""
         if (loaded := self._loaded) is None:
             return []
         self._set_flags(loaded.flags)
@@ -500,7 +508,7 @@ class ScriptState:
         return [*others, *sorted(loaded.tensors.changed())]
 
     def unmark(self) -> None:
-        """The loop goes on."""
+        """Forget the mark, because the loop is resuming."""
         self._loaded = None
         for optimizer in self._trainers.values():
             vars(optimizer).pop("add_param_group", None)
@@ -517,7 +525,7 @@ class ScriptState:
         return {name: fingerprint(value) for name, value in parts.items()}
 
     def _load_buffer(self, name: str, place: Registered, tensors: Tensors) -> None:
-        """A buffer may be None, or grow: then another one is put in its place."""
+        """Load a buffer in place, or replace it if it is None or has a different shape."""
         there, kept = place.get(), tensors.get((name, "buffer"))
         if there is None and kept is None:
             return
@@ -530,7 +538,7 @@ class ScriptState:
 
 
 def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
-    """add_param_group() of a script that starts again, and may add once more what was restored."""
+    """add_param_group() for a restarted script, which may add a group that has already been restored."""
     given = [group["params"]] if isinstance(group["params"], torch.Tensor) else list(group["params"])
     there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
     if not all(id(one[1] if isinstance(one, tuple) else one) in there for one in given):
@@ -538,9 +546,9 @@ def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 
 def _check(name: str, tensor: torch.Tensor) -> None:
-    """Raise ConfigError if it is of a kind that memory does not keep."""
+    """Raise ConfigError if this kind of tensor cannot be snapshotted."""
     part = local_of(tensor)
     if is_lazy(tensor) or part.is_meta:
-        raise ConfigError(f"{name} has no memory yet: give the model its sizes and weights before protect()")
+        raise ConfigError(f"{name} is a lazy or meta tensor: materialize the model before protect()")
     if part.dtype not in DTYPES or part.layout != torch.strided or hasattr(part, "__tensor_flatten__"):
-        raise ConfigError(f"{name} cannot be kept: it is a {type(part).__name__} of {part.dtype}, {part.layout}")
+        raise ConfigError(f"cannot snapshot {name}: it is a {type(part).__name__} of {part.dtype}, {part.layout}")

@@ -1,12 +1,12 @@
-"""A rank's membership of the job: its agent, its coordinator session, and the group to wake.
+"""A rank's connections to its agent and to the coordinator.
 
-    agent socket (lifeline) ◀──▶ lifeline thread: beats, EOF = the agent is gone = this process ends
-    coordinator stream      ◀──▶ session thread:  Fence ─▶ abort the group;  Form, Addresses ─▶ main thread
-    main thread                  await_fence() ▶ join() ▶ restored() ▶ ... ▶ goodbye()
+    agent socket        ◀──▶ monitor thread: sends heartbeats; on end of file the agent is gone and the rank exits
+    coordinator stream  ◀──▶ session thread: Fence ─▶ abort the group;  Form, Addresses ─▶ main thread
+    main thread              await_fence() ▶ join() ▶ restored() ▶ ... ▶ goodbye()
 
-The session thread never touches training state: it aborts the group and leaves notes. A lost coordinator
-costs nothing: training goes on, and the stream is opened again at the address that the agent tells. Not here: what
-is said on it, and what follows from an order (rank_protocol.py).
+The session thread never touches training state: it only aborts the group and records orders for the main thread. Losing
+the coordinator does not interrupt training, and the stream is reopened at the address that the agent sends. protocol.py
+decides what is sent and how orders are handled.
 """
 
 from __future__ import annotations
@@ -55,26 +55,24 @@ from .protocol import RankProtocol
 
 BEAT_S = 0.1
 COORDINATOR_DEADLINE_S = 600.0
-"""Longest wait for the coordinator's answer; other ranks may be in long user code meanwhile."""
+"""Longest wait for the coordinator's answer. Other ranks may be running slow user code meanwhile."""
 
 
 class AgentLink:
-    """The socket to the host's agent: lease page, coordinator address, and the sign that the agent lives."""
+    """The socket to the host's agent. It provides the lease page and coordinator address, and closes with the agent."""
 
     def __init__(self, identity: Identity) -> None:
-        """Say hello. Ends this process, with one line at most, if its agent does not answer."""
+        """Connect and send hello. Exits the process with at most one line of output if the agent does not answer."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         data, fds = b"", list[int]()
         with contextlib.suppress(OSError):
             self._socket.connect("\0" + identity.agent)
-            self._socket.settimeout(COORDINATOR_DEADLINE_S)  # an agent that is gone ends this at once
+            self._socket.settimeout(COORDINATOR_DEADLINE_S)  # the wait ends at once if the agent is gone
             self.say({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
             data, fds, _, _ = socket.recv_fds(self._socket, 65536, 1)
         if not fds or not data:
-            # No error of the script: jobs end, and ranks are replaced, while others still start.
-            raise SystemExit(
-                f"[holdfast] rank {identity.rank} ends: the agent that started it is gone, or has replaced it"
-            )
+            # This is not a script error: a job can end, or a rank be replaced, while the rank is still starting.
+            raise SystemExit(f"[holdfast] rank {identity.rank} is exiting: its agent is gone or has replaced it")
         self._buffer = data
         self._mapped = mmap.mmap(fds[0], PAGE_BYTES)
         self.page = LeasePage(memoryview(self._mapped))
@@ -85,14 +83,14 @@ class AgentLink:
             self.say({"together": True})
 
     def say(self, message: dict[str, object]) -> None:
-        """Tell the agent; ends this process if that is gone."""
+        """Send a message to the agent. Exits the process if the agent is gone."""
         try:
             self._socket.sendall(json.dumps(message).encode() + b"\n")
         except ConnectionError:
-            os._exit(1)  # as in listen, which may see it a moment later
+            os._exit(1)  # as listen() would a moment later
 
     def listen(self, lease: Lease, on_coordinator: Any, on_stall: Callable[[], None]) -> None:
-        """Beat, follow the coordinator's address, and end this process when the agent is gone."""
+        """Send heartbeats, follow the coordinator's address, and exit the process when the agent is gone."""
         self._socket.settimeout(BEAT_S)
         while True:
             lease.beat()
@@ -103,7 +101,7 @@ class AgentLink:
             except OSError:
                 data = b""
             if not data:
-                os._exit(1)  # orphans do not train: the agent was killed, so is its job
+                os._exit(1)  # the agent was killed, and an orphaned rank must not keep training
             self._buffer += data
             while b"\n" in self._buffer:
                 line, _, self._buffer = self._buffer.partition(b"\n")
@@ -115,7 +113,7 @@ class AgentLink:
 
 
 class Member:
-    """See the module's docstring."""
+    """A rank's membership in the job. Runs the monitor and session threads."""
 
     def __init__(self, identity: Identity, link: AgentLink, lease: Lease) -> None:
         self.identity = identity
@@ -140,17 +138,17 @@ class Member:
         self._protocol.check()
 
     def next_trainer(self, number: int) -> int:
-        """The script's next trainer begins; returns the generation from which it goes on."""
+        """Announce the script's next trainer, and return the generation in which it starts."""
         self._link.say({"trainer": number})
         return self._protocol.current
 
     @property
     def reason(self) -> str:
-        """Why the newest generation began."""
+        """The reason why the newest generation started."""
         return self._protocol.reason
 
     def await_fence(self, newer_than: int) -> int:
-        """Wait for the order to join a generation newer than `newer_than`; returns it."""
+        """Wait for the order to join a generation newer than `newer_than`, and return its number."""
         with self._lock:
             if not newer_than and not self._protocol.target:
                 self.say(Ready())
@@ -158,59 +156,59 @@ class Member:
             return self._protocol.target
 
     def join(self, join: Join) -> Form:
-        """Join a generation and wait until it stands. Raises Fenced when a newer one supersedes it."""
+        """Join a generation and wait until it has formed. Raises Fenced if a newer one supersedes it."""
         with self._lock:
             self.say(join)
             form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks")
         return form
 
     def attach(self, group: Group) -> None:
-        """`group` is what a fence must wake from now on."""
+        """Set the group to abort when the generation ends."""
         with self._lock:
             self._group = group
 
     def restored(self, restored: Restored) -> None:
-        """The state of the resume step is in place."""
+        """Report that the state of the resume step has been restored."""
         self.say(replace(restored, restored_ns=time.monotonic_ns()))
 
     def committed(self, committed: Committed) -> None:
-        """A step was committed. Never waits."""
+        """Report a committed step. Never blocks."""
         self.say(replace(committed, committed_ns=time.monotonic_ns()))
 
     def fenced_soon(self, patience_s: float) -> bool:
-        """Whether the generation is over, or will be within that time (any thread)."""
+        """Whether the generation is over or ends within `patience_s` (any thread)."""
         with self._lock:
             return self._lock.wait_for(lambda: self._protocol.target > self._protocol.current, patience_s)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
-        """All state after `step` is kept; this rank takes part no more."""
+        """Leave the job. The state after `step` is fully snapshotted."""
         self.say(Goodbye(self._protocol.current, step, ledger))
         self.done()
 
     def imported(self, modules: list[str]) -> None:
-        """Installed modules that this rank has loaded."""
+        """Report the installed modules that this rank has imported."""
         self._link.say({"imports": modules, "environment": {**os.environ}})
 
     def checkpoints(self, folder: str, every: int | None) -> None:
-        """The script wants them there, every so many steps."""
+        """Ask the agent to write a checkpoint to `folder` every `every` steps."""
         self._link.say({"checkpoints": [folder, every]})
 
     def done(self, over: bool = True) -> None:
-        """This rank's training is complete; if it is lost now, all start anew. `over` False: it goes on after all."""
+        """Report that training is complete. If this rank is lost now, all ranks restart. `over=False` retracts it."""
         self._link.say({"done": over})
 
     def config_error(self, message: str) -> None:
-        """Tell the operator, once, through the agent; the job ends with exit code 2."""
+        """Report a configuration error, which the agent prints once. The job exits with code 2."""
         self._link.say({"config_error": message})
 
     def say(self, message: RankMessage) -> None:
-        """Tell the coordinator (any thread). Never waits."""
+        """Send a message to the coordinator (any thread). Never blocks."""
         with self._lock:
             self._protocol.say(message)
             self._outbox.put(message)
 
     def _wait(self, ready: Callable[[], Any], what: str) -> Any:
-        """Until `ready` returns something, which is returned."""
+        """Wait until `ready` returns a true value, and return it."""
         found = self._lock.wait_for(lambda: self._refused or ready(), COORDINATOR_DEADLINE_S)
         if self._refused:
             raise ConfigError(self._refused, rank=self.identity.rank)
@@ -226,18 +224,18 @@ class Member:
             self._address = address
             self._lock.notify_all()
         if call is not None:
-            call.cancel()  # whoever was in charge may be cut off: its stream would stay silent for ever
+            call.cancel()  # the previous leader may be unreachable, and its stream would stay silent forever
 
     def _stalled(self) -> None:
-        """A message was lost: a new generation sends everything again."""
+        """Request a new generation after a lost message, so that everything is sent again."""
         self.say(Suspect(self._protocol.current, "all ranks wait for each other"))
 
     def _session(self) -> None:
-        """Keep a stream to the coordinator, whichever process that is now."""
+        """Maintain a stream to the current coordinator."""
         failed = ""
         while not self._refused:
             with self._lock:
-                # After a failure wait for the agent to tell a new address; it may also be the same again.
+                # After a failure, wait briefly for a new address from the agent. The address may also stay the same.
                 self._lock.wait_for(lambda: self._address != failed, timeout=0.25)  # noqa: B023
                 address = self._address
             try:
@@ -255,7 +253,7 @@ class Member:
         with grpc.insecure_channel(nearest, options=CHANNEL) as channel:
             with self._lock:
                 if address != self._address:
-                    return  # nobody would cancel this stream
+                    return  # the address has changed, and nothing would cancel this stream
                 outbox = self._outbox = Outbox(self._protocol.opened(self._outbox.unsent()))
                 orders = self._call = control_pb2_grpc.ControlStub(channel).RankSession(
                     map(partial(envelope, pb.RankMessage), outbox),

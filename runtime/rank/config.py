@@ -1,4 +1,4 @@
-"""Who a rank is, as the agent that started it says."""
+"""A rank's identity and job settings, as passed by the agent that started it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.proto.recovery.fallback import Mode
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who this process is, from the environment that the agent gave it."""
+    """The identity and job settings of this process, read from the environment that the agent set."""
 
     rank: int
     local_rank: int
@@ -31,19 +31,19 @@ class Identity:
     zero: str = ""
     recovery: Mode = "exact"
     snapshot_every: int = 0
-    """Steps between snapshots; 0: as the script says."""
+    """Steps between snapshots. 0 uses the script's setting."""
     signals: tuple[str, ...] = ()
-    """Those that stop the agent, and with it the job."""
+    """Names of the signals that stop the agent and the job."""
     preloaded: int = 0
-    """Modules that were loaded before the script began."""
+    """Number of modules that were imported before the script started."""
     max_ranks: int = 0
-    """Ranks that the job may grow to; 0: it does not grow."""
+    """Number of ranks that the job may grow to. 0 if it cannot grow."""
     elastic: bool = False
-    """Its layers may be divided anew."""
+    """Whether the job's layers may be repartitioned."""
     together: bool = False
-    """If one rank is lost, all start anew: the script has a loop of its own."""
+    """Whether all ranks restart when one is lost, as for a script with its own loop."""
 
     @property
     def places(self) -> int:
-        """All ranks that the job may ever have are below this number."""
+        """Exclusive upper bound on all rank numbers that the job may ever have."""
         return max(self.world_size, self.max_ranks)

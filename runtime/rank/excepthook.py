@@ -1,9 +1,9 @@
-"""An exception that ends a rank: the agent is told, and shows it once, however many ranks raise it and however often.
+"""Report a rank's uncaught exception to the agent, which prints it once however many ranks raise it.
 
-    uncaught exception ──▶ told(): what, where, the user's frames ──▶ agent (causes.py) ──▶ terminal, or log
+    uncaught exception ──▶ describe() ──▶ agent (ranks/exit_reason.py) ──▶ terminal or log
 
-Frames of ours and of torch between the user's say nothing to who has to mend the script; the innermost one stays,
-wherever it is. An error that comes from our own code is shown whole. Not here: whether the rank is replaced.
+Holdfast and torch frames between the user's frames do not help to fix the script, so they are removed. The innermost
+frame is always kept. An exception raised in Holdfast's own code is shown in full.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from typing import Any, Final
 OURS: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 LINE_LIMIT: Final = 300
 END_S: Final = 30.0
-"""Longest wait for the end that others have in mind for this process."""
+"""How long a rank that failed because of another rank waits for the agent to terminate it."""
 TRACE_LIMIT: Final = 10_000
-"""Of a trace the end is what counts; the agent takes lines of 64 KiB, in which a character may take six."""
+"""Only the end of a traceback is sent: the agent accepts lines of 64 KiB, and a character may take six bytes."""
 
 
-def told(error: BaseException) -> dict[str, str]:
-    """What the agent is to know: "what" in one line, "where" in the user's code it was raised, and the "trace"."""
-    whole = traceback.TracebackException.from_exception(error)
-    frames = list(whole.stack)
+def describe(error: BaseException) -> dict[str, str]:
+    """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace"."""
+    exception = traceback.TracebackException.from_exception(error)
+    frames = list(exception.stack)
     users = [frame for frame in frames if _is_users(frame)]
     if frames and not frames[-1].filename.startswith(OURS):
-        _shorten(whole)
+        _shorten(exception)
     name, lines = type(error).__name__, str(error).strip().splitlines()
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
-    return {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(whole.format())[-TRACE_LIMIT:]}
+    return {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
 
 
 def _shorten(one: traceback.TracebackException) -> None:
-    """Leave the user's frames and the innermost one, also in what led to it."""
+    """Keep only the user's frames and the innermost frame, in chained exceptions too."""
     kept = [frame for frame in one.stack[:-1] if _is_users(frame)]
     one.stack = traceback.StackSummary.from_list([*kept, *one.stack[-1:]])
     for before in (one.__cause__, one.__context__):
@@ -52,7 +52,7 @@ def _is_users(frame: traceback.FrameSummary) -> bool:
 
 
 def may_be_communication(error: BaseException) -> bool:
-    """Whether it can be what a rank sees of a peer that is gone: gloo's errors are plain ones, out of torch's code."""
+    """Whether the error may be caused by a lost peer. gloo raises plain RuntimeErrors from inside torch."""
     import torch.distributed as dist
 
     frames = traceback.extract_tb(error.__traceback__)[-1:]
@@ -61,25 +61,26 @@ def may_be_communication(error: BaseException) -> bool:
 
 
 def install(
-    tell: Callable[[dict[str, Any]], None], is_consequence: Callable[[BaseException], bool] = lambda error: False
+    send: Callable[[dict[str, Any]], None], is_consequence: Callable[[BaseException], bool] = lambda error: False
 ) -> None:
-    """Have uncaught exceptions told, unless the script has a way of its own to show them.
+    """Report uncaught exceptions through `send`, unless the script has installed its own hook.
 
-    `is_consequence`: whether the agent ends this process anyway, since another one was lost. Then nothing is told.
+    `is_consequence` returns whether the error follows from the loss of another rank. The agent terminates this process
+    anyway in that case, so nothing is reported.
     """
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if issubclass(kind, KeyboardInterrupt):
-            return  # that is how Ctrl-C ends a script
+            return  # the normal way for Ctrl-C to end a script
         if is_consequence(error):
             threading.Event().wait(END_S)
             return
         try:
-            tell({"raised": told(error)})
-        except Exception as failure:  # whatever is wrong with the error, or the agent: the user sees both
+            send({"raised": describe(error)})
+        except Exception as failure:  # describing or sending it failed: show both errors
             sys.__excepthook__(type(failure), failure, failure.__traceback__)
             sys.__excepthook__(kind, error, trace)
 
-    # torch's own, which a process group sets, only writes the rank before each line.
+    # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
     if sys.excepthook is sys.__excepthook__ or sys.excepthook.__module__.startswith("torch."):
         sys.excepthook = hook

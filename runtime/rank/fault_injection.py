@@ -1,7 +1,7 @@
-"""Fires injected faults inside a rank: scripted ones at named points, ordered ones at the next renewal.
+"""Fault injection inside a rank: scripted faults fire at named points, requested ones at the next lease renewal.
 
-A scripted fault marks its bit in the lease page before it fires, and the page outlives the process, so each
-fires once per job, and the agent can prove that it did. Costs nothing when no fault is configured.
+A scripted fault sets its bit in the lease page before it fires. The page outlives the process, so each fault fires once
+per job and the agent can verify that it did. There is no overhead when no fault is configured.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from holdfast.proto.lease import LeasePage, Word
 
 
 class InjectedFault(RuntimeError):
-    """What FaultKind.RAISE raises: stands for an uncaught exception in user code."""
+    """Raised by FaultKind.RAISE to simulate an uncaught exception in user code."""
 
 
 def fire(kind: FaultKind) -> None:
-    """Do it to this process. Returns only for faults that a process can outlive (STOP, once continued)."""
+    """Apply a fault to this process. Returns only if the process survives it (STOP, once continued)."""
     match kind:
         case FaultKind.KILL:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -54,7 +54,7 @@ class Injector:
         self._faults = [(index, fault) for index, fault in enumerate(faults) if fault.rank == rank]
 
     def at(self, point: str, step: int = -1, microbatch: int = -1) -> None:
-        """The rank came to `point`; fires what is due there."""
+        """Fire the faults that are scripted for `point`."""
         for index, fault in self._faults:
             if (
                 fault.at == point
@@ -66,5 +66,5 @@ class Injector:
                 fire(fault.kind)
 
     def ordered(self, kind: int) -> None:
-        """An order came through the lease page."""
+        """Fire a fault that was requested through the lease page."""
         fire(FaultKind(kind))

@@ -1,12 +1,11 @@
-"""What a process that a rank forks, as a rule a worker that loads data, must not take with it.
+"""Detach processes that a rank forks, usually data loader workers, from the rank's resources.
 
-    connections of the rank   cut, or peers and the agent would not see them close when the rank dies
-    its life                  ends with the rank's, whatever the worker is doing
-    its garbage               left alone: to collect a channel or a group would wait for threads that are not there
+    connections   closed in the child, or peers and the agent would not see them close when the rank dies
+    lifetime      the child is killed when the rank dies, whatever it is doing
+    garbage       never collected: collecting a channel or a group would wait for threads that do not exist
 
-This holds for every fork of the process (os.register_at_fork), so for workers that a user's own loader starts, too. The
-script's own pipes, the connections that it had before its first Trainer, and what is started as another program, are
-left as they are.
+The hooks apply to every fork (os.register_at_fork), including the workers of a user's own loader. They do not affect
+the script's own pipes, the connections that it had before its first Trainer, or programs that it executes.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def part_from_children() -> None:
-    """Call it before the rank opens its connections."""
-    # gRPC would hold up each fork until its own threads pause, and says so on stderr when they do not.
+    """Install the fork hooks. Call this before the rank opens its connections."""
+    # Otherwise gRPC delays each fork until its threads pause, and complains on stderr when they do not.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     scripts, rank, libc = frozenset(socket_inodes()), os.getpid(), ctypes.CDLL(None)
     lasting = False
@@ -36,11 +35,11 @@ def part_from_children() -> None:
 
     def in_child() -> None:
         if os.getppid() != rank:
-            return  # a child's child, or the rank is gone: then its agent ends the whole group
+            return  # a grandchild, or the rank is gone and its agent kills the process group
         gc.freeze()
-        if lasting:  # the kernel means the thread that forked, not the process
+        if lasting:  # the kernel ties this signal to the forking thread, not to the process
             libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        # With a default timeout, Python makes a socket that it wraps non-blocking: for the rank too, which shares it.
+        # With a default timeout, Python makes a wrapped socket non-blocking, also for the rank that shares it.
         timeout_s = socket.getdefaulttimeout()
         socket.setdefaulttimeout(None)
         for inode, fd in socket_inodes().items():
@@ -52,7 +51,7 @@ def part_from_children() -> None:
 
 
 def socket_inodes() -> dict[int, int]:
-    """inode -> fd of every socket this process has open now."""
+    """Map the inode of every open socket of this process to its descriptor."""
     found: dict[int, int] = {}
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -65,7 +64,7 @@ def socket_inodes() -> dict[int, int]:
 
 
 def _leads_out(fd: int) -> bool:
-    """Whether it is a TCP socket or connected to a named one: pipes of `multiprocessing` are pairs without names."""
+    """Whether it is a TCP socket or is connected to a named socket. `multiprocessing` pipes are unnamed pairs."""
     with socket.socket(fileno=os.dup(fd)) as sock:
         if sock.family in (socket.AF_INET, socket.AF_INET6):
             return True
@@ -76,7 +75,7 @@ def _leads_out(fd: int) -> bool:
 
 
 def _cut(fd: int) -> None:
-    """Put another file in its place: the number stays taken, so that whoever closes it later closes nothing else."""
+    """Replace the descriptor with /dev/null. The number stays in use, so a later close() cannot hit another file."""
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     os.dup2(nothing, fd, inheritable=False)
     os.close(nothing)

@@ -1,10 +1,10 @@
-"""What the training thread is at while it makes no progress, seen by the monitor thread; and its stack, on request.
+"""Diagnose hangs from the training thread's stack, and dump that stack on request.
 
-    training thread's frame ──▶ examine() ──▶ Finding ──▶ lease page ──▶ the agent's judgement
-    signal of the agent     ──▶ faulthandler: the stack, behind the lease page; works with the GIL held too
+    training thread's frame ──▶ examine(), in the monitor thread ──▶ Finding ──▶ lease page ──▶ the agent decides
+    signal from the agent   ──▶ faulthandler writes the stack after the lease page, even while the GIL is held
 
-Slow work and a hang look alike to a clock. A finding is only what cannot be otherwise: everything else that a thread
-may be busy with is Finding.NOTHING. Not here: how long anything may take.
+A timer cannot distinguish slow work from a hang, so only provable findings are reported. Any other activity is
+Finding.NOTHING. Timeouts are the agent's concern.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from holdfast.proto.lease import Finding, LeasePage, Word
 log = logging.getLogger(__name__)
 
 DEBUGGERS: Final = frozenset({"bdb", "pydevd", "_pydevd_bundle", "debugpy", "code", "IPython"})
-"""Packages on the stack of whoever sits at a prompt: pdb and all that is made of it, IDEs, interactive shells."""
+"""Packages whose presence on the stack indicates a prompt: pdb and its derivatives, IDEs and interactive shells."""
 
 WAITING_ROOMS: Final = frozenset({"threading", "queue", "concurrent"})
-"""Where the standard library waits for another thread, on somebody's behalf."""
+"""Standard library packages that wait for another thread on behalf of their caller."""
 
 OWN_GRPC_THREADS: Final = 2
-"""The stream to the coordinator is served by so many threads of grpc's; further ones are the user's."""
+"""Number of grpc threads that serve the coordinator stream. Any further ones belong to the user."""
 
 OWN_NATIVE_THREADS: Final = frozenset(
     {"gloo_tcp_loop", "pt_gloo_runloop", "grpc_global_tim", "event_engine", "lifeguard"}
 )
-"""gloo's (of a protected script) and grpc's, by the names that the kernel shows."""
+"""Kernel thread names of gloo (in a protected script) and grpc."""
 
 _HARMLESS: Final = ("NOP", "RESUME", "EXTENDED_ARG", "LOAD_CONST", "LOAD_SMALL_INT", "POP_TOP", "COPY", "SWAP")
 _HARMLESS_KINDS: Final = ("LOAD_FAST", "STORE_FAST", "JUMP", "POP_JUMP", "NOT_TAKEN", "COMPARE_OP", "BINARY_OP")
@@ -49,7 +49,7 @@ _SAFE_OPERATORS: Final = frozenset({"+", "-", "*", "+=", "-=", "*=", "<", "<=", 
 
 
 class Witness:
-    """Made by the training thread; `look` is the monitor thread's."""
+    """Observes the training thread. Create it in that thread, and call `look` from the monitor thread."""
 
     def __init__(self, page: LeasePage) -> None:
         self._page = page
@@ -58,7 +58,7 @@ class Witness:
         page.set(Word.THREAD, threading.get_native_id())
 
     def look(self) -> None:
-        """Tell what the training thread is at, if it made no progress since the last look."""
+        """Publish a finding about the training thread if it has made no progress since the last call."""
         action = self._page.get(Word.ACTION)
         if action == self._action:
             frames = sys._current_frames()
@@ -68,25 +68,30 @@ class Witness:
                 if finding is Finding.ABANDONED and self._has_unknown_threads():
                     finding = Finding.NOTHING
                 self._page.find(finding, action)
-            except Exception as error:  # an interpreter that this was not written for: its ranks are judged by time
-                log.warning("hangs of this rank are found late: %s: %s", type(error).__name__, error)
+            except Exception as error:  # an unsupported interpreter: fall back to timeouts
+                log.warning(
+                    "hang diagnosis failed, so only timeouts detect hangs of this rank: %s: %s",
+                    type(error).__name__,
+                    error,
+                )
                 self._thread = 0
         self._action = action
 
     def _has_unknown_threads(self) -> bool:
-        """Whether a thread that only C knows is there, beside ours: a library may answer from it."""
+        """Whether there is an unknown native thread, from which a library might wake the waiting thread."""
         known = {thread.native_id for thread in threading.enumerate()} | {self._page.get(Word.THREAD)}
         for path in Path("/proc/self/task").glob("*/comm"):
-            with contextlib.suppress(OSError):  # it has ended
+            with contextlib.suppress(OSError):  # the thread has exited
                 if int(path.parent.name) not in known and path.read_text().strip() not in OWN_NATIVE_THREADS:
                     return True
         return False
 
 
 def offer_stack(descriptor: int) -> int:
-    """Let a signal write the stack of the main thread to `descriptor`; returns its number, 0 if none is free.
+    """Register a signal that dumps the main thread's stack to `descriptor`. Returns it, or 0 if none is free.
 
-    One that no program uses, as a rule, and none that this one does; the agent sends it only to a process that it ends.
+    It is a rarely used real-time signal that has no handler in this process. The agent sends it only to a process that
+    it is about to kill.
     """
     for number in range(signal.SIGRTMAX, signal.SIGRTMIN, -1):
         if signal.getsignal(number) is signal.SIG_DFL:
@@ -96,7 +101,7 @@ def offer_stack(descriptor: int) -> int:
 
 
 def examine(frames: Mapping[int, FrameType], thread: int) -> Finding:
-    """What `thread` is at; `frames`: the innermost frame of every thread but the one that asks."""
+    """Diagnose `thread`. `frames` has the innermost frame of every thread except the caller's."""
     frame = frames.get(thread)
     if frame is None:
         return Finding.NOTHING
@@ -121,13 +126,13 @@ def _package(frame: FrameType) -> str:
 
 
 def _endless(frame: FrameType) -> bool:
-    """Whether no way leads out of the loop that `frame` is in, and none of its instructions runs other code.
+    """Whether `frame` is in a loop that has no exit and runs no other code.
 
-    Then nothing can end it: no call, no attribute of another thread's, no exception.
+    Nothing can end such a loop: it makes no call, reads no attribute that another thread sets, and cannot raise.
     """
     code, start = frame.f_code, frame.f_lasti
     if start < 0 or not _harmless(dis.opname[code.co_code[start]]):
-        return False  # as a rule it is in a call
+        return False  # usually it is in a call
     return _has_no_way_out(code, start, {n for n, value in frame.f_locals.items() if type(value) in (int, float, bool)})
 
 
@@ -148,7 +153,7 @@ def _has_no_way_out(code: CodeType, start: int, numbers: set[str]) -> bool:
         name = instruction.opname
         if not _harmless(name):
             return False
-        operator = instruction.argrepr.removeprefix("bool(").removesuffix(")")  # as newer Pythons show a comparison
+        operator = instruction.argrepr.removeprefix("bool(").removesuffix(")")  # newer Pythons print bool(<)
         if name in ("COMPARE_OP", "BINARY_OP") and operator not in _SAFE_OPERATORS:
             return False
         if "LOAD_FAST" in name and not set(instruction.argrepr.split(", ")) <= numbers:
@@ -161,10 +166,10 @@ def _has_no_way_out(code: CodeType, start: int, numbers: set[str]) -> bool:
 
 
 def _waits_without_limit(frame: FrameType) -> bool:
-    """Whether user code waits for another thread, by a lock or what is made of one, for as long as it takes."""
+    """Whether user code is waiting without a timeout on a lock or on a primitive built from one."""
     for outer in _outwards(frame):
         if outer.f_code is threading.Thread.start.__code__:
-            return False  # for a thread that is about to begin, and has no frame yet
+            return False  # it waits for a starting thread, which has no frame yet
         if _package(outer) not in WAITING_ROOMS:
             return _package(outer) != "holdfast" and _takes_a_lock(frame)
     return False
@@ -187,16 +192,16 @@ def _takes_a_lock(frame: FrameType) -> bool:
         return False
     value = {**frame.f_globals, **frame.f_locals}.get(done[-1].argval)
     for name in reversed(attributes):
-        value = inspect.getattr_static(value, name, None)  # runs no code of the user's
+        value = inspect.getattr_static(value, name, None)  # runs no user code
     return isinstance(value, _LOCKS)
 
 
 def _may_wake(frames: list[FrameType]) -> bool:
-    """Whether one of these threads may run code of the user's, or is in a library whose locks it may hold."""
+    """Whether any of these threads may run user code or is inside a library whose locks it may hold."""
     grpc = 0
     for frame in frames:
         packages = {_package(outer) for outer in _outwards(frame)} - WAITING_ROOMS
-        # None at all: a timer, or a thread in a call that has no frame, and that may be what is waited for.
+        # No package means a timer or a thread in a frameless call, which may be what the wait is for.
         if not packages or not packages <= {"holdfast", "grpc", "tqdm"}:
             return True
         grpc += packages == {"grpc"}

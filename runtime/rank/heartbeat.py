@@ -1,7 +1,7 @@
-"""The rank's side of the lease page: renewals by the training thread, figures, and the monitor thread's beats.
+"""The rank's side of the lease page: progress from the training thread, and heartbeats from the monitor thread.
 
-The page also learns the longest that one phase has taken: what a program has done before, it may do again. Faults
-ordered from outside are looked for at each renewal (one memory read).
+The page also records statistics and the longest phase so far, because a program may take that long again. Each renewal
+checks for a requested fault, which costs one memory read.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .hang_probe import Witness
 
 
 class Lease:
-    """Made by the training thread, and its own, but for `beat`."""
+    """Writes a rank's lease page. The training thread creates it and calls every method except `beat`."""
 
     def __init__(self, page: LeasePage, on_order: Callable[[int], None] | None = None) -> None:
         self.page = page
@@ -31,10 +31,10 @@ class Lease:
         self._witness = Witness(page)
         self.own_end: Callable[[], bool] = lambda: False
         self.on_hold: Callable[[], None] = lambda: None
-        """Called at each beat while the job is being stopped."""
+        """Called on every heartbeat while the job is being stopped."""
 
     def renew(self, phase: Phase) -> None:
-        """Progress was made; `phase` is what comes now."""
+        """Record progress. `phase` is the phase that starts now."""
         now_ns = time.monotonic_ns()
         if now_ns - self._last_ns > self._longest_ns and self._phase is not Phase.WAITING:
             self._longest_ns = now_ns - self._last_ns
@@ -47,7 +47,7 @@ class Lease:
             self._on_order(order - 1)
 
     def committed(self, step: int, loss: float, seconds: float, tokens: int, trainer: int = 1) -> None:
-        """A step was committed: figures for the display and the step record."""
+        """Record a committed step's statistics for the display and the step record."""
         page, now_ns = self.page, time.monotonic_ns()
         whole_s, self._step_began_ns = (now_ns - self._step_began_ns) / 1e9, now_ns
         page.add_commit(StepCommit(time.time(), whole_s, loss, step, tokens, page.get(Word.GENERATION), trainer))
@@ -56,35 +56,35 @@ class Lease:
         page.set(Word.COMMIT_NS, now_ns)
 
     def describe(self, until: int, layers: Sequence[int] = ()) -> None:
-        """For the display: the last step that the script wants, and the layers that this rank runs."""
+        """Record, for the display, the script's last step and the layers that this rank runs."""
         self.page.set(Word.UNTIL, int(until) if 0 < until < 1 << 62 else 0)  # a loop may run until math.inf
         self.page.set(Word.FIRST_LAYER, min(layers, default=-1) + 1)
         self.page.set(Word.LAST_LAYER, max(layers, default=-1) + 1)
 
     def joined(self, generation: int, step: int) -> None:
-        """A new generation stands."""
+        """Record that a new generation has formed."""
         self._step_began_ns = time.monotonic_ns()
         self.page.set(Word.GENERATION, generation)
         self.page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 
     def snapshot(self, step: int, skipped: int) -> None:
-        """A snapshot was wholly copied."""
+        """Record a completed snapshot copy."""
         self.page.set(Word.SNAPSHOT_STEP, step + 1)
         self.page.set(Word.SKIPPED, skipped)
 
     def owe(self, owed: bool) -> None:
-        """Whether there is a state that others may know of and that is not wholly copied yet."""
+        """Record whether a step that others may have seen is still not fully copied."""
         self.page.set(Word.OWED, int(owed))
 
     def beat(self) -> None:
-        """The monitor thread is alive (its own call); if the training thread makes no progress, it tells why."""
+        """Send a heartbeat from the monitor thread, and diagnose the training thread if it is stalled."""
         self.page.set(Word.OWN_END, int(self.own_end()))
         self.page.set(Word.BEAT_NS, time.monotonic_ns())
         if self.page.get(Word.HOLD) == HELD:
             self.on_hold()
         self._witness.look()
         if (request := self.page.get(Word.STACK_ASKED)) not in (0, self.page.get(Word.STACK_GIVEN)):
-            # Not by the signal that a hung rank gets: that would interrupt system calls of a healthy one.
+            # The signal used for hung ranks would interrupt the system calls of a healthy one.
             frames = traceback.walk_stack(sys._current_frames().get(self._thread))
             lines = (f"{frame.f_code.co_qualname}\t{frame.f_code.co_filename}:{line}" for frame, line in frames)
             self.page.give_stack(request, "\n".join(lines))

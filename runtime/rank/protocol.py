@@ -1,16 +1,16 @@
-"""What a rank says to its coordinator, and what it makes of the orders. Pure: member.py has the threads and the stream.
+"""A rank's side of the coordinator protocol. No I/O: client.py has the threads and the stream.
 
     Fence(g) ──▶ Join(g) ──▶ Form(g) ──▶ WhereAre, Restored, Committed, ... ──▶ Goodbye
-       ▲ at any moment: what is of an older generation is over
+       ▲ may arrive at any time, and ends every older generation
 
-A coordinator may go at any moment, and the next one know nothing of what this one heard. So every stream begins with
-who the rank is and where it stands, followed by all that still holds. Invariants:
+A coordinator may die at any time, and its successor may know nothing of what it received. Every stream therefore starts
+with the rank's identity and status, followed by all messages that still apply. Invariants:
 
-* a Join is said on every stream until it is answered: perhaps nobody else alive knows that its generation was begun;
-* an order of an older generation than the one that the rank was fenced into changes nothing;
-* what a rank said in one generation is not said again in the next, but for its Goodbye.
+* A Join is resent on every stream until it is answered, since no other live process may know of its generation.
+* An order for a generation older than the one that the rank was fenced into has no effect.
+* Messages of one generation are not resent in the next, except for Goodbye.
 
-Not here: when to join and what to report (recovery/rejoin.py), messages (proto/messages.py).
+session.py decides when to join and what to report. The messages are defined in proto/messages.py.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ from holdfast.proto.messages import (
 
 
 class RankProtocol:
-    """See the module's docstring. Not thread-safe."""
+    """The protocol state of one rank. Not thread-safe."""
 
     def __init__(self, hello: Hello) -> None:
-        """`hello`: who this process is."""
+        """`hello` identifies this process."""
         self._hello = hello
-        self._holds: dict[type, RankMessage] = {}  # the newest of each kind
+        self._holds: dict[type, RankMessage] = {}  # the newest message of each type
         self._form: Form | None = None
         self.target = 0
         """Newest generation that this rank was fenced into."""
         self.reason = ""
-        """Why it began."""
+        """The reason why that generation started."""
 
     @property
     def current(self) -> int:
-        """Newest generation that this rank was formed into."""
+        """Newest generation that has formed with this rank."""
         return self._hello.generation
 
     def check(self) -> None:
@@ -61,7 +61,7 @@ class RankProtocol:
             raise Fenced(self.target, self.reason)
 
     def say(self, message: RankMessage) -> None:
-        """`message` is about to be sent: remember what of it has to be said again."""
+        """Record an outgoing message, in case it has to be resent."""
         match message:
             case Join(live_step=step, inexact_since=since):
                 self._holds, self._form = {}, None
@@ -74,13 +74,15 @@ class RankProtocol:
         self._holds[type(message)] = message
 
     def opened(self, unsent: Iterable[RankMessage]) -> list[RankMessage]:
-        """What a new stream begins with. `unsent`: what the last one did not take; of it only news is said late."""
+        """Return the first messages of a new stream. Of the last stream's `unsent`, only progress reports are kept."""
         holds = [one for one in self._holds.values() if one.generation >= self.target or isinstance(one, Goodbye)]
         return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed)))]
 
     def on_order(self, order: RankOrder) -> Fence | Addresses | Keep | None:
-        """An order came. Returns it if others here must hear of it: that the generation is over, where its members are,
-        or what they need of each other's snapshots."""
+        """Handle an order, and return it if the caller must act on it.
+
+        That is the case for the end of the generation, the members' addresses, and snapshot retention decisions.
+        """
         join = self._holds.get(Join)
         match order:
             case Fence(generation, reason) if generation > self.target:
@@ -94,13 +96,13 @@ class RankProtocol:
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]
                 self._form = order
-                if join.address:  # another coordinator has not heard the Join
+                if join.address:  # a later coordinator will not have seen the Join
                     self._holds[Address] = Address(generation, join.address)
                 self._hello = replace(self._hello, generation=generation, trainer=join.trainer)
         return None
 
     def formed(self, generation: int) -> Form | None:
-        """The answer to the Join of `generation`, if it has come. Raises Fenced if that is over."""
+        """Return the answer to the Join of `generation`, if it has arrived. Raises Fenced if it is superseded."""
         if self.target > generation:
             raise Fenced(self.target, self.reason)
         return self._form

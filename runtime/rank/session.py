@@ -1,14 +1,14 @@
-"""A rank's way into a generation: leave the old one, join, build the group, restore the state, check, go on.
+"""How a rank enters a generation: leave the old one, join, build the group, restore the state and resume.
 
-    await fence(g) ▸ drop the old group ▸ join(g) ▸ Form ▸ build ▸ restore ▸ gate ▸ train
-          ▲ any fence or broken connection on the way: begin again with the newest generation
+    await fence(g) ▸ drop the old group ▸ join(g) ▸ Form ▸ build ▸ restore ▸ consistency checks ▸ train
+          ▲ after any fence or broken connection, start over with the newest generation
 
-There is no nested recovery: a failure during any of this is simply the next generation. Every wait in here
-can be ended by a fence. A process without an agent (plain python, one rank) has no membership: a generation
-is then only a local group.
+Recoveries do not nest: a failure during any of these steps just starts the next generation, and a fence can interrupt
+every wait. A process without an agent (plain python, one rank) has no membership, so its generation is only a local
+group.
 
-A script may make several trainers and train with one after the other. Each has a Session; the process' Seat is theirs
-in turn. A later one is in a generation already when it begins, so it joins that, and is fenced into the next.
+A script may create several trainers and run them in sequence. Each has its own Session, and they use the process's Seat
+in turn. A later trainer starts inside an existing generation, so it joins that one and is then fenced into the next.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from holdfast.proto.recovery.fallback import MODES, Mode
 
 from ..comm.endpoint import Endpoint
 from ..comm.group import Group
-from . import excepthook as uncaught
+from . import excepthook
 from .client import AgentLink, Member
 from .config import Identity
 from .fault_injection import Injector
@@ -59,27 +59,27 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 FENCE_S = 1.0
-"""Longest wait for the news that a peer is lost, once communication has failed."""
+"""After a communication error, the longest wait for the coordinator to confirm that a peer is lost."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
 
 
 class StatefulRank(Protocol):
-    """What goes from generation to generation with its state (worker.py)."""
+    """A rank that carries its state from one generation to the next (trainer/worker.py)."""
 
     @property
     def step(self) -> int:
-        """The step after which its state is."""
+        """The last step applied to its state."""
 
     def report(self) -> Join:
-        """What its next state can come from."""
+        """Report the sources from which its state could be restored."""
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
-        """Restore the state that the generation goes on from, and train over `group`; None: it is alone."""
+        """Restore the generation's resume state and train over `group`, which is None if the rank is alone."""
 
 
 def identity_from_environment(*, together: bool = False) -> Identity:
-    """Who this process is, as its agent says. Raises ConfigError for several ranks without one, unless `together`."""
+    """Read the identity from the environment. Raises ConfigError for several ranks without agent or `together`."""
     get = os.environ.get
     world_size = int(get("WORLD_SIZE", "1"))
     agent = get(env.AGENT, "")
@@ -120,11 +120,11 @@ def _mode(text: str) -> Mode:
     for mode in MODES:
         if text == mode:
             return mode
-    raise ConfigError(f"{env.RECOVERY} is one of {', '.join(MODES)}, got {text!r}")
+    raise ConfigError(f"{env.RECOVERY} must be one of {', '.join(MODES)}, got {text!r}")
 
 
 class Seat:
-    """What a process has once, for all trainers of its script."""
+    """Per-process resources that all trainers of a script share."""
 
     def __init__(self, identity: Identity, faults: tuple[ScriptedFault, ...]) -> None:
         part_from_children()
@@ -136,35 +136,35 @@ class Seat:
         self.stopping.outlive(identity.signals)
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
-        uncaught.install(link.say, self._is_consequence if identity.together else lambda error: False)
+        excepthook.install(link.say, self._is_consequence if identity.together else lambda error: False)
         self.made = 0
-        """Trainers so far."""
+        """Number of trainers created so far."""
         self.late = identity.incarnation > 0
-        """Whether others may have trained already with the trainer that comes next."""
+        """Whether other ranks may already have trained with the next trainer."""
         self.training: Session | None = None
 
     def _is_consequence(self, error: BaseException) -> bool:
-        """Whether a rank of a script that starts anew as a whole raised only because another one was lost.
+        """Whether a rank of a protected script raised only because another rank was lost.
 
-        Communication breaks some milliseconds before the coordinator's word comes.
+        Communication fails a few milliseconds before the coordinator's fence arrives.
         """
-        return uncaught.may_be_communication(error) and self.member.fenced_soon(FENCE_S)
+        return excepthook.may_be_communication(error) and self.member.fenced_soon(FENCE_S)
 
 
 seat_of = functools.cache(Seat)
-"""The agent takes one connection of a process, and its lease page has one writer: so there is one seat."""
+"""There is one Seat per process: the agent accepts one connection from it, and the lease page has one writer."""
 
 
 class Session:
-    """A trainer's place in the job, over all generations."""
+    """One trainer's membership in the job, across all generations."""
 
     def __init__(
         self, identity: Identity, member: Member | None, lease: Lease, injector: Injector, seat: Seat | None = None
     ) -> None:
         self.trainer = seat.made if seat is not None else 1
-        """Its number in the script."""
+        """The trainer's number in the script."""
         self.leave: Callable[[], None] = lambda: None
-        """Ends a loop over steps that the script broke off; nothing if it came to its end."""
+        """Finishes a step loop that the script left early. Does nothing if the loop ran to its end."""
         self._seat = seat
         self._asks = False
         self._interrupt: Callable[[], None] = lambda: None
@@ -177,9 +177,9 @@ class Session:
         self.solo = self._overtaken = False
         self.stopping = seat.stopping if seat is not None else Stopping(lease.page)
         self.announced = ""
-        """What is not exact about the newest generation; empty if it is."""
+        """Why the newest generation is not exact. Empty if it is exact."""
         self.snapshot_due = NO_STEP
-        """Newest step of which a snapshot was due, whether or not it was taken."""
+        """Newest step for which a snapshot was due, whether or not it was taken."""
         self._reported_at = time.monotonic()
         self._member = member
         self._group: Group | None = None
@@ -188,7 +188,7 @@ class Session:
 
     @staticmethod
     def from_environment(*, together: bool = False) -> Session:
-        """Connect to the agent, if there is one. Raises ConfigError. `together`: see Identity."""
+        """Connect to the agent, if there is one. See Identity for `together`. Raises ConfigError."""
         identity = identity_from_environment(together=together)
         try:
             faults = parse_faults(identity.faults)
@@ -200,7 +200,7 @@ class Session:
             return Session(identity, None, Lease(page, injector.ordered), injector)
         seat = seat_of(identity, faults)
         seat.made += 1
-        # Of a trainer that nobody has trained with no process is a replacement, whatever it was before.
+        # A process is not a replacement for a trainer that no rank has run yet, even if it was for an earlier one.
         own = identity if seat.late else replace(identity, incarnation=0)
         return Session(own, seat.member, seat.lease, seat.injector, seat)
 
@@ -208,17 +208,17 @@ class Session:
         """Raise ConfigError for a scripted fault that could never fire."""
         ranks = self.identity.places
         if self.identity.incarnation:
-            return  # checked at the start; a script may have fewer ranks by now
+            return  # checked at job start; the script may have fewer ranks by now
         for fault in self.injector.faults:
             if not 0 <= fault.rank < ranks:
-                raise ConfigError(f"fault {str(fault)!r} is for rank {fault.rank}, the job has {ranks} ranks")
+                raise ConfigError(f"fault {str(fault)!r} is for rank {fault.rank}, but the job has {ranks} ranks")
 
     def on_fence(self, call: Callable[[], None]) -> None:
-        """`call` ends whatever the main thread waits for outside of the group (called by another thread)."""
+        """Set the callback with which another thread interrupts the main thread's waits outside the group."""
         self._interrupt = call
 
     def on_keep(self, call: Callable[[Keep], None]) -> None:
-        """`call` hears what ranks without a barrier need of their snapshots (called by another thread)."""
+        """Set the callback that receives snapshot retention decisions. It is called from another thread."""
         self._on_keep = call
 
     @property
@@ -234,7 +234,7 @@ class Session:
     def committed(
         self, step: int, loss: float, durability: Durability, *, first: bool, tell: bool = False, alarm: str = ""
     ) -> None:
-        """Tell the coordinator, without waiting: a generation's first commit, an alarm, rank 0's news now and then."""
+        """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
         now = time.monotonic()
         due = tell or step % 8 == 0 or now - self._reported_at > REPORT_S
         if self._member is not None and (first or alarm or (self.identity.rank == 0 and due)):
@@ -244,15 +244,15 @@ class Session:
             self._member.committed(Committed(self.generation, step, loss, first, *protected, alarm, **snapshots))
 
     def begin(self) -> None:
-        """Take the process' seat. Raises ConfigError if a trainer that was made later has had it."""
+        """Take over the process's Seat. Raises ConfigError if a trainer created later has already used it."""
         if self._seat is None or self._member is None:
             return
         before = self._seat.training
         if before is not None:
             if before.trainer > self.trainer:
                 raise ConfigError(
-                    f"trainer {self.trainer} of the script comes after trainer {before.trainer}: they train in the "
-                    "order in which they were made, one after the other"
+                    f"trainer {self.trainer} of the script was started after trainer {before.trainer}: trainers must "
+                    "run one at a time, in the order in which they were created"
                 )
             before.leave()
             self.lease.joined(before.generation, NO_STEP)
@@ -260,33 +260,33 @@ class Session:
         self._seat.training, self._member.interrupt, self._member.on_keep = self, self._interrupt, self._on_keep
 
     def holds(self, holds: Holds | Fingerprint) -> None:
-        """Tell what this rank holds or has computed, where no barrier does. Never waits."""
+        """Report this rank's snapshots or step fingerprint, for jobs without a step barrier. Never blocks."""
         if self._member is not None:
             self._member.say(holds)
 
     def pace(self, pace: Pace) -> None:
-        """Tell how fast this rank computes. Never waits."""
+        """Report how fast this rank computes. Never blocks."""
         if self._member is not None:
             self._member.say(pace)
 
     def imported(self, modules: list[str]) -> None:
-        """Tell what the script has imported, so that processes that come later begin with it."""
+        """Report the script's imports, so that later processes can preload them."""
         if self._member is not None:
             self._member.imported(modules)
 
     def checkpoints(self, every: int | None) -> None:
-        """Have the agent write them to the identity's folder, unless it does so already."""
+        """Ask the agent to write checkpoints to the identity's folder, unless it already does."""
         if self._member is not None and self.identity.checkpoints:
             self._member.checkpoints(self.identity.checkpoints, every)
 
     def inexact(self, step: int, note: str) -> None:
-        """What comes after `step`, which was restored, may not be what it would have been."""
+        """Report that the steps after the restored `step` may differ from an uninterrupted run."""
         log.warning("%s", note)
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
 
     def doubt(self, step: int, why: str) -> None:
-        """As inexact(), unless the steps that are recomputed after `step` turn out to be the same."""
+        """Like inexact(), but withdrawn if the steps recomputed after `step` turn out to be identical."""
         if self._member is None:
             log.warning("%s", why)
         else:
@@ -294,12 +294,12 @@ class Session:
             self._member.restored(Restored(self.generation, step, doubt=why))
 
     def done(self, over: bool = True) -> None:
-        """All steps are done: what the script does now may take as long as it likes. `over` False: others follow."""
+        """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         if self._member is not None:
             self._member.done(over)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
-        """The last step is kept everywhere; this rank takes part no more."""
+        """Leave the job. The last step is snapshotted on all ranks."""
         self.leave = lambda: None
         if self._seat is not None:
             self._seat.late = self.solo and self._overtaken
@@ -309,24 +309,24 @@ class Session:
         self._endpoint.close()
 
     def guarded(self, call: Callable[[], T]) -> T:
-        """What `call` returns; a ConfigError ends the script, see refuse()."""
+        """Return the result of `call`. A ConfigError ends the script through refuse()."""
         try:
             return call()
         except ConfigError as error:
             self.refuse(error)
 
     def refuse(self, error: ConfigError) -> NoReturn:
-        """One line and exit code 2 under an agent; the error itself in plain Python."""
+        """Under an agent, report the error in one line and exit with code 2. Otherwise raise it."""
         if self._member is None:
             raise error
         self._member.config_error(str(error))
         sys.stdout.flush()
         raise SystemExit(2)
 
-    # ---- the way into a generation ------------------------------------------------------------------
+    # ---- entering a generation ---- ------------------------------------------------------------------
 
     def rejoin(self, rank: StatefulRank, error: Fenced | PeerLost | SnapshotError) -> None:
-        """Join the newest generation and have `rank` go on in it. Returns when its state is restored."""
+        """Join the newest generation and resume `rank` in it. Returns once its state is restored."""
         if self._member is None:
             if self._group is not None:
                 raise error
@@ -334,7 +334,7 @@ class Session:
             rank.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), self._group)
             return
         while True:
-            # A snapshot that turns out bad is told too: what the next generation resumes from leaves it out.
+            # A bad snapshot is reported too, so that the next generation does not resume from it.
             if isinstance(error, (PeerLost, SnapshotError)) and self.generation:
                 self._member.say(Suspect(self.generation, error.message))
             try:
@@ -350,7 +350,7 @@ class Session:
         self.lease.renew(Phase.WAITING)
         generation = self.generation if self._asks else member.await_fence(self.generation)
         self._asks = False
-        # Whatever comes of this attempt, only a newer generation can follow it.
+        # Whatever the outcome of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
         group, end = self._open(member, generation), self._endpoint
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
@@ -376,7 +376,7 @@ class Session:
             self._group = None
 
     def _open(self, member: Member, generation: int) -> Group | None:
-        """The next group; None for ranks that communicate by themselves."""
+        """Create the next group, or return None for ranks that use their own process group."""
         if self.identity.together:
             return None
         if self.identity.places > 1:

@@ -1,12 +1,12 @@
-"""A job that is stopped: its ranks end where nothing is lost that anybody was told, and not before.
+"""Graceful shutdown: a rank exits only after its last reported step is snapshotted.
 
-    SIGTERM to all processes ──▶ a rank goes on; its agent, which got it too, sets HOLD in the lease page
-    HOLD ──▶ no rank begins a step, none reports one: between two steps it waits for its end
-    the agent ends the ranks as soon as what the last barrier made is copied everywhere
+    SIGTERM to all processes ──▶ the rank continues; the agent, which got it too, sets HOLD in the lease page
+    HOLD ──▶ no rank starts or reports a step; each waits between two steps to be terminated
+    the agent terminates the ranks once the state of the last barrier is copied everywhere
     (launcher/agent/ranks/failure_detector.py)
 
-A script that has a handler of its own for SIGTERM keeps it: its loop goes on then, to end as it wants to. A rank that
-is alone with the signal ends by it, a moment later. Not here: what is written to disk then, and by whom (ckpt/saver).
+A script with its own SIGTERM handler keeps it, and its loop continues so that it can exit in its own way. If only the
+rank receives the signal, it dies of that signal a moment later.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from typing import Any, Final
 from holdfast.proto.lease import HELD, LeasePage, Word
 
 ALONE_S: Final = 2.0
-"""A signal that was sent to the whole job has reached the agent by then, on a busy machine too."""
+"""A signal sent to the entire job reaches the agent within this time, even on a busy machine."""
 COPY_S: Final = 10.0
 POLL_S: Final = 0.02
 
 
 class Stopping:
-    """One rank's manners when it is told to end."""
+    """How a rank under an agent reacts to stop signals."""
 
     def __init__(self, page: LeasePage) -> None:
         self._page = page
@@ -64,40 +64,40 @@ class Stopping:
                 signal.signal(number, signal.SIG_DFL)
 
     def excuse_workers(self, names: Iterable[str]) -> None:
-        """Do not raise because such a signal to the whole job has ended one that loads data. Main thread, as above.
+        """Suppress torch's error when a job-wide stop signal kills a data loader worker. Main thread only.
 
-        torch raises at once, whatever the main thread is at: a step that others have reported would not be kept.
+        torch raises at once, wherever the main thread is, so a step that other ranks have reported would be lost.
         """
         from torch.utils.data._utils.signal_handling import _set_SIGCHLD_handler
 
         if threading.current_thread() is not threading.main_thread():
             return
-        _set_SIGCHLD_handler()  # it sets one only once, so ours stays
+        _set_SIGCHLD_handler()  # torch installs its handler only once, so it will not replace this one
         raises: Any = signal.getsignal(signal.SIGCHLD)
         words = [signal.strsignal(signal.Signals[name]) or name for name in names if name in signal.Signals.__members__]
 
-        def heard(number: int, frame: FrameType | None) -> None:
+        def on_child_exit(number: int, frame: FrameType | None) -> None:
             try:
                 raises(number, frame)
             except RuntimeError as error:
                 if not any(word in str(error) for word in words) or not self._held_soon():
                     raise
 
-        signal.signal(signal.SIGCHLD, heard)
+        signal.signal(signal.SIGCHLD, on_child_exit)
 
     def _held_soon(self) -> bool:
-        """Whether the agent has got the signal, too."""
+        """Whether the agent has received the signal too."""
         pause, limit = threading.Event(), time.monotonic() + ALONE_S
         while not self._page.get(Word.HOLD) and time.monotonic() < limit:
             pause.wait(POLL_S)
         return bool(self._page.get(Word.HOLD))
 
     def own_end(self) -> bool:
-        """Whether the script wants to end by itself when it is told to (any thread)."""
+        """Whether the script handles SIGTERM itself (any thread)."""
         return signal.getsignal(signal.SIGTERM) not in (self._heard, signal.SIG_DFL)
 
     def border(self) -> None:
-        """Between two steps: if the job is being stopped the process stays here, until it may go on to end itself."""
+        """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""
         pause = threading.Event()
         while self._page.get(Word.HOLD) == HELD:
             self._page.set(Word.PARKED, 1)

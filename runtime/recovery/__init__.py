@@ -1,1 +1,1 @@
-"""Recovery decisions: which step to resume from, and from which source."""
+"""Restores a rank's state from snapshots in memory, a live replica, or a checkpoint on disk."""

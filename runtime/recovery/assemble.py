@@ -1,7 +1,7 @@
-"""Tensors of a state from the pieces that ranks kept, by name and range, wherever those lie. No files, no sockets.
+"""Assemble tensors by name and range from the pieces that ranks hold, wherever those are stored. No I/O.
 
-Keeper    a snapshot (memory.py), or a rank's live memory (migration.py): its pieces, and its metadata
-Pieces    what several keepers have together; of what more than one has, the first one's counts
+A Keeper is one source of pieces and metadata: a snapshot (memory.py) or a rank's live memory
+(trainer/recovery/migration.py). Pieces combines several keepers. Where they overlap, the first one wins.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ from ..state.tensor_views import TORCH
 from .remap import Old, Ref
 
 Region = tuple[int, int] | None
-"""A range of elements; None: all."""
+"""A range of elements, or None for all."""
 
 
 class Keeper(ABC):
-    """What one rank had after a step."""
+    """One rank's state after a step."""
 
     def __init__(self, slot: int, pieces: Sequence[Piece], encoded: Any) -> None:
-        """`encoded`: its metadata as a blob, whose tensors are the pieces of the state "extra"."""
+        """`encoded` is the metadata blob. Its tensors are the pieces whose state is "extra"."""
         self.slot, self.pieces, self._encoded = slot, pieces, encoded
 
     @abstractmethod
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
-        """A part of one of its pieces, flat or in the tensor's shape; not a copy."""
+        """Return a part of one of the pieces without copying, either flat or in the tensor's shape."""
 
     def name(self, piece: Piece) -> str:
-        """Each slot has tensors of its own in its metadata."""
+        """Return the piece's name. Metadata tensors are prefixed with the slot, since each slot has its own."""
         return f"slot{self.slot}.{piece.name}" if piece.state == "extra" else piece.name
 
     def metadata(self, tensor: Callable[[str, str], Any]) -> Any:
-        """As the owner gave it; `tensor` makes what stands for one in it, from its name and state."""
+        """Decode the metadata. `tensor(name, state)` returns the value to use for each tensor in it."""
         extra = [tensor(self.name(piece), piece.state) for piece in self.pieces if piece.state == "extra"]
         return blob.decode(blob.unmarked(self._encoded), extra)
 
 
 def old_of(keepers: Iterable[Keeper], where: str) -> Old:
-    """Who owned what these keep."""
+    """Describe the ranks whose state these keepers hold."""
     states: dict[str, dict[str, None]] = {}
     slots = {}
     for keeper in sorted(keepers, key=lambda keeper: keeper.slot):
@@ -58,7 +58,7 @@ def old_of(keepers: Iterable[Keeper], where: str) -> Old:
 
 
 class Pieces:
-    """See the module's docstring. What is not there raises SnapshotIncomplete."""
+    """The combined pieces of several keepers. Asking for missing data raises SnapshotIncomplete."""
 
     def __init__(self, keepers: Iterable[Keeper]) -> None:
         self._held: dict[tuple[str, str], list[tuple[Keeper, Piece]]] = {}
@@ -67,20 +67,20 @@ class Pieces:
                 self._held.setdefault((keeper.name(piece), piece.state), []).append((keeper, piece))
 
     def prefer(self, name: str, state: str, slots: Sequence[int]) -> None:
-        """Take that tensor from these keepers alone, in this order."""
+        """Read this tensor only from these keepers, in this order."""
         held = self._pieces(name, state)
         self._held[name, state] = [one for slot in slots for one in held if one[0].slot == slot]
 
     def names(self) -> list[tuple[str, str]]:
-        """Name and state of every tensor of the model and the optimizer."""
+        """Return the name and state of every model and optimizer tensor."""
         return [key for key in self._held if key[1] != "extra"]
 
     def shape(self, name: str, state: str) -> tuple[int, ...]:
-        """Of the logical tensor."""
+        """Return the shape of the logical tensor."""
         return self._pieces(name, state)[0][1].shape
 
     def parts(self, name: str, state: str, region: Region) -> list[tuple[Keeper, Piece, Piece]]:
-        """Where these elements come from: a keeper, its piece, and the part of that."""
+        """Return the sources of these elements, each as (keeper, its piece, the needed part of that piece)."""
         held = self._pieces(name, state)
         one = held[0][1]
         wished = Piece(one.name, one.state, one.dtype, one.shape, *(region or (0, one.elements)))
@@ -91,7 +91,7 @@ class Pieces:
         return [(keeper, piece, part) for keeper, piece in held if (part := wished.intersect(piece))]
 
     def read(self, name: str, state: str, region: Region) -> torch.Tensor:
-        """These elements, flat, or the whole tensor in its shape; the keeper's own memory if they lie in one piece."""
+        """Return a flat region, or the full tensor in its shape. Data within one piece is not copied."""
         parts = self.parts(name, state, region)
         start, stop = region or (0, self._pieces(name, state)[0][1].elements)
         shape = self.shape(name, state) if region is None else (stop - start,)
@@ -104,11 +104,11 @@ class Pieces:
         return made.view(shape)
 
     def copy(self, name: str, state: str) -> torch.Tensor:
-        """A whole tensor, in memory of its own."""
+        """Return a copy of the full tensor."""
         return self.read(name, state, None).clone()
 
     def _pieces(self, name: str, state: str) -> list[tuple[Keeper, Piece]]:
         held = self._held.get((name, state))
         if not held:
-            raise SnapshotIncomplete("no piece of this tensor", name=name, state=state)
+            raise SnapshotIncomplete("no piece of this tensor is available", name=name, state=state)
         return held

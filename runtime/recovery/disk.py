@@ -1,13 +1,14 @@
-"""The "disk" rung: a rank reads its own units from a universal checkpoint, whatever layout wrote it.
+"""The "disk" recovery source: a rank reads its layers from a universal checkpoint written under any layout.
 
-    steps()    what this host can read: the checkpoint that the job started from, and those in its folder
-    check()    at the start: is it of this model?                one line if not, before anybody has joined
-    restore()  when the Form says "disk": regions of own units ──▶ tensors ──▶ owner.load()
+    steps()    the steps that this host can read: the job's starting checkpoint and those in its folder
+    check()    at startup, before any rank joins: does the checkpoint match this model?
+    restore()  if the Form says "disk": regions of the rank's layers ──▶ tensors ──▶ owner.load()
 
-A resumed run is this rung at its first generation: nobody has a state, so all take the newest that all can read.
-Not here: which step that is (decide.py), what a rank takes from which of the old ranks (recovery/remap.py).
-Invariants: only bytes of units that this rank hosts are read; nothing is loaded unless all of it was read and
-verified; a checkpoint that turned out bad is not offered again.
+A resumed run uses this source in its first generation: no rank has state, so all load the newest checkpoint that all
+can read. proto/recovery/resume_step.py chooses the step, and remap.py maps old ranks to new ones.
+
+Invariants: only the layers that this rank hosts are read; nothing is loaded until everything has been read and
+verified; a checkpoint found to be bad is not offered again.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ _BATCH_BYTES: Final = 256 << 20
 
 
 class Checkpoints:
-    """Checkpoints on disk, as sources of one owner's state. Main thread only."""
+    """Checkpoints on disk as sources of one owner's state. Main thread only."""
 
     def __init__(self, owner: StateOwner, session: Session) -> None:
-        """Raises ConfigError if the job is to resume from what is of another model."""
+        """Raises ConfigError if the checkpoint to resume from belongs to a different model."""
         identity = session.identity
         self._owner = owner
         self._session = session
@@ -52,7 +53,7 @@ class Checkpoints:
         self._bad: set[int] = set()
         step, _, self._path = identity.resume.partition(":")
         self._start = int(step) if self._path else NO_STEP
-        if session.trainer > 1:  # what the job resumed from is of the first; this one's own folder says how far it came
+        if session.trainer > 1:  # --resume names the first trainer's checkpoint; later ones use their own folder
             there = committed_steps(self._folder) if self._folder and self._path else {}
             self._start = max(there, default=NO_STEP)
             self._path = str(there.get(self._start, ""))
@@ -61,18 +62,18 @@ class Checkpoints:
 
     @property
     def resumes(self) -> bool:
-        """Whether the job started from a checkpoint: its initial state is then nobody's."""
+        """Whether the job started from a checkpoint, in which case no rank's initial state is valid."""
         return self._start != NO_STEP
 
     def steps(self) -> list[int]:
-        """Steps that this rank could restore from disk."""
+        """Return the steps that this rank could restore from disk."""
         found = set(committed_steps(self._folder)) if self._folder else set()
         if self.resumes and committed(Path(self._path)):
             found.add(self._start)
         return sorted(found - self._bad)
 
     def check(self) -> None:
-        """Raise ConfigError, one line, unless the checkpoint that the job starts from is of this model."""
+        """Raise a one-line ConfigError unless the job's starting checkpoint matches this model."""
         try:
             self._examine(open_checkpoint(self._path))
         except CheckpointError as error:
@@ -81,8 +82,9 @@ class Checkpoints:
     def restore(self, formed: Form) -> list[Fetched]:
         """Load the state after formed.resume_step, if the Form says that it comes from disk.
 
-        Raises SnapshotCorrupt when it is damaged: the next generation goes on from something else; ConfigError when
-        it is what the job was to start from, and there is nothing else.
+        Raises:
+            SnapshotCorrupt: The checkpoint is damaged. The next generation resumes from another source.
+            ConfigError: The job's starting checkpoint is damaged, so there is no other source.
         """
         step = formed.resume_step
         if formed.sources[self._session.identity.rank].rung != "disk":
@@ -104,55 +106,57 @@ class Checkpoints:
         log.info("restored step %d from %s: %d bytes read", step, path, size)
         return [Fetched("disk", size, pieces)]
 
-    # ---- is it ours? ----------------------------------------------------------------------------------
+    # ---- compatibility --------------------------------------------------------------------------------
 
     def _examine(self, checkpoint: Checkpoint) -> Old:
-        """What is to be read, if this is the state of our model. Raises ConfigError with one line."""
+        """Check that the checkpoint matches this model, and describe its ranks. Raises a one-line ConfigError."""
         own, where = self._owner.metadata(), str(checkpoint.root)
         old, origin = Old.of(checkpoint), own["origin"]
         if old.by_trainer != bool(origin["microbatches"]):
-            that, this = ("a Trainer", "a loop of its own")[:: 1 if old.by_trainer else -1]
+            that, this = ("a Trainer", "protect()")[:: 1 if old.by_trainer else -1]
             raise ConfigError(
-                f"{where} is of a script with {that}, this one has {this}: take the weights alone from it, with "
-                "holdfast.ckpt.tensors.load()"
+                f"{where} was written by a script that uses {that}, but this one uses {this}: load only the weights "
+                "with holdfast.ckpt.tensors.load()"
             )
         if old.units != origin["units"]:
-            raise ConfigError(f"{where} is of a model of {old.units} layers, the script has {origin['units']}")
+            raise ConfigError(f"{where} has {old.units} layers, but the script's model has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
         for (name, state), entry in ours.items():
             found = _own(checkpoint, old, origin, name, state) or _find(checkpoint, name, state)
             if found is None:
-                raise ConfigError(f"{where} has no {state} of {name}: it is of another model")
+                raise ConfigError(f"{where} is missing {state} {name}; it comes from a different model")
             mine = arena_entry(entry)
             if (found.shape, found.dtype) != (mine.shape, mine.dtype):
                 ours_is, theirs = f"{mine.dtype}{list(mine.shape)}", f"{found.dtype}{list(found.shape)}"
-                raise ConfigError(f"{where} has {name} as {theirs}, the script as {ours_is}")
+                raise ConfigError(f"{where} has {name} as {theirs}, but the script has it as {ours_is}")
         hosted = set(map(str, origin["hosted"]))
-        everything = len(hosted) == origin["units"]  # also names without a number
+        everything = len(hosted) == origin["units"]  # then names without a layer number count too
         tied = {second for _, second in origin["ties"]}
         names = [*checkpoint.states, *((alias, "weight") for alias in checkpoint.aliases if alias not in tied)]
         for name, state in names:
             here = everything or name.partition(".")[0] in hosted
             if state in MODEL_STATES and here and (name, state) not in ours:
-                raise ConfigError(f"{where} has a {state} {name} that the script's model has not")
+                raise ConfigError(f"{where} has a {state} {name} that the script's model does not have")
         kind = origin["optimizer"]
         if kind and old.optimizers and kind not in old.optimizers:
-            raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, the script uses {kind}")
+            raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, but the script uses {kind}")
         if missing := sorted(set(own["user"]) - old.user_names()):
-            raise ConfigError(f"{where} has no state of {', '.join(missing)}: it was written without")
+            raise ConfigError(f"{where} has no state for {', '.join(missing)}: the run that wrote it did not save that")
         if self._session.identity.rank == 0:
             for difference in old.differences(origin):
-                log.warning("resumed with another %s: the run does not go on as it would have", difference)
+                log.warning(
+                    "the %s differs from the checkpoint's; results will differ from the original run", difference
+                )
             apart = {of_replica("weight", replica) for replica in range(old.replicas)}
             lost = [name for name, state in checkpoint.states if state in apart]
             if lost and origin["replicas"] != old.replicas:
-                log.warning("%s differed between the %d ranks: all go on with rank 0's weights", lost[0], old.replicas)
+                log.warning("%s differed between the %d ranks: all resume with rank 0's weights", lost[0], old.replicas)
         return old
 
     # ---- reading --------------------------------------------------------------------------------------
 
     def _tensors(self, reader: Reader, old: Old) -> dict[tuple[str, str], torch.Tensor]:
-        """Every tensor that the owner's state consists of, by our names."""
+        """Read every tensor of the owner's state, keyed by the owner's names."""
         own, checkpoint = self._owner.metadata(), reader.checkpoint
         tensors: dict[tuple[str, str], torch.Tensor] = {}
         batch: list[Any] = []
@@ -178,7 +182,7 @@ class Checkpoints:
         return tensors
 
     def _take(self, reader: Reader, batch: list[Any]) -> None:
-        self._session.lease.renew(Phase.RECOVERING)  # a big state takes a while, batch by batch
+        self._session.lease.renew(Phase.RECOVERING)  # a large state takes a while, so report progress per batch
         reader.read_many(batch)
 
     @staticmethod
@@ -194,6 +198,6 @@ def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:
 
 
 def _own(checkpoint: Checkpoint, old: Old, origin: dict[str, Any], name: str, state: str) -> TensorState | None:
-    """What this replica had for itself, if the job has as many replicas as it had."""
+    """Find this replica's own copy of a state, provided that the number of replicas is unchanged."""
     same = origin["replicas"] == old.replicas
     return _find(checkpoint, name, of_replica(state, origin["replica"])) if same else None

@@ -1,15 +1,15 @@
-"""The rungs "snapshot", "parity" and "stale": an owner reads its state from this host's memory, whatever its plan is.
+"""The "snapshot", "parity" and "stale" recovery sources: load state from this host's memory, under any plan.
 
-    of another host?  ── its protector makes it here first, from snapshots and parity elsewhere
-    same plan         the halves of the owner and its peers, as they lie in the arenas
-    another plan      of all halves what the owner wants, by unit, tensor and range; what is no tensor by remap.py
+    from another host   the parity service first rebuilds the snapshot here, from remote snapshots and parity
+    same plan           the buffers of the owner and its peers are read directly from the arenas
+    different plan      tensors are picked from all buffers by layer, name and range; remap.py builds the metadata
 
 A rank digests each tensor of its own snapshot just before the owner copies it, so the copy reads from the cache. For
 the snapshots of other ranks it asks the manager, which knows whether another process of the host has just verified
 them. Metadata is verified before the owner sees it, because loading it runs user code.
 
-Not here: which step and rung that is (decide.py), how halves are filled (snapshot.py). Invariant: restore() returns
-only if all loaded data was verified and did not change meanwhile; otherwise the owner is left without a state.
+proto/recovery/resume_step.py chooses the step and the source. Invariant: restore() returns only if all loaded data was
+verified and did not change meanwhile. Otherwise the owner is left without a state.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 class Memory:
-    """The snapshots on this host, as sources of one owner's state. Main thread only."""
+    """This host's snapshots as sources of one owner's state. Main thread only."""
 
     def __init__(self, owner: StateOwner, snapshots: Snapshots, session: Session) -> None:
         self._owner = owner
@@ -58,14 +58,14 @@ class Memory:
     ) -> list[Fetched]:
         """Load the state after formed.resume_step, if the Form says that it is in memory.
 
-        On the rung "stale" the snapshot is an older one, and `over` makes its metadata that of the resume step.
-        Raises SnapshotIncomplete or SnapshotCorrupt when the snapshot that was decided on is not there.
+        The "stale" source is an older snapshot, and `over` converts its metadata to that of the resume step. Raises
+        SnapshotIncomplete or SnapshotCorrupt if the chosen snapshot is missing or damaged.
         """
         step, owner, source = formed.resume_step, self._owner, formed.sources[self._slot]
         rung: str = source.rung
         if rung in ("live", "ready"):
             if owner.step != step:
-                raise SnapshotIncomplete("the live state is of another step", step=step, live=owner.step)
+                raise SnapshotIncomplete("the live state is from a different step", step=step, live=owner.step)
             return [Fetched(rung)]
         if rung not in ("snapshot", "parity", "stale"):
             return []
@@ -82,12 +82,12 @@ class Memory:
                 finally:  # if load() fails because of damaged data, the damage is the error to report
                     self._verify_loaded(halves, since_ns)
             except SnapshotError:
-                owner.forget()  # what is in place now may be of two steps
+                owner.forget()  # the state may now mix two steps
                 raise
         return [Fetched(rung, tensors.nbytes, len(tensors))]
 
     def fill(self, step: int, wished: Mapping[str, torch.Tensor]) -> list[str]:
-        """Put weights and buffers after `step` in place, by name, whoever kept them; those that are not here."""
+        """Fill named weights and buffers from any rank's snapshot of `step`. Returns the names not found here."""
         lost = dict(wished) if self._snapshots.enabled else {}
         if not lost:
             return []
@@ -104,11 +104,11 @@ class Memory:
                         wished[name].detach().copy_(pieces.read(name, state, None))
                         lost.pop(name, None)
         except (PeerLost, SnapshotError) as error:
-            log.warning("no snapshot of other ranks: %s", error)
+            log.warning("cannot read the snapshots of other ranks: %s", error)
         return list(lost)
 
     def open(self, formed: Form, slots: Collection[int], opened: ExitStack) -> tuple[str, list[Snapshot]]:
-        """What these ranks kept of the resume step, verified, and the rung that it came by. Raises SnapshotError."""
+        """Return the recovery source and these ranks' verified snapshots of the resume step. Raises SnapshotError."""
         step, partition = formed.resume_step, formed.kept.number
         if not slots:
             return "", []
@@ -118,16 +118,16 @@ class Memory:
         for half in halves:
             half.verify()
         if lost := {*slots} - {half.slot for half in halves}:
-            raise SnapshotIncomplete("no whole snapshot", step=step, slot=min(lost))
+            raise SnapshotIncomplete("no complete snapshot", step=step, slot=min(lost))
         return rung, halves
 
     def _rebuild(self, step: int, before: Partition, slots: Iterable[int]) -> str:
-        """Get what these ranks kept into this host's memory; "parity" if any of it was decoded."""
+        """Bring these ranks' snapshots into this host's memory. Returns "parity" if any was decoded, else "remote"."""
         rung, here = "remote", dict(self._where(step, before.number))
         for peer in slots:
             if peer in here:
                 continue
-            self._session.lease.renew(Phase.WAITING)  # for other hosts; a fence ends it
+            self._session.lease.renew(Phase.WAITING)  # waits for other hosts; a fence interrupts it
             rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.host_bytes)
             log.info("slot %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
             rung = "parity" if rebuilt.source == "parity" else rung
@@ -137,7 +137,7 @@ class Memory:
         return rung
 
     def _read(self, step: int, partition: int, opened: ExitStack) -> tuple[Sequence[Snapshot], _LazyTensors, Any]:
-        """The owner's state after `step`: tensors that lie in one piece are views of the arenas. And where it was."""
+        """Return the buffers used, the tensors and the metadata of `step`. Unsplit tensors are views of the arenas."""
         owner, where = self._owner, dict(self._where(step, partition))
         peers, mark = owner.peers(), mark_of(owner)
         halves = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
@@ -150,9 +150,9 @@ class Memory:
             halves = [half for half in halves if half.table.plan_digest != mark]
             if not halves:
                 lost = next(slot for slot in peers if slot not in where)
-                raise SnapshotIncomplete("no whole snapshot", step=step, slot=lost)
+                raise SnapshotIncomplete("no complete snapshot", step=step, slot=lost)
             old, own = old_of(halves, "this host's memory"), owner.metadata()
-            # Replicas have buffers of their own: an owner takes those of its own number, if there are as many.
+            # Each replica has its own module buffers, so prefer the same replica number if the count is unchanged.
             halves.sort(key=lambda half: (old.of_another_replica(half.slot, own["origin"]), half.slot))
             pieces = Pieces(halves)
             wished, metadata = wanted(owner.entries(), own, old), compose(owner, old, pieces.copy)
@@ -160,9 +160,9 @@ class Memory:
         return halves, _LazyTensors(pieces, regions, partial(self._session.lease.renew, Phase.RECOVERING)), metadata
 
     def _where(self, step: int, partition: int) -> list[tuple[int, int]]:
-        """(slot, half) of all that this host holds of that step, as it was kept under that partition."""
+        """Return (slot, buffer index) for each of this host's snapshots of that step and partition."""
         found: dict[int, int] = {}
-        for half in self._snapshots.connect().list():  # in order, so a half is preferred to a spare buffer
+        for half in self._snapshots.connect().list():  # ordered, so a main buffer is preferred to a spare
             if _kept(half, step) and half.partition == partition:
                 found.setdefault(half.slot, half.half)
         return list(found.items())
@@ -216,10 +216,10 @@ class _LazyTensors(Mapping[tuple[str, str], torch.Tensor]):
 
 
 class Snapshot(Keeper):
-    """A half that is being read. Its weights and optimizer state must not be trained from before verify() returns."""
+    """A snapshot buffer that is being read. Do not train on its tensors before verify() returns."""
 
     def __init__(self, mapped: MappedHalf, step: int, client: SmpClient, *, digests: bool) -> None:
-        """`digests`: this process digests the data as it is read; otherwise verify() asks the manager."""
+        """With `digests`, this process digests the data as it is read. Otherwise verify() asks the manager."""
         self.mapped, self.table = mapped, mapped.half.read(step)
         super().__init__(mapped.slot, self.table.entries, self.table.metadata)
         self.was_read = False
@@ -228,9 +228,9 @@ class Snapshot(Keeper):
         self._verified = self._extra_verified = False
 
     def verify(self, since_ns: int | None = None) -> None:
-        """Raise SnapshotCorrupt unless the data has its sealed digest.
+        """Raise SnapshotCorrupt unless the data matches its sealed digest.
 
-        `since_ns`: a verification by another process after this time counts; by default only a new one does.
+        A verification by another process after `since_ns` is accepted. By default only a new one is.
         """
         if self._verified:
             return

@@ -1,9 +1,10 @@
-"""The "peer" rung: a rank without state gets it from the memory of a live replica, over the new group.
+"""The "peer" recovery source: a rank without state receives it from a live replica over the new group.
 
     send_parcel(metadata, tensors) ══ header: names, shapes, metadata ══ one message per tensor ══▶ receive_parcel
 
-Who sends to whom is in the Form, so both sides know. The sender's state is that of the resume step and does not change
-meanwhile. Parcels are also what stages rebuilt from their neighbours are made of (rebuild.py).
+The Form names every sender and receiver, so both sides know their role. The sender's state is that of the resume step
+and does not change during the transfer. Parcels are also used to rebuild a stage from its neighbours
+(trainer/recovery/restore.py).
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ from ..state.owner import StateOwner
 
 @dataclass(frozen=True, slots=True)
 class Parcel:
-    """What one rank sent to another."""
+    """The metadata and tensors that one rank sent to another."""
 
     metadata: Any
     tensors: dict[tuple[str, str], torch.Tensor]
-    """By (name, state)."""
+    """Keyed by (name, state)."""
     nbytes: int
 
 
 def transfer_state(owner: StateOwner, group: Group, formed: Form) -> list[Fetched]:
-    """Send to and receive from whom the Form says. Raises Fenced or PeerLost."""
+    """Send and receive state as the Form specifies. Raises Fenced or PeerLost."""
     source = formed.sources[group.rank]
     for rank, other in sorted(formed.sources.items()):
         if other.rung == "peer" and other.peer == group.rank:
@@ -48,7 +49,7 @@ def transfer_state(owner: StateOwner, group: Group, formed: Form) -> list[Fetche
 
 
 def send_parcel(group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[str, str, torch.Tensor]]) -> None:
-    """Send them; returns when they are on their way. Raises Fenced or PeerLost."""
+    """Send metadata and tensors to `dst`, and return once they are in transit. Raises Fenced or PeerLost."""
     meta, extra = blob.encode(metadata, is_tensor=lambda value: isinstance(value, torch.Tensor))
     listed = [*tensors, *((path, "extra", tensor) for path, tensor in extra)]
     kinds = [(name, state, str(t.dtype).removeprefix("torch."), list(t.shape)) for name, state, t in listed]
@@ -60,13 +61,13 @@ def send_parcel(group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[s
 
 
 def send_json(group: Group, value: Any, dst: int, tag: int) -> list[Work]:
-    """Start sending plain values: their length, then their text."""
+    """Start sending a JSON value: first its length, then its text."""
     text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
     return [group.isend(torch.tensor([len(text)]), dst, tag), group.isend(text, dst, tag)]
 
 
 def receive_json(group: Group, src: int, tag: int) -> Any:
-    """What `src` sends so. Raises Fenced or PeerLost."""
+    """Receive a value sent with send_json(). Raises Fenced or PeerLost."""
     length = torch.zeros(1, dtype=torch.int64)
     group.wait(group.irecv(length, src, tag))
     text = torch.empty(int(length.item()), dtype=torch.uint8)
@@ -75,7 +76,7 @@ def receive_json(group: Group, src: int, tag: int) -> Any:
 
 
 def receive_parcel(group: Group, src: int) -> Parcel:
-    """What `src` sends. Raises Fenced or PeerLost."""
+    """Receive a parcel sent with send_parcel(). Raises Fenced or PeerLost."""
     header = receive_json(group, src, PARCELS[0])
     received: dict[tuple[str, str], torch.Tensor] = {}
     extra: list[Any] = []

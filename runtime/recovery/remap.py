@@ -1,13 +1,14 @@
-"""What a state owner takes from those that were before it, on disk or in memory, whatever the plan was. No files.
+"""Map the state of previous ranks, on disk or in memory, onto a rank under a possibly different plan. No I/O.
 
-    parameters, moments, steps    by name and range: the same for every plan (disk.py and memory.py read them)
-    groups, scheduler             the group of the rank's own parameters, wherever they were
-    generators, user's objects    of the old rank that had this rank's last unit, in the same replica if there is
-                                  one: exact under the same plan, else the nearest thing
-    scaler, data position, report of any: all ranks had the same
+    parameters, optimizer state     by name and range, the same under every plan (disk.py and memory.py read them)
+    groups, scheduler               from the groups that contained this rank's parameters, on whichever rank
+    RNG state, user objects         from the old rank that had this rank's last layer, in the same replica if it
+                                    exists: exact under the same plan, otherwise the closest match
+    scaler, data position, report   from any rank, since all had the same
 
-Between steps nothing of ours draws from a generator, and inside a step all are keyed by (seed, step, microbatch,
-layer): generators matter only to user code between steps. Invariant: same arguments, same answer.
+Holdfast draws no random numbers between steps, and within a step all generators are keyed by (seed, step, microbatch,
+layer). The RNG state therefore matters only to user code between steps. Invariant: the result depends only on the
+arguments.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ MATTERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Ref:
-    """A tensor in some rank's metadata that was not read yet."""
+    """Placeholder for a metadata tensor that has not been read yet."""
 
     name: str
     state: str
@@ -50,23 +51,23 @@ class Ref:
 
 @dataclass(frozen=True, slots=True)
 class Old:
-    """The ranks whose state was kept: slot -> its metadata, tensors as Refs."""
+    """The ranks whose state was saved. `slots` maps each to its metadata, with tensors as Refs."""
 
     where: str
     slots: Mapping[int, Mapping[str, Any]]
     aliases: Mapping[str, str]
     states_by_name: Mapping[str, tuple[str, ...]]
-    """Parameter -> the optimizer's states of it."""
+    """Maps a parameter to the keys of its optimizer state."""
     step_dtype: str = ""
-    """Of each parameter's count of steps, where that is kept as a number."""
+    """The dtype of the parameters' step counts, if they are stored as numbers."""
 
     @staticmethod
     def of(checkpoint: Checkpoint) -> Old:
-        """Raises ConfigError with one line for a checkpoint that training did not write."""
+        """Read a checkpoint's ranks. Raises a one-line ConfigError if it was not written by a training run."""
         trainer, listed = checkpoint.metadata.get("trainer"), checkpoint.metadata.get("slots")
         where = str(checkpoint.root)
         if not isinstance(trainer, dict) or not isinstance(listed, dict) or not listed:
-            raise ConfigError(f"{where} was not written by training: it has no section of a trainer to go on from")
+            raise ConfigError(f"{where} was not written by a training run and has no trainer section to resume from")
         try:
             slots = {
                 int(slot): blob.decode(kept["blob"], [Ref(name, state) for name, state in kept["extras"]])
@@ -74,7 +75,7 @@ class Old:
             }
             step_dtype = str(trainer["step_dtype"])
         except (HoldfastError, KeyError, TypeError, ValueError) as error:
-            raise ConfigError(f"{where} has a section of a trainer that cannot be read: {error}") from None
+            raise ConfigError(f"{where} has an unreadable trainer section: {error}") from None
         states: dict[str, tuple[str, ...]] = {}
         for (name, state), tensor in checkpoint.states.items():
             if tensor.role == "optim":
@@ -89,46 +90,46 @@ class Old:
 
     @property
     def units(self) -> int:
-        """Layers of the model."""
+        """Number of layers in the model."""
         return int(self.first["units"])
 
     @property
     def by_trainer(self) -> bool:
-        """Whether a Trainer made it: a script's own loop has no microbatches that we know of."""
+        """Whether a Trainer produced the state, as opposed to a protected script."""
         return bool(self.first["microbatches"])
 
     @property
     def replicas(self) -> int:
-        """Copies of the pipeline."""
+        """Number of pipeline replicas."""
         return int(self.first["replicas"])
 
     @property
     def optimizers(self) -> list[str]:
-        """Classes of the optimizer; stages may have had different ones, and those that trained nothing none."""
+        """The optimizer classes. Stages may have used different ones, and a stage that trained nothing has none."""
         return sorted({str(meta["origin"]["optimizer"]) for meta in self.slots.values()} - {""})
 
     def user_names(self) -> set[str]:
-        """Names of the user's objects."""
+        """Return the names of the user's objects."""
         return set(next(iter(self.slots.values()))["user"])
 
     def differences(self, now: Mapping[str, Any]) -> list[str]:
-        """What of the new run would make it compute other numbers than the old one. `now`: its origin."""
+        """Return the settings in the new run's origin `now` that would make its results differ."""
         return [text for key, text in MATTERS.items() if self.first.get(key) != now.get(key)]
 
     def nearest(self, now: Mapping[str, Any]) -> int:
-        """The slot whose generators and user's objects this rank takes. `now`: its origin."""
+        """Return the slot whose RNG state and user objects go to the rank with origin `now`."""
         hosted = now["hosted"]
         holders = [s for s, meta in self.slots.items() if hosted and hosted[-1] in meta["origin"]["hosted"]]
         same = [slot for slot in holders if self.slots[slot]["origin"]["replica"] == now["replica"]]
         return (same or holders or list(self.slots))[0]
 
     def of_another_replica(self, slot: int, now: Mapping[str, Any]) -> bool:
-        """Whether a slot had another place than `now` (an origin) in as many copies of the pipeline."""
+        """Whether the slot belonged to a different replica than origin `now`, with the replica count unchanged."""
         before = self.slots[slot]["origin"]
         return bool(before["replicas"] == now["replicas"] and before["replica"] != now["replica"])
 
     def group_of(self) -> dict[str, tuple[int, int]]:
-        """Parameter -> (slot, index of its group there)."""
+        """Map each parameter to (slot, index of its group in that slot)."""
         return {
             name: (slot, index)
             for slot, meta in sorted(self.slots.items(), reverse=True)
@@ -138,18 +139,18 @@ class Old:
 
 
 def trained(own: Mapping[str, Any], old: Old) -> list[str]:
-    """Names of the parameters that an owner with this metadata trains once it has the old state."""
+    """Return the parameters that an owner with metadata `own` trains after loading the old state."""
     return [name for group in _groups(own, old) for name in group["names"]]
 
 
 def _groups(own: Mapping[str, Any], old: Old) -> list[Mapping[str, Any]]:
-    """Its own groups; the old ones if a script's loop had added to them (script/state.py)."""
+    """Return the owner's groups, or the old ones if the script had added groups (protect/state.py)."""
     nearest = old.slots[old.nearest(own["origin"])]
     return list((nearest if nearest.get("grown") else own).get("groups", ()))
 
 
 def wanted(entries: Sequence[Entry], own: Mapping[str, Any], old: Old) -> list[tuple[str, str]]:
-    """Every tensor, by name and state, of an owner that has these entries and this metadata now."""
+    """Return the name and state of every tensor needed by an owner with these entries and metadata."""
     found = [(entry.name, entry.state) for entry in entries if entry.state in MODEL_STATES]
     for name in trained(own, old):
         found += [(name, state) for state in old.states_by_name.get(old.aliases.get(name, name), ())]
@@ -157,7 +158,7 @@ def wanted(entries: Sequence[Entry], own: Mapping[str, Any], old: Old) -> list[t
 
 
 def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor]) -> dict[str, Any]:
-    """The metadata with which the owner goes on from the old state. `read` gets a tensor by name and state."""
+    """Build the metadata with which the owner resumes from `old`. `read` loads a tensor by name and state."""
     own = owner.metadata()
     nearest = old.slots[old.nearest(own["origin"])]
     meta = dict(nearest)
@@ -170,7 +171,7 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         name: value for slot in (*old.slots.values(), nearest) for name, value in slot.get("extra", {}).items()
     }
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
-    if "loop" in own:  # it is each rank's own, whichever layers the rank has
+    if "loop" in own:  # loop memory belongs to the rank, whichever layers it has
         meta["loop"] = old.slots.get(own["loop"]["rank"], nearest).get("loop")
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
@@ -180,14 +181,14 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         schedulers = {slot: old.slots[slot].get("scheduler") for slot, _ in pairs}
         if "scheduler" in own:
             if None in schedulers.values():
-                raise ConfigError(f"{old.where} has no state of a scheduler: it was written without one")
+                raise ConfigError(f"{old.where} has no scheduler state: it was written without one")
             meta["scheduler"] = merge_scheduler(schedulers, pairs)
     resolved: dict[str, Any] = _resolve(meta, read)
     return resolved
 
 
 def _lossy(old: Old, hosted: Collection[str]) -> dict[str, Any]:
-    """What of the old run was not exact (lossy.py), and which of the units hosted now were rebuilt in it."""
+    """Return since when the old run was inexact, and which of the hosted layers it had rebuilt."""
     found = [meta["lossy"] for meta in old.slots.values() if "lossy" in meta]
     since = min((lossy["since"] for lossy in found if lossy["since"]), default=0)
     rebuilt = {unit: step for lossy in found for unit, step in lossy["rebuilt"].items() if unit in hosted}
@@ -201,24 +202,24 @@ def _scalars(old: Old, name: str) -> Any:
 def _pairs(
     groups: Sequence[Mapping[str, Any]], old: Old, read: Callable[[str, str], torch.Tensor]
 ) -> list[tuple[int, int]]:
-    """For each group of an optimizer (slot, index) of the group that its parameters were in."""
+    """For each optimizer group, return (slot, index) of the old group that contained its parameters."""
     where = old.group_of()
     pairs: list[tuple[int, int]] = []
     for number, group in enumerate(groups):
         found = [where[name] for name in group["names"] if name in where]
         if len(found) < len(group["names"]):
             lost = next(name for name in group["names"] if name not in where)
-            raise ConfigError(f"{old.where} has {lost} in no group of the optimizer: it was not trained there")
+            raise ConfigError(f"{old.where} has {lost} in no optimizer group: that run did not train it")
         if len({_text(old.slots[slot]["groups"][index], read) for slot, index in set(found)}) > 1:
             raise ConfigError(
-                f"{old.where}: the parameters of group {number} of the optimizer were in groups with different settings"
+                f"{old.where}: the parameters of optimizer group {number} were in groups with different settings"
             )
         pairs.append(found[0] if found else next(iter(where.values())))
     return pairs
 
 
 def _text(group: Mapping[str, Any], read: Callable[[str, str], torch.Tensor]) -> str:
-    """The settings of a group; of one that is a tensor its dtype and bits, since each rank kept its own."""
+    """Return a group's settings as comparable text. Each rank has its own tensors, so use their dtype and bits."""
 
     def small(value: Any) -> Small | None:
         if not isinstance(value, Ref):
@@ -230,7 +231,7 @@ def _text(group: Mapping[str, Any], read: Callable[[str, str], torch.Tensor]) ->
 
 
 def merge_scheduler(states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
-    """A scheduler's state with its lists of one item per group made of the groups `pairs`, (slot, index) each."""
+    """Return a scheduler state whose per-group lists are rebuilt from the (slot, index) groups in `pairs`."""
     return _merged(states[pairs[0][0]], states, pairs)
 
 
@@ -249,7 +250,7 @@ def _merged(base: Any, states: Mapping[int, Any], pairs: Sequence[tuple[int, int
 
 
 def _resolve(value: Any, read: Callable[[str, str], torch.Tensor]) -> Any:
-    """`value` with every Ref read."""
+    """Return `value` with every Ref replaced by its tensor."""
     if isinstance(value, Ref):
         return read(value.name, value.state)
     if isinstance(value, dict):

@@ -1,7 +1,7 @@
 """One snapshot buffer of a rank: its mapping, and the copy of the state into it.
 
-Frozen weights come first in a buffer. While nothing writes to them (writes.py), they stay in place from one snapshot to
-the next, and the buffer is sealed with the digest that they had when they were copied.
+Frozen weights come first in a buffer. While nothing writes to them (device/write_tracking.py), they stay in place from
+one snapshot to the next, and the buffer is sealed with the digest that they had when they were copied.
 
 Invariant: every byte that a snapshot does not rewrite is covered by that earlier digest, so damage to it is detected.
 """
@@ -34,21 +34,21 @@ SCRUB_FILLS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class CopyJob:
-    """What is copied, and into which half."""
+    """One snapshot to copy, and its target buffer (`half`)."""
 
     step: int
     entries: list[Entry]
     metadata: Any
     mark: Any
     plan: bytes
-    """mark_of() its owner."""
+    """The result of mark_of() for the owner."""
     replicas: dict[int, list[Entry]]
-    """What each of its holders keeps of replicated state; empty if parity of it is not computed here."""
+    """Each holder's share of the replicated state. Empty if this rank does not compute its parity."""
     half: int = -1
     protected: int = NO_STEP
     sealed: int = NO_STEP
     changed: Callable[[], Collection[str]] = tuple
-    """Names of the entries that were written to since the job was made, where an owner cannot rule that out."""
+    """Returns the entries modified since the job was created, for owners that cannot rule that out."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,19 @@
-"""Which half of the double buffer a snapshot may overwrite, so that what recovery may need is never lost.
+"""Choose which buffer a snapshot may overwrite, so that no step needed for recovery is lost.
 
-    sealed     newest step that every rank holds whole: what a lost process resumes from
-    protected  newest step whose parity every host holds too: what a lost host resumes from
+    sealed     newest step that is complete on every rank: a lost process resumes from it
+    protected  newest step whose parity is also on every host: a lost host resumes from it
+    due        a checkpoint is due from this step on: the first snapshot since is retained until the saver copies it
 
-    due        step from which on a checkpoint is wanted: the first one kept since is the saver's until it is copied
+    a rank's two  ── protected == sealed ──▶ the other buffer is free
+    buffers       ── protected < sealed  ──▶ both are needed, so this snapshot goes to a spare buffer
 
-    two halves    ── protected == sealed ──▶ the other half is free
-    of every rank ── protected < sealed  ──▶ both are needed: this snapshot goes to a spare buffer
+The code calls the two main buffers halves. Spares serve only to recover from the loss of a process. Parity is never
+computed from them and the barrier does not count them, so the rules for the main buffers hold whether or not a rank has
+memory for spares.
 
-Spares serve only to recover from the loss of a process. Parity is never computed from them and the barrier does not
-count them, so the rules for the halves hold whether or not a rank has memory for spares.
-
-All ranks decide from the same numbers, so they leave out the same snapshots. If each went by its own halves, two ranks
-could skip every second snapshot in turn, and no step would be held by both. The rules are functions; SaverReservation
-reads the page of the saver. Invariant: a saver that is dead, or does not get done, holds up snapshots for a bounded
-time, and training for none.
+All ranks decide from the same numbers, so they skip the same snapshots. If each looked only at its own buffers, two
+ranks could skip alternate steps and never hold a common one. The rules are pure functions; only SaverReservation reads
+the saver's page. Invariant: a dead or stuck saver delays snapshots for a bounded time, and never delays training.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ from holdfast.proto.recovery.durability import Durability, needed, reserved
 log = logging.getLogger(__name__)
 
 HOLD_NS: Final = 60_000_000_000
-"""Longest that snapshots are left out for a saver that copies, before the allowance for the state's size."""
+"""Longest time that snapshots are skipped while the saver copies, before the allowance for the state's size."""
 SILENT_NS: Final = 3_000_000_000
-"""A saver that lives beats twice a second; nothing is kept for one that does not."""
+"""A live saver sends two heartbeats a second. Nothing is retained for one that is silent for this long."""
 
 
 def choose(steps: Sequence[int], step: int, durability: Durability, *, must: bool = False) -> int | None:
-    """The half for a snapshot of `step`; None: leave it out. `must`: recovery or the job's end needs it."""
+    """Return the buffer for a snapshot of `step`, or None to skip it. `must`: recovery or the job's end needs it."""
     if durability.placement:
         half = choose_protected_half(steps, step, sealed=durability.sealed, protected=durability.protected, must=must)
     else:
@@ -50,10 +49,10 @@ def choose(steps: Sequence[int], step: int, durability: Durability, *, must: boo
 
 
 def choose_spare(spares: Mapping[int, int], durability: Durability) -> int | None:
-    """The spare for a snapshot that got no half; None if there is none, or if parity is not the reason.
+    """Return the spare for a snapshot without a main buffer. None if there is none or parity lag is not the cause.
 
-    `spares`: the step in each one. The first is reused unless it holds the newest step, so the second is allocated only
-    when consecutive snapshots get no half.
+    `spares` has the step in each spare. The first is reused unless it holds the newest step, so the second is allocated
+    only when consecutive snapshots get no main buffer.
     """
     if not durability.placement or durability.protected >= durability.sealed:
         return None
@@ -61,10 +60,10 @@ def choose_spare(spares: Mapping[int, int], durability: Durability) -> int | Non
 
 
 def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], sealed: int) -> int | None:
-    """The half that stays until all ranks hold a step under the partition `now`; None: they do, or there is none.
+    """Return the buffer to retain until all ranks hold a step under partition `now`, or None if none is needed.
 
-    `held`: step and partition of each half; `resumed`: of the state that the job goes on from. Where that was only in
-    the memory of ranks it is what was kept before it.
+    `held` has each buffer's (step, partition), and `resumed` is that of the state that the job resumes from. If that
+    state existed only in the ranks' live memory, the snapshot before it is retained.
     """
     if sealed != NO_STEP:
         return None
@@ -75,12 +74,12 @@ def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], 
 
 
 def patient(*, beat_age_ns: int, held_ns: int, nbytes: int = 0) -> bool:
-    """Whether a half is still kept for the saver, which beat so long ago and has `nbytes` to copy."""
+    """Whether to keep retaining a buffer for a saver with this heartbeat age and `nbytes` to copy."""
     return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS + allowance_s(nbytes) * 1e9
 
 
 def choose_half(steps: Sequence[int], keep: int) -> int:
-    """The half to overwrite: never the one that holds `keep`, the newest step that every rank holds; else the older."""
+    """Return the buffer to overwrite: the older one, unless it holds `keep`, the newest step that all ranks hold."""
     free = [half for half, step in enumerate(steps) if step == NO_STEP or step != keep]
     return min(free, key=lambda half: steps[half])
 
@@ -88,9 +87,9 @@ def choose_half(steps: Sequence[int], keep: int) -> int:
 def choose_protected_half(
     steps: Sequence[int], step: int, *, sealed: int, protected: int, must: bool = False
 ) -> int | None:
-    """The half for a snapshot of `step` in a job with parity; None: leave it out.
+    """Return the buffer for a snapshot of `step` in a job with parity, or None to skip it.
 
-    `must`: the step that the job resumes from, or its last: rather lose a snapshot without parity than go without.
+    `must` is set for the resume step and the last step, which may overwrite a snapshot that has no parity.
     """
     kept = needed(steps, step, sealed=sealed, protected=protected, must=must)
     free = [half for half, held in enumerate(steps) if held not in kept]
@@ -98,23 +97,23 @@ def choose_protected_half(
 
 
 class SaverReservation:
-    """What this rank leaves for the saver: the half of a due step until it is copied, for a bounded time.
+    """Retains the buffer of a due step for the saver until it is copied, for a bounded time.
 
-    Reads two words of the saver's page a step; without a saver nothing. Main thread only.
+    Reads two words of the saver's page per step, and nothing if there is no saver. Main thread only.
     """
 
     def __init__(self, path: str) -> None:
-        """`path` of the page; empty: there is no saver."""
+        """`path` is the saver's page, or empty if there is no saver."""
         self._page: SaverPage | None = None
-        self._since = (NO_STEP, 0)  # which due step is reserved, since when (ns)
+        self._since = (NO_STEP, 0)  # the reserved due step, and since when (ns)
         if path:
             try:
                 self._page = SaverPage(path)
             except ConfigError as error:
-                log.warning("no checkpoints: %s", error)
+                log.warning("no checkpoints will be written: %s", error)
 
     def due(self, steps: Sequence[int], nbytes: int = 0) -> int:
-        """From which step on a checkpoint is wanted; NO_STEP for none, or if `steps` were held for it long enough."""
+        """Return the first step due for a checkpoint. NO_STEP if none is, or if `steps` were retained too long."""
         if self._page is None:
             return NO_STEP
         due, now_ns = self._page.due, time.monotonic_ns()
@@ -126,11 +125,11 @@ class SaverReservation:
         return due if patient(beat_age_ns=beat_age_ns, held_ns=held_ns, nbytes=nbytes) else NO_STEP
 
     def tell(self, rank: int, steps: Sequence[int], durability: Durability) -> None:
-        """Rank 0 says which step all ranks leave untouched, NO_STEP for none: savers of several hosts go by it."""
+        """On rank 0, publish the step that all ranks retain, or NO_STEP. Multi-host savers rely on it."""
         if self._page is not None and rank == 0:
             self._page.reserved = reserved(steps, durability)
 
     def validated(self, step: int, loss: float) -> None:
-        """The validation loss of `step`, for whoever picks the best checkpoint."""
+        """Publish the validation loss of `step`, by which the saver selects the best checkpoints."""
         if self._page is not None:
             self._page.validated(step, loss)

@@ -1,9 +1,9 @@
-"""Finds tensors that a script changes in place between a commit and the next optimizer step, while they are copied.
+"""Detect tensors that a script modifies in place between a commit and the next optimizer step, during their copy.
 
-Scripts do that: a critic is clamped, a momentum encoder is updated in the forward, SAM climbs before it steps. Torch
-counts such changes in a tensor's version, which is cheap to read. Changes through `.data` are not counted, so
-in some steps the weights' checksums are compared too. The same finds what a script that starts again changes on the way
-to its loop. Not here: what follows from a change (snapshots.py, run.py).
+Real scripts do this: they clamp a critic, update a momentum encoder in the forward, or take SAM's ascent step. torch
+counts such writes in the tensor's version, which is cheap to read. Writes through `.data` are not counted, so some
+steps also compare checksums of the weights. The same check finds what a restarted script changes before its loop.
+protect/snapshots.py and protect/api.py act on the result.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from ..state.dtensor import local_of
 
 FIRST_STEPS: Final = 16
 PERIOD_STEPS: Final = 251
-"""A prime, so that it meets every phase of what a script does each tenth or hundredth step."""
+"""A prime, so that the check eventually coincides with anything a script does every 10 or 100 steps."""
 _WORDS: Final = {1: torch.int8, 2: torch.int16}
 
 
 class Watch:
-    """Tensors as they are now. Any thread may ask what has changed since."""
+    """Records the current state of tensors. Any thread may ask which have changed since."""
 
     def __init__(self, step: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
-        """`step`: the one that was committed; `tensors`: each with the name of its parameter."""
+        """`step` is the committed step. `tensors` pairs each tensor with the name of its parameter."""
         self._versions = [(name, tensor, tensor._version) for name, tensor in tensors if not tensor.is_inference()]
         summed = self._versions if step <= FIRST_STEPS or step % PERIOD_STEPS == 0 else []
         weights = [(name, local_of(one).detach()) for name, one, _ in summed if isinstance(one, torch.nn.Parameter)]
         self._sums = [(name, weight, _checksum(weight)) for name, weight in weights]
 
     def changed(self) -> set[str]:
-        """Names of the parameters whose weights or optimizer state were written to."""
+        """Return the names of the parameters whose weights or optimizer state were modified."""
         counted = {name for name, tensor, version in self._versions if tensor._version != version}
         return counted | {name for name, weight, before in self._sums if not torch.equal(_checksum(weight), before)}
 
@@ -46,13 +46,13 @@ def _checksum(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def fingerprint(value: Any) -> Any:
-    """Equal for two values of metadata if they hold the same; it stays as it is when the value changes."""
+    """Return a value that is equal for equal metadata, and is unaffected by later changes to `value`."""
     encoded, tensors = blob.encode(value, is_tensor=lambda each: isinstance(each, torch.Tensor))
     return repr(encoded), digest([(path, "", tensor) for path, tensor in tensors])
 
 
 def refill(there: Any, kept: Any, *, inner: bool = False) -> Any:
-    """`kept`, in the list, dictionary or tensor `there` where it fits: the script may have a name for that."""
+    """Restore `kept` into the list, dict or tensor `there` if possible, since the script may refer to that object."""
     if isinstance(there, dict) and isinstance(kept, dict):
         filled = {key: refill(there.get(key), value, inner=True) for key, value in kept.items()}
         there.clear()

@@ -1,10 +1,10 @@
-"""A rank's view of the parity that its host keeps: what is protected, what is held, and how to get a slot rebuilt.
+"""A rank's client for its host's parity service (the protector): what is protected, and rebuilding a snapshot.
 
-    page (shared word) ──▶ protected(): newest step whose parity this host holds, without a call
-    protector          ◀── keep(step), rebuild(slot, step), announce(step) and deliver(parity of replicated state)
+    shared page     ──▶ protected(): newest step whose parity this host holds, read without an RPC
+    parity service  ◀── keep(step), rebuild(slot, step), announce(step) and deliver(parity of replicated state)
 
-Everything is best effort but rebuild: without a protector training goes on unprotected, and says so. Not here:
-encoding and decoding (ckpt/parity), who keeps what (the placement, made by the coordinator).
+Everything except rebuild() is best effort: without the service, training continues unprotected and logs a warning.
+ckpt/parity encodes and decodes, and the coordinator decides the placement.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from ..rank.config import Identity
 log = logging.getLogger(__name__)
 
 REBUILD_S: Final = 600.0
-"""Only bounds what no fence ends: the protector's own deadlines notice hosts that are gone."""
+"""A backstop for waits that no fence ends. The service's own deadlines detect lost hosts."""
 REBUILD_READS: Final = 8
 """A rebuild reads K times a host's state, and a host holds it twice: this allows for K = 16."""
 REBUILD_MAX_S: Final = 86_000.0
-"""The protector refuses a deadline of a day or more."""
+"""The parity service rejects a deadline of a day or more."""
 
 
 class ParityClient:
-    """`protected` is of the main thread, `keep` and `announce` of the copy thread, never both at once.
+    """The main thread calls `protected`, and the copy thread calls `keep` and `announce`, never concurrently.
 
-    A delivery may run beside either: a protector that it finds lost is noticed by the next of them.
+    A delivery may overlap with either. If it finds that the service is lost, the next of those calls handles it.
     """
 
     def __init__(self, identity: Identity) -> None:
@@ -52,15 +52,15 @@ class ParityClient:
         self._alarms = 0
         self._alarm = ""
         self.placement = 0
-        """Number of the placement of this generation; 0: the job has no parity."""
+        """Number of this generation's placement, or 0 if the job has no parity."""
 
     def protected(self) -> tuple[int, int]:
-        """(placement, step) that this host has protected; (0, NO_STEP) for nothing."""
+        """Return the (placement, step) that this host has protected, or (0, NO_STEP)."""
         if not self._identity.protector:
             return 0, NO_STEP
         try:
-            if self._client is not None and self._client.is_lost:  # the page of a dead protector never changes again
-                raise PeerLost("the protector has ended")
+            if self._client is not None and self._client.is_lost:  # a dead service's page never changes again
+                raise PeerLost("the parity service has exited")
             if self._page is None:
                 self._page = self._connected().page()
             placement, step = self._page.read()
@@ -71,12 +71,12 @@ class ParityClient:
         return max(0, placement), STEP_MAX if step >= NO_DUTY else step
 
     def alarm(self) -> str:
-        """That replicas were found to differ, in words, once; empty if they were not."""
+        """Return the pending message about a mismatch between replicas, once. Empty if there is none."""
         found, self._alarm = self._alarm, ""
         return found
 
     def keep(self, step: int) -> bool:
-        """`step` is protected on every host: nobody overwrites its parity until a newer one is. False: nobody heard."""
+        """Retain the parity of `step`, protected on all hosts, until a newer step is. False if not delivered."""
         if not self._identity.protector:
             return False
         if step == NO_STEP:
@@ -89,7 +89,7 @@ class ParityClient:
         return True
 
     def announce(self, slot: int, step: int) -> ParityWork | None:
-        """This rank is about to keep `step` in `slot`: the parity that it can compute for its host."""
+        """Announce a snapshot of `step` in `slot`. Returns the parity that this rank can compute for its host."""
         if not self._identity.protector or not self.placement:
             return None
         try:
@@ -101,40 +101,40 @@ class ParityClient:
             return None
 
     def deliver(self, work: ParityWork, images: Mapping[int, Image]) -> None:
-        """Compute it, from this rank's replica, until let_go(). If this raises, the protector fetches the data."""
+        """Compute parity from this rank's replica until let_go(). If this raises, the service fetches the data."""
         if (delivery := self._delivery) is not None:
             delivery.deliver(work, images)
 
     def let_go(self) -> None:
-        """The live state is about to change: nothing reads it any more when this returns (any thread)."""
+        """Stop reading the live state, which is about to change. Returns once the reads have stopped (any thread)."""
         if (delivery := self._delivery) is not None:
             delivery.stop()
 
     def rebuild(self, slot: int, step: int, partition: int, host_bytes: int) -> Rebuilt:
-        """Have this host's snapshot manager hold `slot` after `step`, as it was kept under that partition.
+        """Rebuild the snapshot of `slot` for that step and partition in this host's snapshot manager.
 
-        `host_bytes`: the size of a host's snapshots. SnapshotIncomplete: not enough shards.
+        `host_bytes` is the size of a host's snapshots. Raises SnapshotIncomplete if too few shards are left.
         """
         if not self._identity.protector:
-            raise SnapshotError("no protector on this host", slot=slot, step=step)
+            raise SnapshotError("this host has no parity service", slot=slot, step=step)
         try:
             self._rebuilding = self._connected()
             deadline_s = min(REBUILD_S + allowance_s(REBUILD_READS * host_bytes), REBUILD_MAX_S)
             return self._rebuilding.rebuild(slot, step, partition=partition, deadline_s=deadline_s)
         except PeerLost as error:
             self._lost(error)
-            raise SnapshotError("the protector was lost while it rebuilt", slot=slot, step=step) from error
+            raise SnapshotError("the parity service was lost during the rebuild", slot=slot, step=step) from error
         finally:
             self._rebuilding = None
 
     def interrupt(self) -> None:
-        """End a rebuild or delivery that is under way (any thread): a newer generation decides anew."""
+        """Abort a rebuild or delivery in progress, because a newer generation supersedes it (any thread)."""
         self.let_go()
         if (client := self._rebuilding) is not None:
             client.close()
 
     def _look(self, alarms: int) -> None:
-        """Learn why, if replicas were found to differ since."""
+        """Fetch and log the details of a new mismatch between replicas."""
         if alarms > self._alarms:
             self._alarm = str(self._connected().status()["mismatch"])
             self._alarms = alarms
@@ -150,8 +150,8 @@ class ParityClient:
         return self._client
 
     def _lost(self, error: Exception) -> None:
-        if not self._missed:  # it is asked at every step, and may take a moment to be there again
-            log.warning("no protector: %s", error)
+        if not self._missed:  # warn once: it is polled every step, and a restart takes a moment
+            log.warning("the parity service is unavailable: %s", error)
         self._missed = True
         with contextlib.suppress(OSError):
             if self._page is not None:
@@ -162,7 +162,7 @@ class ParityClient:
 
 
 def held_parity(client: SmpClient) -> tuple[HeldParity, ...]:
-    """The parity that a host's snapshot manager holds whole."""
+    """Return the complete parity that a host's snapshot manager holds."""
     held: dict[tuple[int, int, int, int], list[int]] = {}
     for half in client.list():
         if half.slot != PARITY_SLOT or not half.whole:
@@ -171,11 +171,11 @@ def held_parity(client: SmpClient) -> tuple[HeldParity, ...]:
             with client.open(half.slot, half.half) as mapped:
                 table = mapped.half.read()
         except SnapshotError as error:
-            log.warning("parity that cannot be read: %s", error)
+            log.warning("cannot read stored parity: %s", error)
             continue
         partition, *others = {SealRecord.from_json(record).partition for record in table.metadata["records"]}
         if others:
-            continue  # it gives nothing back that ranks could go on from
+            continue  # it mixes partitions, so ranks could not resume from what it decodes to
         for entry in table.entries:
             if entry.state == "parity":
                 _, stripe, index = entry.name.split(".")

@@ -1,12 +1,13 @@
-"""Replicated state: who of its holders snapshots what, and what another owner's image is, read from live tensors.
+"""Split replicated state among its holders, and read another holder's snapshot image from live tensors.
 
-    entries ── shares() ──▶ {owner: its entries}     an owner's image:  | w0 | 0… | exp_avg0 | 0… | … |   64-byte steps
-                                 each owner copies its own; TensorImage reads any of them from this rank's replica
+    entries ── shares() ──▶ {owner: its entries}     an owner's image:  | w0 | 0… | exp_avg0 | 0… | … |  64-byte aligned
+                            each owner copies its own share; TensorImage reads any share from this rank's replica
 
-All replicas compute the same shares, and so the same layouts: bytes of an image that its owner has sealed are here
-already, and parity of them needs no network (ckpt/parity/replica_delivery.py). What differs between replicas (random
-number generators, data position) lies behind the image. Copies nothing but what is asked for. Invariant: an image
-read here is that of the owner's snapshot, gaps included, as long as both hold the same state.
+All replicas compute the same shares and therefore the same layouts. The bytes of an image that its owner has sealed are
+thus already on this rank, and their parity needs no network transfer (ckpt/parity/replica_delivery.py). State that
+differs between replicas (RNG state, data position) is stored after the image. Only the requested bytes are copied.
+
+Invariant: an image read here equals the owner's snapshot, padding included, as long as both hold the same state.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from ..state.tensor_views import arena_entry
 
 
 def shares(entries: Sequence[Entry], holders: Sequence[int]) -> dict[int, list[Entry]]:
-    """Each holder's share of `entries`, all of which every holder has; whole parameters, in the given order."""
+    """Split `entries`, which every holder has, among the holders. Parameters are not split and keep their order."""
     if len(holders) == 1:
         return {holders[0]: list(entries)}
     sizes: dict[str, int] = {}
@@ -41,13 +42,15 @@ def shares(entries: Sequence[Entry], holders: Sequence[int]) -> dict[int, list[E
 
 
 def marked(metadata: Any, *, replicated: bool) -> Any:
-    """What a snapshot's table says beside its entries; with the mark, its image ends before what is not replicated."""
+    """Return the metadata for a snapshot's table. The replicated mark ends the image before the per-rank data."""
     return {"replicated": True, "blob": metadata} if replicated else metadata
 
 
 def clear_gaps(half: Half, placed: Sequence[ArenaEntry]) -> None:
-    """Zeros behind each entry, up to the next: what another layout left there (a step without moments, before) is no
-    part of the state, but would be of the image."""
+    """Zero the padding after each entry.
+
+    Bytes left by another layout, such as a step without optimizer state, are not state but would be in the image.
+    """
     memory = half.memory
     for entry in placed:
         end = entry.offset + entry.nbytes
@@ -56,10 +59,10 @@ def clear_gaps(half: Half, placed: Sequence[ArenaEntry]) -> None:
 
 
 class TensorImage:
-    """The image of one owner's share, over this rank's tensors. One thread."""
+    """The image of one owner's share, read from this rank's tensors. Not thread-safe."""
 
     def __init__(self, entries: Sequence[Entry], device: Device, mark: Any) -> None:
-        """`mark`: of the device, after the step that the image is of."""
+        """`mark` is the device's mark after the step that the image represents."""
         offsets, end = layout([arena_entry(entry) for entry in entries])
         there = [(offset, e.tensor) for offset, e in zip(offsets, entries, strict=True) if e.tensor.numel()]
         self._starts = [offset - HEADER_BYTES for offset, _ in there]
@@ -70,7 +73,7 @@ class TensorImage:
         self._straight: tuple[int, torch.Tensor] | None = None
 
     def read(self, start: int, into: memoryview) -> None:
-        """Bytes from `start` on, as many as `into` takes."""
+        """Fill `into` with the image's bytes from offset `start`."""
         target = torch.frombuffer(into, dtype=torch.uint8)
         stop, reached = start + len(into), start
         targets, sources = [], []
@@ -90,7 +93,7 @@ class TensorImage:
             self._device.copy_to_host(targets, sources, self._mark)
 
     def _bytes(self, index: int) -> torch.Tensor:
-        """A tensor as its bytes in row-major order, where it lies if it lies so."""
+        """Return a tensor's bytes in row-major order, copying only if it is not contiguous."""
         tensor = self._tensors[index]
         if not tensor.is_contiguous():
             if self._straight is None or self._straight[0] != index:
@@ -105,5 +108,5 @@ class TensorImage:
 def images_of(
     split: Mapping[int, Sequence[Entry]], slots: Iterable[int], device: Device, mark: Any
 ) -> dict[int, TensorImage]:
-    """The images of these slots, of those that are replicated here."""
+    """Return the images of those `slots` that this rank replicates."""
     return {slot: TensorImage(split[slot], device, mark) for slot in slots if slot in split}

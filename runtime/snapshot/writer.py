@@ -1,20 +1,19 @@
-"""Copies a rank's state after every committed step into its host's snapshot manager, behind the next step.
+"""Copy a rank's state to its host's snapshot manager after every committed step, overlapping the next step.
 
-    commit of s ▸ begin(s): metadata and buffers at once, the rest in the copy thread ────────┐ overlaps the
+    commit of s ▸ begin(s): metadata and module buffers at once, the rest in the copy thread ──┐ overlaps the
     next forward/backward ...                                                                  │ next step
-    fence(): before the barrier of s+1, wait until the copy of s is whole  ◀───────────────────┘
-    the barrier of s+1 tells every rank which halves all have; the newest step that all hold is kept
+    fence(): before the barrier of s+1, wait until the copy of s is complete ◀─────────────────┘
+    the barrier of s+1 shares which steps each rank holds; the newest step that all hold is retained
 
-Parameters and moments change only inside optimizer.step(), so a copy between two of them is consistent
-without copy-on-write. State that is replicated over n ranks is copied 1/n by each; then parity of the others' shares
-is computed from this rank's replica (replica.py), for as long as it does not change. Trouble with the manager never
-reaches training: the snapshot is skipped and counted, and the arenas are offered again to the next manager. Not here:
-which half is overwritten and when a spare buffer is used (halves.py), the copy itself (buffers.py), reading
-(recovery/memory.py). Invariants:
+Parameters and optimizer state change only inside optimizer.step(), so a copy between two steps is consistent without
+copy-on-write. Each of n replicas copies 1/n of the replicated state, and then computes parity of the other shares from
+its own replica until that changes (replica_shards.py). A manager failure never reaches training: the snapshot is
+skipped and counted, and the arenas are offered to the next manager. double_buffer.py chooses the buffer (a `half` or a
+spare), buffer.py copies, and recovery/memory.py reads. Invariants:
 
-* the half that holds the newest step which every rank holds, or the newest with parity, is never overwritten; only
-  a host that is stopped gives up the latter, or what it holds for the saver, for its last step;
-* a half is FILLING before its first byte changes, and COPIED only after its last one is in place.
+* The buffers with the newest step that all ranks hold, and the newest step with parity, are never overwritten. Only a
+host that is being stopped gives up the latter, or the step retained for the saver, to store its last step.
+* A buffer is marked FILLING before its first byte changes, and COPIED only after its last byte is in place.
 """
 
 from __future__ import annotations
@@ -61,22 +60,22 @@ log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 10.0
 TRIES: Final = 3
-"""Without a snapshot manager there is nothing to wait for; after so many tries that is said and accepted."""
+"""Attempts at the final snapshot before giving up with a warning, since the manager may be gone."""
 PAUSES: Final = 60
 PAUSE_S: Final = 0.05
 
 
 def _await_copy(idle: threading.Event, process: int) -> None:
-    """Whatever ends the script, the copy under way becomes whole; a child that it forked has no thread to wait for."""
+    """At exit, let the copy in progress finish. A forked child has no copy thread to wait for."""
     if os.getpid() == process:
         idle.wait()
 
 
 class Snapshots:
-    """Snapshots of one rank's state. Main thread only; the copy thread is inside."""
+    """Takes the snapshots of one rank's state. Call it from the main thread only; it owns the copy thread."""
 
     def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: int, exact: bool) -> None:
-        """`every`: steps between snapshots; `exact`: a step that is done again gives the same bits."""
+        """`every` is the number of steps between snapshots. `exact` means that a recomputed step is bit-identical."""
         identity = session.identity
         self._owner = owner
         self._session = session
@@ -87,22 +86,22 @@ class Snapshots:
         self._sparse = identity.snapshot_every > 0
         self.enabled = identity.snapshots and bool(identity.smp)
         self.durability = Durability()
-        """What the last barrier told."""
+        """The result of the last barrier."""
         self._client: SmpClient | None = None
         self._buffers: dict[int, SnapshotBuffer] = {}  # halves and spares
         self._tracker = WriteTracker()
-        self._spares = dict.fromkeys(SPARES, NO_STEP)  # what each spare holds; without those that got no memory
+        self._spares = dict.fromkeys(SPARES, NO_STEP)  # the step in each spare, except those that got no memory
         self._deferred = False  # whether the halves are still to be allocated
         self.host_bytes = 0
-        """Memory of all snapshots and parity of this host: deadlines grow with it."""
-        self._steps: dict[int, int] = {0: NO_STEP, 1: NO_STEP}  # what each half holds whole
-        self._under: dict[int, int] = {0: 0, 1: 0}  # number of the partition under which that was made
+        """Size of all snapshots and parity on this host. Deadlines grow with it."""
+        self._steps: dict[int, int] = {0: NO_STEP, 1: NO_STEP}  # the complete step in each half
+        self._under: dict[int, int] = {0: 0, 1: 0}  # the partition of that step
         self._former: int | None = None
-        """The half from which the job went over to this partition: kept until every rank holds a snapshot under it."""
+        """The buffer from which the job entered this partition, retained until all ranks have a snapshot under it."""
         self._jobs: SimpleQueue[CopyJob | None] = SimpleQueue()
         self._gate = threading.Condition()
         self._waiting: CopyJob | None = None
-        """The copy of the live state, while no half is free for it."""
+        """The pending copy of the live state, while no buffer is free for it."""
         self._given_up: dict[int, int] = {}
         self._copies = 0  # jobs that the copy thread has not finished
         self._idle = threading.Event()
@@ -113,35 +112,35 @@ class Snapshots:
         session.on_fence(self.redundancy.interrupt)
         self._image_bytes: int | None = None
         self.skipped = 0
-        self._captured()  # what cannot be captured is refused now, not when the first snapshot is due
+        self._captured()  # reject unsupported state now, not when the first snapshot is due
         if self.enabled:
             threading.Thread(target=self._copy_loop, name="holdfast-snapshot", daemon=True).start()
 
     def steps(self) -> list[int]:
-        """What each half holds whole under the present partition, NO_STEP for nothing. Call after fence()."""
+        """Return each buffer's complete step under the current partition, or NO_STEP. Call after fence()."""
         now = self._owner.partition
         return [step if self._under[half] == now else NO_STEP for half, step in self._steps.items()]
 
-    def _told_steps(self) -> list[int]:
-        """As steps(), with what a stop has overwritten: the hosts that stay must keep that step to decode ours."""
+    def _reported_steps(self) -> list[int]:
+        """Like steps(), but with steps overwritten by a stop: other hosts must retain them to decode this host's."""
         with self._gate:
             return [self._given_up.get(half, step) for half, step in enumerate(self.steps())]
 
     def holdings(self) -> Holdings:
-        """What this rank brings to the barrier."""
+        """Return what this rank reports at the barrier."""
         placement, parity = self.redundancy.protected()
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
-        one, other = self._told_steps()
+        one, other = self._reported_steps()
         return Holdings(one, other, placement, parity, self.saver.due(self.steps(), self.host_bytes), known)
 
     # ---- every step ---------------------------------------------------------------------------------
 
     def begin(self, step: int, *, must: bool = False) -> None:
-        """Start the copy of the state after `step` over a half that recovery does not need. Never waits.
+        """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
 
-        Only every `every`-th step is kept, and what `must` be: the resume step, the last step. With parity that
-        lags behind both halves may be needed: then this snapshot goes to a spare buffer. If the job is stopped it also
-        goes to a half.
+        Only every `every`-th step is copied, unless `must` is set, as for the resume step and the last step. If parity
+        lags, both main buffers may be needed. The snapshot then goes to a spare, and also to a main buffer if the job
+        is stopped.
         """
         self.saver.tell(self._slot, self.steps(), self.durability)
         if not self.enabled or (step % self.every and not must):
@@ -170,17 +169,17 @@ class Snapshots:
         self._waiting, self._session.lease.on_hold = job, self._stopped
 
     def _stopped(self) -> None:
-        """The last checkpoint is to be of the live state; if some rank lacks that, of the sealed step (any thread)."""
+        """On a stop, copy the live state for the final checkpoint; the sealed step is the fallback (any thread)."""
         with self._gate:
             job, sealed = self._waiting, self.durability.sealed
-            if job is not None and NO_STEP < sealed == max(told := self._told_steps()):
-                half = choose_half(told, sealed)
-                self._given_up[half] = told[half]
+            if job is not None and NO_STEP < sealed == max(steps := self._reported_steps()):
+                half = choose_half(steps, sealed)
+                self._given_up[half] = steps[half]
                 self._start(half, job)
                 self._waiting = None
 
     def _leave_out(self) -> bool:
-        """Give up the copy that has no half; whether there was one."""
+        """Cancel the copy that is waiting for a buffer. Returns whether there was one."""
         with self._gate:
             job, self._waiting = self._waiting, None
         if job is not None:
@@ -189,20 +188,20 @@ class Snapshots:
 
     @property
     def settled(self) -> bool:
-        """Whether nothing is being copied, nor waits for it."""
+        """Whether no copy is in progress or waiting."""
         with self._gate:
             return self._waiting is None and self.whole(0)
 
     def _job(self, step: int) -> CopyJob:
-        """What is to be copied of the state after `step`, which is the live one; what may change soon is copied now."""
+        """Describe the copy of the live state after `step`. Tensors that may change soon are cloned now."""
         self._session.snapshot_due = step
         entries, meta, split = self._captured(clone=True)
-        # A step that is redone need not have the same bytes unless steps are exact: replicas are not compared then.
+        # Unless steps are exact, a recomputed step may have different bytes, so replicas are not compared.
         replicas = split if len(split) > 1 and self._exact else {}
         return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas)
 
     def _start(self, half: int, job: CopyJob) -> None:
-        """Have the copy thread fill `half`, which nobody needs."""
+        """Queue a copy into buffer `half`, whose content is no longer needed."""
         with self._gate:
             self._record(half, NO_STEP)
             self._under[half] = self._owner.partition
@@ -218,13 +217,13 @@ class Snapshots:
             self._spares[index] = step
 
     def _discard(self, index: int) -> None:
-        """Make sure that nobody restores from this buffer."""
+        """Clear this buffer so that no rank restores from it."""
         self._record(index, NO_STEP)
         if index in self._buffers:
             self._buffers[index].mapped.half.clear()
 
     def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
-        """What this rank keeps of the state, and each holder's share of it. ConfigError for what it cannot keep."""
+        """Return this rank's entries, the encoded metadata and each holder's share. Raises ConfigError."""
         live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in self._owner.entries()]
         split = shares(sorted(live, key=lambda entry: not entry.frozen), self._owner.peers())
         entries = list(split[self._slot])
@@ -232,15 +231,15 @@ class Snapshots:
         entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
         for entry in entries:
             if entry.tensor.dtype not in DTYPES:
-                raise ConfigError(f"cannot capture {entry.name}: its type is {entry.tensor.dtype}")
+                raise ConfigError(f"cannot snapshot {entry.name}: dtype {entry.tensor.dtype} is not supported")
         return entries, marked(meta, replicated=len(split) > 1), split
 
     def whole(self, timeout_s: float | None = None) -> bool:
-        """Whether the copy under way is whole, within that time."""
+        """Wait up to `timeout_s` for the copy in progress, and return whether it is complete."""
         return self._idle.wait(timeout_s)
 
     def fence(self) -> None:
-        """Wait until the copy under way is whole, and end what else reads the live state: it is about to change."""
+        """Before the live state changes, wait for the copy in progress and stop all other readers of the state."""
         self._leave_out()
         self.whole()
         self.redundancy.let_go()
@@ -252,12 +251,12 @@ class Snapshots:
             work = None
             try:
                 work = self._copy(job)
-            except Exception as error:  # whatever it is, training goes on: unprotected, and said so
+            except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 log.warning("snapshot skipped: %s", error)
                 self._reconnect()
             finally:
-                if job.half in HALVES:  # a job that is stopped waits until its last step is in a half
+                if job.half in HALVES:  # a stopped job waits until its last step is in a main buffer
                     self._session.lease.owe(False)
                 with self._gate:
                     self._copies -= 1
@@ -268,16 +267,16 @@ class Snapshots:
             del job
 
     def _deliver(self, job: CopyJob, work: ParityWork) -> None:
-        """Compute parity from this rank's replica. Training does not wait for it: the next update ends it."""
+        """Compute parity from this rank's replica. Training does not wait for it: the next update interrupts it."""
         try:
             self.redundancy.deliver(work, images_of(job.replicas, work.slots, self._device, job.mark))
-        except Exception as error:  # the protector fetches the data; a copy thread that ended would stop training
-            log.info("parity of step %d is not computed here: %s", job.step, error)
+        except Exception as error:  # the parity service then fetches the data; losing this thread would stop training
+            log.info("could not compute the parity of step %d locally: %s", job.step, error)
 
     def _copy(self, job: CopyJob) -> ParityWork | None:
         """Fill a half or a spare. Returns the parity to compute next."""
-        heard = job.half in HALVES and self.redundancy.keep(job.protected)
-        work = self.redundancy.announce(self._slot, job.step) if heard and job.replicas else None
+        delivered = job.half in HALVES and self.redundancy.keep(job.protected)
+        work = self.redundancy.announce(self._slot, job.step) if delivered and job.replicas else None
         for spare, step in list(self._spares.items()):
             if NO_STEP < step <= job.sealed:
                 self._buffer(spare, 1)
@@ -297,7 +296,7 @@ class Snapshots:
         return work
 
     def _give_up_spare(self, spare: int, error: SnapshotError) -> None:
-        """Do without this spare, and the ones after it that are empty, until the next generation."""
+        """Stop using this spare, and any empty ones after it, until the next generation."""
         self._discard(spare)
         self._spares = {index: step for index, step in self._spares.items() if index < spare or step != NO_STEP}
         self._count_skipped()
@@ -305,7 +304,7 @@ class Snapshots:
             log.warning("snapshots are skipped while parity lags, for lack of a spare buffer: %s", error)
 
     def _buffer(self, index: int, nbytes: int) -> SnapshotBuffer:
-        """A half or a spare of at least this size. The manager allocates what is missing."""
+        """Return a half or a spare of at least this size. The manager allocates it if needed."""
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
             mapped = self.connect().arena(self._slot, index, nbytes)
@@ -320,7 +319,7 @@ class Snapshots:
     # ---- the manager --------------------------------------------------------------------------------
 
     def connect(self) -> SmpClient:
-        """The connection to this host's manager; a restarted one is offered the buffers first. Raises PeerLost."""
+        """Return the connection to the manager. A restarted one is first offered the buffers. Raises PeerLost."""
         if self._client is not None and not self._client.is_lost:
             return self._client
         self._disconnect()
@@ -330,7 +329,7 @@ class Snapshots:
             identity.smp, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
         )
         for index, buffer in list(self._buffers.items()):
-            # Also a half that holds nothing: what the manager does not have must not be written to.
+            # Offer empty buffers too: a buffer that the manager does not have must not be written to.
             with contextlib.suppress(SnapshotError):
                 if client.adopt(self._slot, index, buffer.mapped):
                     continue
@@ -349,13 +348,13 @@ class Snapshots:
         try:
             self.connect()
         except (PeerLost, SnapshotError, ConfigError) as error:
-            log.warning("no snapshot manager: %s", error)
+            log.warning("the snapshot manager is unavailable: %s", error)
 
     def reserve(self) -> None:
-        """Claim the memory of both halves. Raises ConfigError with the numbers if it is not there.
+        """Reserve the memory of both buffers. Raises ConfigError with the sizes if there is not enough.
 
-        The first processes of a job only declare their size here. They allocate when the first generation has formed,
-        because the need of the whole host is known then.
+        The first processes of a job only declare their size here. They allocate once the first generation has formed,
+        because the entire host's need is known then.
         """
         if not self.enabled:
             return
@@ -375,7 +374,7 @@ class Snapshots:
                 self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
                 if line := client.admit(parity=bool(self.redundancy.placement), report=True):
                     print(f"holdfast: {line}", file=sys.stderr, flush=True)
-            # Of another plan, and smaller: it holds what this job goes on from, and grows when it is overwritten.
+            # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
             smaller = {half.half for half in client.list() if self._own(half) and half.nbytes < nbytes}
             for half in sorted(self._steps.keys() - self._buffers.keys() - smaller):
                 self._buffer(half, nbytes)
@@ -383,7 +382,7 @@ class Snapshots:
         except SnapshotError as error:
             raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
         except PeerLost as error:
-            log.warning("no snapshot manager yet: %s", error)
+            log.warning("the snapshot manager is not available yet: %s", error)
         if self._deferred:
             self._session.lease.renew(Phase.RECOVERING)
 
@@ -391,7 +390,7 @@ class Snapshots:
         return half.slot == self._slot and half.whole
 
     def finish(self, group: Group, step: int) -> None:
-        """Wait until every rank holds the state after `step` whole, with its parity if there is any. Collective.
+        """Wait until all ranks hold a complete snapshot of `step`, with parity if the job has it. Collective.
 
         A rank that dies after this is replaced alone and restores that state. Raises Fenced or PeerLost.
         """
@@ -399,15 +398,15 @@ class Snapshots:
         for _ in range(TRIES):
             self._session.lease.renew(Phase.WAITING)
             self.whole()
-            self._tell(group)
+            self._exchange_holdings(group)
             if self.durability.sealed == step or not self.enabled:
                 self._await_parity(group, step)
                 return
             if step not in self.steps():
                 self.begin(step, must=True)
-        log.warning("the state after the last step %d is not in memory on every rank", step)
+        log.warning("the snapshot of the last step %d is not complete on every rank", step)
 
-    def _tell(self, group: Group) -> None:
+    def _exchange_holdings(self, group: Group) -> None:
         self.heard([Holdings(*row.tolist()) for row in group.allgather(torch.tensor(self.holdings()))])
 
     def _await_parity(self, group: Group, step: int) -> None:
@@ -421,11 +420,11 @@ class Snapshots:
                 return
             self._session.lease.renew(Phase.WAITING)
             pause.wait(PAUSE_S)
-            self._tell(group)
+            self._exchange_holdings(group)
         log.warning("the state after the last step %d has no parity yet", step)
 
     def leave(self) -> None:
-        """Training is over: of the memory only the last state is kept, for a process that comes late."""
+        """After training, release everything except the last snapshot, which a late replacement may need."""
         if not self.enabled:
             return
         self.redundancy.let_go()  # the script may change the state now
@@ -437,7 +436,7 @@ class Snapshots:
                 for half in unneeded + [spare for spare in SPARES if self._spares.get(spare, NO_STEP) <= last]:
                     client.drop(self._slot, half)
         except (PeerLost, SnapshotError) as error:
-            log.warning("no snapshot manager: %s", error)
+            log.warning("the snapshot manager is unavailable: %s", error)
         for half in list(self._buffers):
             self._unmap(half)
         self._tracker = WriteTracker()  # releases the tracked tensors
@@ -445,13 +444,13 @@ class Snapshots:
     # ---- a generation -------------------------------------------------------------------------------
 
     def held(self) -> dict[int, dict[int, frozenset[int]]]:
-        """Partition -> slot -> steps that this host's manager holds whole, the newest partition last."""
+        """Return the complete snapshots on this host as partition -> slot -> steps, with the newest partition last."""
         if not self.enabled:
             return {}
         try:
             listed = self.connect().list()
         except (PeerLost, SnapshotError) as error:
-            log.warning("no snapshot manager: %s", error)
+            log.warning("the snapshot manager is unavailable: %s", error)
             self._reconnect()
             return {self._owner.partition: {self._slot: frozenset(self.steps()) - {NO_STEP}}}
         held: dict[int, dict[int, frozenset[int]]] = {}
@@ -465,17 +464,17 @@ class Snapshots:
         return held
 
     def held_parity(self) -> tuple[HeldParity, ...]:
-        """The parity that this host holds."""
+        """Return the parity that this host holds."""
         if not self.enabled or not self._session.identity.protector:
             return ()
         try:
             return held_parity(self.connect())
         except (PeerLost, SnapshotError) as error:
-            log.warning("no snapshot manager: %s", error)
+            log.warning("the snapshot manager is unavailable: %s", error)
             return ()
 
     def image_bytes(self) -> int:
-        """Bytes of this rank's snapshot that parity is computed over, once the optimizer has its state; 0: none."""
+        """Return the snapshot bytes that parity covers once the optimizer has its state, or 0 without parity."""
         if not self.enabled or not self._session.identity.protector:
             return 0
         if self._image_bytes is None:
@@ -483,50 +482,54 @@ class Snapshots:
         return self._image_bytes
 
     def _whole(self, *, at_most: bool = False) -> tuple[int, int]:
-        """Sizes of image and arena of this rank's state after the first step; `at_most`: parity's size cannot grow."""
+        """Return the image and arena sizes after the first step. `at_most` is for parity, whose size cannot grow."""
         entries, meta, split = self._captured()
         future = self._owner.future_entries(at_most=at_most)
         return whole_sizes(entries, future, meta, replicated=len(split) > 1)
 
     def rebuilt(self, half: int, step: int, partition: int) -> None:
-        """This host has made that state of this rank's from what others hold."""
+        """Record that this rank's snapshot was rebuilt into buffer `half` from other hosts' data."""
         self._record(half, step)
         self._under[half] = partition
 
     def relaid(self) -> None:
-        """The owner has other tensors than it had."""
+        """Invalidate the cached snapshot size after repartitioning."""
         self._image_bytes = None
 
-    def heard(self, told: Sequence[Holdings]) -> None:
-        """A barrier told what every rank holds."""
-        self.durability = Durability.of(told, self.redundancy.placement, self.durability)
-        if self.durability.sealed != NO_STEP:
+    def heard(self, holdings: Sequence[Holdings]) -> None:
+        """Record what every rank reported at a barrier."""
+        self._set_durability(Durability.of(holdings, self.redundancy.placement, self.durability))
+
+    def _set_durability(self, durability: Durability) -> None:
+        """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""
+        self.durability = durability
+        if durability.sealed != NO_STEP:
             self._former = None
 
-    def resumed(self, step: int, told: Sequence[Holdings], before: int = 0) -> None:
-        """The generation trains on from `step`: forget what is newer, and keep this step if nobody does.
+    def resumed(self, step: int, holdings: Sequence[Holdings], before: int = 0) -> None:
+        """Start a generation at `step`: forget newer snapshots, and snapshot this step if it is missing.
 
-        `before`: number of the partition under which that state was kept. If it is another one, its snapshots stay
-        until all ranks hold a later step under the present one: no slot ever has one step twice.
+        `before` is the partition under which that state was snapshotted. If it is not the current one, its snapshots
+        are retained until all ranks hold a later step under the current one, so no slot ever has a step twice.
         """
         self._prepare(step)
-        self.durability = Durability.of(told, self.redundancy.placement)
+        self.durability = Durability.of(holdings, self.redundancy.placement)
         halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
         self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
         for index, held in self._steps.items():
             if held > step:
-                self._steps[index] = NO_STEP  # of a history that is being redone
-                if self._session.identity.recovery != "exact":  # the step need not become the same again
+                self._steps[index] = NO_STEP  # this step will be recomputed
+                if self._session.identity.recovery != "exact":  # the recomputed step may differ
                     self._discard(index)
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)
 
     def _prepare(self, step: int) -> None:
-        """Get the buffers ready for a generation that trains on from `step`. Raises ConfigError."""
+        """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError."""
         if self._deferred:
             self._allocate()
             self._deferred = False
-        # Unlike a half, a spare is not overwritten soon: a step that is done again must not stay in it.
+        # Unlike a main buffer, a spare is not overwritten soon, so drop any step in it that will be recomputed.
         for spare, held in list(self._spares.items()):
             if held > step:
                 self._unmap(spare)

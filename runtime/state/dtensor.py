@@ -1,9 +1,8 @@
-"""DTensors as flat ranges of the logical tensor, which is how everything that is kept is addressed.
+"""View DTensors as flat ranges of the logical tensor, which is how snapshots and checkpoints address data.
 
     weight [5, 4] over 2 ranks, Shard(0)      rank 0: rows 0..2 = elements [0, 12)     rank 1: rows 3, 4 = [12, 20)
 
-Importing torch.distributed.tensor takes seconds, so it is left
-to the script that makes such tensors.
+Importing torch.distributed.tensor takes seconds, so it is imported only if the script uses DTensors.
 """
 
 from __future__ import annotations
@@ -22,16 +21,16 @@ def is_sharded(tensor: torch.Tensor) -> TypeGuard[Any]:
 
 
 def local_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements that are in this process: the tensor itself unless it is a DTensor."""
-    # Not to_local(), which makes a new tensor of a parameter each time, and a node of the graph.
+    """Return the local shard of a DTensor, or any other tensor unchanged."""
+    # For a parameter, to_local() would create a new tensor and an autograd node on every call.
     local: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor
     return local
 
 
 def start_of(tensor: torch.Tensor, name: str) -> int | None:
-    """Of a DTensor the first element that is here, in row-major order; None for any other tensor.
+    """Return the row-major index of a DTensor's first local element, or None for any other tensor.
 
-    Raises ConfigError if what is here is not one range of elements.
+    Raises ConfigError if the local shard is not one contiguous range.
     """
     if not is_sharded(tensor):
         return None
@@ -47,15 +46,15 @@ def start_of(tensor: torch.Tensor, name: str) -> int | None:
     cut = next((dim for dim, length in enumerate(box) if length != 1), len(box))
     if not known or box[cut + 1 :] != whole[cut + 1 :]:
         raise ConfigError(
-            f"{name} is a DTensor placed as {list(placements)}: what a rank has of it is not one range of elements; "
-            "shard it by its first dimension only"
+            f"{name} is a DTensor placed as {list(placements)}: a rank's shard is not one contiguous range; "
+            "shard it along its first dimension only"
         )
     start: int = sum(at * math.prod(whole[dim + 1 :]) for dim, at in enumerate(offset))
     return start
 
 
 def replicas_of(tensor: torch.Tensor) -> tuple[int, ...]:
-    """Ranks that have the same elements of a DTensor, this one included."""
+    """Return the ranks that have the same shard of a DTensor, including this one."""
     assert is_sharded(tensor)
     mesh, here = tensor.device_mesh, tensor.device_mesh.get_coordinate()
     same = (slice(None) if placement.is_replicate() else here[dim] for dim, placement in enumerate(tensor.placements))
@@ -63,7 +62,7 @@ def replicas_of(tensor: torch.Tensor) -> tuple[int, ...]:
 
 
 def like(local: torch.Tensor, model: torch.Tensor) -> torch.Tensor:
-    """`local` as this process' part of a tensor that is placed as `model` is."""
+    """Wrap `local` as this process's shard of a tensor with the same placement as `model`."""
     if not is_sharded(model):
         return local
     from torch.distributed.tensor import DTensor

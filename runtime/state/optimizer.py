@@ -1,11 +1,11 @@
-"""What an optimizer keeps, by the names of its parameters: as entries of a state, and put back.
+"""Capture and restore an optimizer's state by parameter name.
 
-    optimizer.state[parameter]    tensors  "exp_avg" of "0.weight"   entries() ──▶  ┐
-                                  numbers                            scalars() ──▶  ├──▶ load(), also where the process
-    optimizer.param_groups        settings, with names               groups()  ──▶  ┘    has made no step yet
+    optimizer.state[parameter]    tensors: "exp_avg" of "0.weight"   entries() ──▶  ┐
+                                  other values                       scalars() ──▶  ├──▶ load(), which also works
+    optimizer.param_groups        settings and parameter names       groups()  ──▶  ┘    before the first step
 
-A parameter may have several names (one memory in two places), and may be a part of one: a DTensor, or what ZeRO-1 gives
-the optimizer instead. Which elements an entry is of, the state says that owns it. Not here: when the optimizer steps.
+A parameter may have several names (tied weights), and may be a shard: a DTensor, or the range that ZeRO-1 gives the
+optimizer. The owner of the state determines which elements an entry covers.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from .dtensor import is_sharded, like, local_of
 from .owner import MODEL_STATES, Entry, Tensors
 
 MakeEntry = Callable[[str, str, torch.Tensor], Entry]
-"""From a parameter's name, the optimizer's key and its tensor."""
+"""Creates an Entry from a parameter's name, an optimizer state key and the tensor."""
 
 
 class OptimizerState:
-    """Of one optimizer."""
+    """The state of one optimizer."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, trained: Mapping[str, nn.Parameter], make_entry: MakeEntry
     ) -> None:
-        """`trained`: name -> what the optimizer updates."""
+        """`trained` maps names to the parameters that the optimizer updates."""
         self.optimizer = optimizer
         self.trained = trained
         self._make_entry = make_entry
@@ -43,7 +43,7 @@ class OptimizerState:
             self._names.setdefault(id(parameter), []).append(name)
 
     def entries(self, name: str) -> list[Entry]:
-        """The tensors that are kept of a parameter; none before the first step."""
+        """Return a parameter's state tensors. There are none before the first step."""
         kept = self.optimizer.state.get(self.trained[name], {})
         return [
             self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
@@ -54,7 +54,7 @@ class OptimizerState:
         return [(key, kept) for key, kept in self.optimizer.state.items() if isinstance(key, torch.Tensor)]
 
     def unchanged(self) -> bool:
-        """Whether entries() are of the same tensors as when this was called last. Cheap: called at every step."""
+        """Whether entries() has the same tensors as at the previous call. Cheap enough to run every step."""
         before, now = self._seen, list(chain.from_iterable(kept.values() for _, kept in self._of_parameters()))
         self._seen = now
         return _same(now, before) or _same(
@@ -62,11 +62,11 @@ class OptimizerState:
         )
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What will be kept after the first step, with examples; none if it cannot be told.
+        """Predict the state after the first step, as example tensors. Empty if it cannot be predicted.
 
-        One of torch's own is tried on a miniature of one parameter of each shape, with zero gradients. Any other class
-        may keep what it is made with, so it meets no tensors but the user's. `at_most`: it is then taken to keep two
-        tensors like each parameter, as Adam does.
+        One of torch's own optimizers is tried on a miniature of each parameter shape, with zero gradients. Any other
+        class may retain its constructor arguments, so it is never given tensors other than the user's. With `at_most`
+        it is assumed to keep two tensors per parameter, as Adam does.
         """
         ours = is_torchs(self.optimizer)
         if not ours and not at_most:
@@ -85,7 +85,7 @@ class OptimizerState:
         return found
 
     def groups(self) -> list[dict[str, Any]]:
-        """Settings of the parameter groups, with the names of their parameters."""
+        """Return the settings of the parameter groups, with the names of their parameters."""
         return [
             {
                 **{key: value for key, value in group.items() if _is_setting(key, value)},
@@ -95,7 +95,7 @@ class OptimizerState:
         ]
 
     def stacked(self) -> str:
-        """The key of a tensor that one parameter keeps for all of its group; empty if there is none."""
+        """Return the key of a tensor that one parameter stores for its entire group, or "" if there is none."""
         for group in self.optimizer.param_groups:
             kept = [(p, state) for p in group["params"] if (state := self.optimizer.state.get(p))]
             if len(kept) == 1 < len(group["params"]):
@@ -105,7 +105,7 @@ class OptimizerState:
         return ""
 
     def scalars(self) -> dict[str, dict[str, Any]]:
-        """Name -> what is kept of it that is no tensor; only parameters that have such."""
+        """Map parameter names to their non-tensor state. Parameters without any are omitted."""
         found: dict[str, dict[str, Any]] = {}
         for parameter, kept in self._of_parameters():
             for key, value in kept.items():
@@ -117,17 +117,17 @@ class OptimizerState:
     def load(
         self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], groups: Sequence[Mapping[str, Any]]
     ) -> None:
-        """Undo entries(), scalars() and groups(). Tensors are copied, in place where the optimizer has one."""
+        """Restore the results of entries(), scalars() and groups(). Tensors are copied, in place if possible."""
         self.load_groups(groups)
         self.load_moments(tensors, scalars)
 
     def load_groups(self, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Undo groups()."""
+        """Restore the result of groups()."""
         for group, saved in zip(self.optimizer.param_groups, groups, strict=False):
             group.update({key: value for key, value in saved.items() if key != "names"})
 
     def load_moments(self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], *, keep: bool = False) -> None:
-        """Undo entries() and scalars(). `keep`: the tensors are nobody else's, and are copied only where they must."""
+        """Restore entries() and scalars(). With `keep`, the tensors are adopted and copied only if necessary."""
         keys: dict[str, list[str]] = {}
         for name, state in tensors:
             if state not in MODEL_STATES:
@@ -152,7 +152,7 @@ class OptimizerState:
 
 
 def is_torchs(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether it is one of torch's own: what these keep follows from parameters and gradients alone."""
+    """Whether it is one of torch's own optimizers, whose state depends only on parameters and gradients."""
     return type(optimizer).__module__.startswith("torch.optim.")
 
 
@@ -168,9 +168,9 @@ def _same(these: list[Any], those: list[Any]) -> bool:
 
 
 def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device: torch.device) -> torch.Tensor:
-    """`tensor` in place of `current`, or as the optimizer would have made it, on `device`.
+    """Copy `tensor` into `current`, or into a new tensor on `device` laid out as the optimizer would create it.
 
-    What is kept for each element of a part comes as a flat range.
+    The per-element state of a shard arrives as a flat range.
     """
     part = local_of(parameter)
     if is_sharded(parameter) and tensor.dim() and tensor.numel() == part.numel():
@@ -178,7 +178,7 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
     if isinstance(current, torch.Tensor) and local_of(current).shape == tensor.shape:
         local_of(current).copy_(tensor)
         return current
-    # With the parameter's strides (channels_last): fused kernels pair the elements as they lie in memory.
+    # Use the parameter's strides (channels_last), because fused kernels pair elements in memory order.
     model = part if part.shape == tensor.shape else tensor
     made = torch.empty_like(model, dtype=tensor.dtype, device=device)
     prefer_huge_pages(made)

@@ -1,16 +1,15 @@
-"""Whoever trains, as snapshots, parity, checkpoints and recovery see it: the owner of a rank's state.
+"""Interface for capturing and loading a rank's training state.
 
-    entries(), metadata() ──▶ snapshot.py: this host's memory     recovery/peer.py: a replica's memory
+    entries(), metadata() ──▶ snapshot/writer.py: this host's memory     recovery/peer.py: a replica's memory
                           ◀── recovery/memory.py, disk.py, peer.py: load(step, tensors, metadata)
 
-    name   "3.attn.wq.weight"     unit (a layer's number), then the parameter's path in it
+    name   "3.attn.wq.weight"     the layer's number (a `unit` in the code), then the parameter's path in it
     state  "weight", "buffer", or the optimizer's own key ("exp_avg", "step", ...)
-    range  elements of the tensor in row-major order: all, or this owner's part (ZeRO-1)
+    range  elements of the tensor in row-major order: all, or this owner's shard (ZeRO-1)
 
-The Engine is one; a script's modules with an optimizer can be another. What is kept is found by these three, in memory
-as on disk, so an owner under one plan can load what owners under another kept. `metadata()` is any capturable value; to
-be written to a checkpoint, or loaded under another plan, it needs the topics of Engine.metadata(). Not here: who trains
-what (the plan), the steps themselves (engine.py).
+Tensors are addressed by these three, in memory and on disk, so an owner can load state saved under a different plan.
+The Trainer's Engine and protect()'s ScriptState implement the interface. ckpt/snapshot_metadata.py defines the
+metadata. A plain snapshot accepts any encodable value, but checkpoints and loading under another plan need that schema.
 """
 
 from __future__ import annotations
@@ -26,36 +25,36 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Partition
 
 Tensors = Mapping[tuple[str, str], torch.Tensor]
-"""By (name, state)."""
+"""Keyed by (name, state)."""
 MODEL_STATES: Final = ("weight", "buffer")
-"""What modules keep; every other state is an optimizer's."""
+"""The states that belong to modules. All other states belong to an optimizer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One tensor of the state. `early`: may change before the next optimizer step (module buffers)."""
+    """One tensor of the state. `early` means that it may change before the next optimizer step (module buffers)."""
 
     name: str
     state: str
     tensor: torch.Tensor
     early: bool = False
     whole: tuple[int, ...] | None = None
-    """Shape of the logical tensor, if `tensor` is a flat range of it (ZeRO-1), from element `start` on."""
+    """Shape of the logical tensor, if `tensor` is a flat range of it (ZeRO-1) that begins at element `start`."""
     start: int = 0
     frozen: bool = False
     """No optimizer updates it. A hint only: user code can still write to it, also through `.data`."""
 
 
 def needed(tensors: Tensors, name: str, state: str) -> torch.Tensor:
-    """Raises ConfigError if it is not there."""
+    """Return a tensor of a snapshot. Raises ConfigError if it is missing."""
     tensor = tensors.get((name, state))
     if tensor is None:
-        raise ConfigError(f"the snapshot has no {state} of {name}: it is of another model")
+        raise ConfigError(f"the snapshot is missing {state} {name}; it comes from a different model")
     return tensor
 
 
 def mark_of(owner: StateOwner) -> bytes:
-    """What a snapshot tells of the plan that it was made under: the partition's number, and the plan's digest."""
+    """Return the tag that identifies a snapshot's plan: the partition number and the plan's digest."""
     return owner.partition.to_bytes(8, sys.byteorder) + owner.plan_digest[:24]
 
 
@@ -64,41 +63,41 @@ class StateOwner(Protocol):
 
     @property
     def step(self) -> int:
-        """The step after which the state is; NO_STEP if it is of none."""
+        """The last step applied to the state, or NO_STEP if the state is invalid."""
 
     @property
     def partition(self) -> int:
-        """Number of the partition by which the job is divided now (proto/plan.py)."""
+        """Number of the job's current partition (proto/plan.py)."""
         return 0
 
     @property
     def plan_digest(self) -> bytes:
-        """Of the plan, which says what each rank owns: 32 bytes."""
+        """32-byte digest of the plan, which determines what each rank owns."""
 
     def peers(self) -> tuple[int, ...]:
-        """Ranks that own the same state, this one included: each keeps a share of it."""
+        """Return the ranks with the same state, including this one. Each snapshots a share of it."""
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
-        """Ranks that kept what is owned here now, when the job was divided so."""
+        """Return the ranks that held this owner's current state under partition `before`."""
         del before
         return self.peers()
 
     def entries(self) -> list[Entry]:
-        """Every tensor, in an order that is the same for all peers. They change only in the optimizer's step."""
+        """Return every tensor, in the same order on all peers. They change only in the optimizer step."""
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What the optimizer will add in its first step, as far as that is known; `at_most`: a guess from above."""
+        """Predict the entries that the optimizer's first step will add. `at_most` asks for an upper estimate."""
         return []
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """The elements that are owned here of a logical tensor of that shape; None: all."""
+        """Return the owned range of a logical tensor with that shape, or None for all of it."""
         return None
 
     def metadata(self) -> dict[str, Any]:
-        """Everything else that belongs to the state."""
+        """Return all state that is not an entry."""
 
     def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
-        """Become the state after `step`; tensors are copied."""
+        """Load the state after `step`. Tensors are copied."""
 
     def forget(self) -> None:
-        """What is in place is not to be trained from: it may be of two steps."""
+        """Mark the state as invalid for training, because it may mix two steps."""

@@ -1,4 +1,4 @@
-"""Between torch and arenas: dtypes by safetensors' names, entries of tensors, tensors over arena memory."""
+"""Conversions between torch and arenas: safetensors dtype names, arena entries, and tensors over arena memory."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from holdfast.ckpt.memory.table import aligned, entry_of
 from .owner import Entry
 
 KEPT: Final = ("F64", "F32", "F16", "BF16", "I64", "I32", "I16", "I8", "U8", "BOOL")
-"""What a state may be of: sums, digests and moments of the others are not tested."""
+"""The dtypes that a state may have. Sums, digests and optimizer state are untested for the others."""
 DTYPES: dict[torch.dtype, str] = {getattr(torch, TORCH_NAMES[kind]): kind for kind in KEPT}
 TORCH = {name: dtype for dtype, name in DTYPES.items()}
 
 
 def arena_entry(entry: Entry) -> ArenaEntry:
-    """A tensor of the state, or the range of one that is here, as an entry of an arena."""
+    """Describe a state tensor, or its local range, as an arena entry."""
     tensor = entry.tensor
     shape = tuple(tensor.shape) if entry.whole is None else entry.whole
     start = entry.start if entry.whole is not None else 0
@@ -28,20 +28,20 @@ def arena_entry(entry: Entry) -> ArenaEntry:
 
 
 def tensor_of(view: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
-    """A tensor over arena memory (shared, not copied)."""
+    """Return a tensor that shares the arena's memory."""
     if not view.nbytes:
         return torch.empty(shape, dtype=TORCH[dtype])
     return torch.frombuffer(view, dtype=TORCH[dtype]).view(shape)
 
 
 def bytes_of(tensor: torch.Tensor) -> Any:
-    """The memory of a contiguous tensor on the host, as a numpy array of bytes (shared, not copied)."""
-    assert tensor.is_contiguous(), "its memory would be other elements than its own"
+    """Return a numpy byte array that shares the memory of a contiguous CPU tensor."""
+    assert tensor.is_contiguous(), "the memory of a non-contiguous tensor includes other elements"
     return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 
 def as_cpu(tensor: Any) -> torch.Tensor:
-    """A copy in host memory."""
+    """Return a copy in host memory."""
     assert isinstance(tensor, torch.Tensor)
     return tensor.detach().cpu().clone()
 
@@ -49,10 +49,10 @@ def as_cpu(tensor: Any) -> torch.Tensor:
 def whole_sizes(
     entries: Iterable[Entry], future: Iterable[Entry], metadata: Any, *, replicated: bool
 ) -> tuple[int, int]:
-    """Bytes of the image and of the arena of `entries`, and of what the optimizer will add to them.
+    """Return the image and arena sizes in bytes of `entries` plus the optimizer state in `future`.
 
-    The image of replicated state ends before the extra tensors. It may hold nothing: small models have fewer parameters
-    than holders. It is protected all the same, so it counts a page.
+    The image of replicated state ends before the extra tensors. It may be empty, because a small model can have fewer
+    parameters than holders. It is still protected, so it counts as one page.
     """
     shapes = [arena_entry(entry) for entry in entries]
     known = {(entry.name, entry.state) for entry in shapes}

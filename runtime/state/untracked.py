@@ -1,15 +1,16 @@
-"""What a forward changes that no snapshot keeps: found by looking, and told.
+"""Detect and report module state that a forward changes but no snapshot includes.
 
     class Gate(nn.Module):
         def forward(self, x):
-            self.calls += 1                  # in no state_dict, and the next output depends on it
+            self.calls += 1                  # not in the state_dict, but the next output depends on it
             return x * 0.9**self.calls
 
-After a failure a replacement begins such a number anew, and a survivor counts the broken step twice. It cannot be
-restored from here: what it belongs to (a cache's length and the cache) only the module knows. So the script's owner is
-told after the first steps, and no later recovery is called exact. Found are numbers among a module's attributes, and
-tensors that it changes in place, and `persistent=False` buffers, if every one of those steps changes them. Not found
-are lists, dictionaries, and what changes now and then. Not here: what modules tell by themselves (get_extra_state).
+After a failure, a replacement rank resets such a counter and a surviving rank counts the interrupted step twice.
+Holdfast cannot restore it, because only the module knows what it must stay consistent with (a cache and its length, for
+example). The user is therefore warned after the first steps, and later recoveries are not reported as exact.
+
+The check finds numeric attributes, tensor attributes modified in place, and `persistent=False` buffers that change in
+every one of those steps. It misses lists, dicts and occasional changes, and skips modules with get_extra_state().
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ _EVERY_MODULE_HAS: Final = frozenset(vars(nn.Module()))
 
 
 class Outside:
-    """Of one rank's modules."""
+    """Tracks the state of one rank's modules that is outside their snapshots."""
 
     def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
-        """`modules`: by the numbers of layers, or by name."""
+        """`modules` is keyed by layer number or by name."""
         self.names: list[str] = []
-        """What is known to change, as "layer 3: calls of its gate (Gate)"."""
+        """Attributes known to change, such as "layer 3: calls of gate (Gate)"."""
         self._modules = dict(modules)
         self._looks = 0
         self._last: dict[tuple[int, str, str], Any] = {}
         self._moving: set[tuple[int, str, str]] = set()
 
     def look(self) -> None:
-        """After a step. Costs nothing once it has seen enough."""
+        """Check the modules after a step. Does nothing after the first few calls."""
         if self._looks >= LOOKS:
             return
         now = {key: value for unit, module in self._modules.items() for key, value in _remembered(unit, module)}
@@ -53,7 +54,7 @@ class Outside:
             found = [self._named(*key) for key in sorted(self._moving)]
             self.names = sorted({*self.names, *found})
             log.warning(
-                "%s: changed by forward and kept by no snapshot, so a recovery would not be exact; make it a "
+                "%s: changed by forward but not snapshotted, so a recovery would not be exact; make it a "
                 "persistent buffer, or return it from get_extra_state()",
                 "; ".join(found),
             )
@@ -67,27 +68,27 @@ class Outside:
 def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, str], Any]]:
     for path, part in module.named_modules():
         if type(part).get_extra_state is not nn.Module.get_extra_state:
-            continue  # it says itself what it keeps
+            continue  # the module declares its own state
         if any(kind.__module__.startswith("torchmetrics.") for kind in type(part).__mro__):
-            continue  # it counts for a log
+            continue  # metrics only feed logs
         for name, value in vars(part).items():
             if name not in _EVERY_MODULE_HAS and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
                 yield (unit, path, name), _version(value)
         for name in part._non_persistent_buffers_set:
             buffer = part._buffers.get(name)
             if isinstance(version := _version(buffer), tuple) and buffer is not None:
-                with contextlib.suppress(RuntimeError):  # torch cannot add up all types: float8, quantized, meta
+                with contextlib.suppress(RuntimeError):  # torch cannot sum float8, quantized or meta tensors
                     version += (buffer.shape, repr(buffer.detach().sum().item()))
             yield (unit, path, name), version
 
 
 def _version(value: Any) -> Any:
-    """Numbers are themselves; tensors are which one it is, and how often it was changed in place."""
+    """Return a number unchanged, and a tensor as its identity and its count of in-place writes."""
     return (id(value), value._version) if isinstance(value, torch.Tensor) and not value.is_inference() else value
 
 
 def _differs(before: Any, now: Any) -> bool:
-    """Another tensor in its place is for others to see, or a cache; unless it is a buffer of the same shape."""
+    """Whether a value changed. A replaced tensor is taken for an output or cache, unless it is a same-shape buffer."""
     if isinstance(before, tuple) and isinstance(now, tuple):
         return bool(before[0] == now[0] and before[1] != now[1]) or (before[2:3] == now[2:3] and before[3:] != now[3:])
     return type(before) is type(now) and isinstance(now, (int, float)) and before != now

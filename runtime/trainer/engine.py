@@ -1,10 +1,10 @@
-"""One rank's training step, from microbatches to the state after it; and validation. No recovery in here.
+"""One rank's training step, from microbatches to the updated state, and its validation.
 
-    compute()   forward/backward ▸ gradient exchange ▸ barrier: everybody's losses, gradient norms and snapshots
-    apply()     optimizer, scheduler: the state after the step
+    compute()   forward/backward ▸ gradient exchange ▸ barrier: the losses, gradient norms and snapshots of all ranks
+    apply()     optimizer and scheduler: the state after the step
 
-Until the optimizer runs nothing of the state has changed, so an error before it costs only the step. The barrier tells
-every rank that every rank has final gradients. Not here: snapshots, and what comes before and after a step (worker.py).
+The state does not change until the optimizer runs, so an earlier error costs only that step. Passing the barrier means
+that every rank has its final gradients. worker.py handles snapshots, recovery and the work between steps.
 """
 
 from __future__ import annotations
@@ -75,19 +75,19 @@ class StepReport:
     skipped: bool
     snapshot_step: int
     ledger: int = 0
-    """Tells the data of all steps so far, each once and in their order."""
+    """Running hash of all batches consumed so far, each once and in order."""
     metrics: dict[str, float] = field(default_factory=dict)
 
 
 class Engine:
-    """Model, data, plan and executor of one rank: a StateOwner. Lives as long as the process; see attach()."""
+    """One rank's model, data, plan and executor. It is a StateOwner and outlives generations; see attach()."""
 
     def __init__(self, config: TrainerConfig, identity: Identity, lease: Lease, injector: Injector) -> None:
         self.config = config = config.with_zero(identity.zero, identity.recovery)
         self.rank = identity.rank
         self.step = 0
         self.born = 0  # generation that committed the state in memory
-        self.begun = False  # whether this process has, or had, the job's state and not only what the script made
+        self.begun = False  # whether this process has ever had the job's state, and not only the script's initial one
         self.report: StepReport | None = None
         self._identity = identity
         self._lease = lease
@@ -96,7 +96,7 @@ class Engine:
         layout = (
             Layout.of(config, self.layers, identity.world_size, identity.recovery) if config.model is None else None
         )
-        # Before the device is touched: processes that load data are forked here.
+        # Fork the data loader workers before the device is initialized.
         self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
         self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
         self.device = choose_device(config.device, identity.local_rank)
@@ -113,11 +113,11 @@ class Engine:
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
         self._group: Group | None = None
-        self._movable = False  # the optimizer was seen to keep its state by parameter
-        self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank brings to the barrier
+        self._movable = False  # whether the optimizer is known to store its state per parameter
+        self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank contributes to the barrier
         self._trained_ties: tuple[Tie, ...] = ()
         self._tied = TiedGradients()
-        # Errors of a replacement are no faults of the set-up: the process before it ran the same layers.
+        # An error in a replacement is not a setup error, because its predecessor ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
         self._builder = LayerBuilder(config, self.layers, self.model, self.device.device)
         self._host(filled=not (identity.incarnation or identity.resume))
@@ -136,7 +136,7 @@ class Engine:
         return layout
 
     def _host(self, *, filled: bool) -> None:
-        """Build this rank's layers and their optimizer. Unless `filled`, load() is to give the weights their values."""
+        """Build this rank's layers and optimizer. Unless `filled`, the weights stay uninitialized until load()."""
         config, identity = self.config, self._identity
         first = not identity.incarnation and self.division is AT_FIRST
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
@@ -149,14 +149,14 @@ class Engine:
         self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
 
     def _lay_out(self) -> None:
-        """All that follows from the plan for what is hosted here."""
+        """Rebuild everything that depends on the plan and the hosted layers."""
         self.plan_digest = bytes.fromhex(self.plan.digest())
         self.feed.follow(self.plan, self.rank)
         self.feed.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
         self._worked = self.state.keys(self.plan.worked(self.rank))
         self.shadows = Shadows(self.plan, self.rank, self.state)
         self._reducer = self._make_reducer({})
-        # Stages that were cut anew differ in length, and a schedule that does not know it makes them wait.
+        # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
         costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.units
         self._executor = self._make_executor(self.plan, costs)
         if self._validation is not None:
@@ -166,10 +166,10 @@ class Engine:
             self._origin["ranks"] = [rank for rank in range(self.plan.world_size) if self.plan.worked(rank)]
 
     def follow(self, division: Partition, step: int = 0, warn: Callable[[Collection[int]], None] | None = None) -> bool:
-        """Be a rank of that partition from now on. Whether anything has changed.
+        """Switch to the partition `division`. Returns whether anything changed.
 
-        Only layers that come are built. If any come or go there is no state until load() of `step`: but for that of
-        step 0, which is the same wherever it is made. `warn` is told the new units before that.
+        Only newly assigned layers are built. If the set of layers changes, the state is invalid until `step` is loaded,
+        except for step 0, which is the same wherever it is built. `warn` is first called with the new layers.
         """
         # A replacement has skipped the initialisation, which it needs after all if the job starts from step 0.
         initialise = not step and not self._filled and not self.begun
@@ -204,7 +204,7 @@ class Engine:
         )
 
     def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
-        if self.rank >= plan.world_size:  # the job has grown by this rank, which has no layers until follow()
+        if self.rank >= plan.world_size:  # this rank was just added and has no layers until follow()
             plan = replace(plan, world_size=self.rank + 1)
         return Executor(
             plan=plan,
@@ -223,7 +223,7 @@ class Engine:
         )
 
     def _take_parts(self, whole: Collection[str]) -> None:
-        """With ZeRO-1 only this rank's parts of large gradients come, but for those that are needed `whole`."""
+        """With ZeRO-1, receive only this rank's shards of large gradients, except for those named in `whole`."""
         shards, state = self.state.shards, self.state
         if shards is None:
             return
@@ -234,20 +234,20 @@ class Engine:
         self._reducer = self._make_reducer(apart)
 
     def signature(self) -> str:
-        """What ranks must agree on besides numerics: the script's plan, and what counts of its configuration."""
+        """Return what ranks must agree on besides numerics: the script's plan and its relevant settings."""
         config, identity = self.config, self._identity
         parts = [self._home[:16], config.seed, config.microbatch_size, config.clip_norm, config.exact]
         parts += [config.validate_every, config.snapshot_every, config.zero]
         parts += [f"accumulate={config.accumulate}"] if config.accumulate > 1 else []
         parts += [self.model.digest] if self.model is not None else []
-        # Only jobs that may recover inexactly depend on how.
+        # The recovery settings matter only to jobs that may recover inexactly.
         parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []
         return ":".join(map(str, parts))
 
     def peers(self) -> tuple[int, ...]:
-        """Ranks whose state is the same as this one's (data-parallel replicas), itself included.
+        """Return the ranks with the same state as this one (data-parallel replicas), including itself.
 
-        If they do not replicate, each rank's snapshot holds all of its state, and a replica is no source for another.
+        If the state is not replicated, each rank snapshots all of its own, and no replica can restore another.
         """
         if not self.replicates() or self.rank >= self.plan.world_size:
             return (self.rank,)
@@ -257,7 +257,7 @@ class Engine:
     def replicates(self) -> bool:
         """Whether ranks with the same layers have the same state.
 
-        Buffers and the user's objects see only their own replica's microbatches; with ZeRO-1 each has other moments.
+        Buffers and user objects see only their own replica's microbatches, and ZeRO-1 shards the optimizer state.
         """
         own = bool(self.config.state) or bool(self.state.extra()) or bool(self.config.zero)
         return not own and not any(map(self.state.buffers, self.state.modules))
@@ -265,11 +265,11 @@ class Engine:
     # ---- a generation -------------------------------------------------------------------------------
 
     def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
-        """Train over `group` from now on, once all ranks agree on where they are (raises ConfigError if not).
+        """Start training over `group` once all ranks agree on their position. Raises ConfigError if they do not.
 
-        Parameters' names are exchanged too: ties are found by them; and what each rank holds of the state.
-        `left`: Adjustments.parting() of ranks that have left. Returns what is not exact from here on, and the holdings
-        of all.
+        The ranks also exchange their parameter names, to find tied weights, and their snapshot holdings. `left` has
+        Adjustments.parting() of the ranks that have left. Returns why the run is inexact from here on (empty if it is
+        exact), and the holdings of all ranks.
         """
         self._group, self._tied = group, TiedGradients()
         self._executor.attach(group)
@@ -287,31 +287,31 @@ class Engine:
             rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps([data, holdings]).encode()).items()
         }
         self._lease.renew(Phase.RECOVERING)
-        first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage say the same
-        told = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
-        everybody = list(told.values())
-        self._trained_ties = agree([row["ties"] for row in everybody], [row["names"] for row in everybody])
+        first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
+        reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
+        stages = list(reports.values())
+        self._trained_ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
         self._counted = self._norms_here()
-        check_position({rank: row["gate"] for rank, row in told.items()})
-        check_settings({rank: row["groups"] for rank, row in told.items()}, self._trained_ties)
+        check_position({rank: row["gate"] for rank, row in reports.items()})
+        check_settings({rank: row["groups"] for rank, row in reports.items()}, self._trained_ties)
         other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
-        by_hand, groups = ([one for row in everybody for one in row[key]] for key in ("by_hand", "groups"))
+        by_hand, groups = ([one for row in stages for one in row[key]] for key in ("by_hand", "groups"))
         by_hand += [one for text in left for one in json.loads(text)]
-        forgotten = ", ".join(sorted({name for row in everybody for name in row["outside"]}))
+        forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))
         notes = (
             other,
             self.adjustments.agree(self.step, by_hand, groups),
-            forgotten and f"no snapshot keeps {forgotten}",
+            forgotten and f"no snapshot includes {forgotten}",
         )
         if other := "; ".join(filter(None, notes)):
             self.lossy.began(self.step + 1)
         return other, [Holdings(*held) for _, held in own.values()]
 
     def _norms_here(self) -> set[tuple[int, str]]:
-        """Parameters whose norm this rank brings to the barrier: its ZeRO-1 parts, and its turn of the others."""
-        later = {place for tie in self._trained_ties for place in tie.places[1:]}  # a tie counts in its first place
+        """Return the parameters whose norm this rank contributes: its ZeRO-1 shards and its share of the others."""
+        later = {place for tie in self._trained_ties for place in tie.places[1:]}  # count a tied weight only once
         parts = self.state.shards.apart if self.state.shards is not None else frozenset()
         workers = {unit: self.plan.workers(unit) for unit in self.plan.worked(self.rank)}
         whole = [key for key in self._worked if key not in later and key not in parts]
@@ -321,13 +321,13 @@ class Engine:
     # ---- a step -------------------------------------------------------------------------------------
 
     def compute(self, ready: Callable[[], Holdings]) -> tuple[Gathered, Gradients]:
-        """What all ranks bring to the next step, and its final gradients here. Raises Fenced or PeerLost: the state is
-        then what it was.
+        """Run the next step through its barrier. Returns the values gathered from all ranks, and the gradients.
 
-        `ready` is called before the barrier, after which the state may change: what this rank holds of it.
+        `ready` is called before the barrier, after which the state may change, and returns this rank's snapshot
+        holdings. If Fenced or PeerLost is raised, the state is unchanged.
         """
         group, step = self.group, self.step + 1
-        self._lease.renew(Phase.USER)  # reading data is the user's code
+        self._lease.renew(Phase.USER)  # reading data runs user code
         self.feed.begin(step, group)
         before = Undo(self.state, self.device.device)
         self.adjustments.begin(step)
@@ -340,7 +340,7 @@ class Engine:
             return self._gather(group, step, outcome, gradients, ready()), gradients
         except (Fenced, PeerLost):
             self._reducer.abort()
-            # With ZeRO-1 the update needs the other holders, who may have made it.
+            # With ZeRO-1 the update needs the other holders, which may already have applied it.
             if gradients is not None and self.state.shards is None:
                 self.roll_forward.pending = PendingStep(step, gradients, Undo(self.state, self.device.device))
             before.restore()
@@ -360,10 +360,10 @@ class Engine:
         return gradients
 
     def _gather(self, group: Group, step: int, outcome: Outcome, gradients: Gradients, holdings: Holdings) -> Gathered:
-        """The step's barrier: everybody's losses, digests of data, gradient norms and newest whole snapshot."""
+        """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
         self._lease.renew(Phase.EXCHANGE)
         losses, digests = outcome.losses, self.feed.source.digests(step)
-        # A shadow's norm is its worker's, but perhaps not to the bit: strides decide in which order it is added.
+        # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
         measured = [key for key in self._worked if self.lossy.allowed or key in self._counted]
         present = [(key, g) for key in measured if (g := gradients[key]) is not None]
         squares = squared_norms([(g, self.state.parameters[key].numel()) for key, g in present])
@@ -382,21 +382,21 @@ class Engine:
         )
         self._lease.renew(Phase.WAITING)
         metrics = gather_metrics(group, outcome.metrics) if self.config.metrics is not None else {}
-        told = Brought.of(group.reduce(mine.vector(), add))
-        if not told.data.same:
+        total = Brought.of(group.reduce(mine.vector(), add))
+        if not total.data.same:
             row = torch.full((self.plan.microbatches,), math.nan, dtype=torch.float64)
             for microbatch, read in digests.items():
                 row[microbatch] = read
             check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
-        return replace(Gathered.of(told), metrics=metrics)
+        return replace(Gathered.of(total), metrics=metrics)
 
     def apply(self, gathered: Gathered, gradients: Gradients) -> None:
-        """Become the state after the next step. Only this process can fail in it, until ranks send each other parts."""
+        """Apply the next step's update. No other rank's failure can interrupt it before the ZeRO-1 all-gather."""
         config, lease, step = self.config, self._lease, self.step + 1
         lease.renew(Phase.OPTIMIZER)
         if self.model is not None:
             self.model.weights.release()
-        # Where nothing counts (all labels masked) there is nothing to learn, and nothing wrong either.
+        # A step with a count of zero (all labels masked) is skipped, and is not an error.
         scale = mean = 1.0 / (gathered.count * self.scaler.scale) if gathered.count else 0.0
         norm = gathered.norm * scale if gathered.count else 0.0
         finite = math.isfinite(norm)
@@ -408,7 +408,7 @@ class Engine:
                 torch._foreach_mul_(present, scale)
             self.injector.at("optimizer", step)
             if (shards := self.state.shards) is not None:
-                self.forget()  # weights of two steps, until the other holders' parts are here
+                self.forget()  # the weights mix two steps until the other holders' shards arrive
             with rng.seeded(self.device.device, rng.key(config.seed, _UPDATE, step)):
                 self.state.apply_gradients(gradients)
             self.injector.at("applied", step)
@@ -424,15 +424,15 @@ class Engine:
         self.adjustments.applied(step)
         self.step, self.born = step, self.group.generation
         ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
-        told = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
-        self.report = StepReport(step, *told, ledger, gathered.metrics)
+        values = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
+        self.report = StepReport(step, *values, ledger, gathered.metrics)
         self.roll_forward.applied(step, gathered)
         self.lossy.applied(mean, scale)
 
     def apply_pending(self, gathered: Gathered, born: int) -> None:
-        """Commit the pending step with what its barrier told the others: the bits of a commit that was not cut off."""
+        """Commit the pending step with the barrier result that other ranks got, exactly as if uninterrupted."""
         pending = self.roll_forward.pending
-        assert pending is not None, "the coordinator knows what this rank has ready"
+        assert pending is not None, "the coordinator only rolls forward ranks with a pending step"
         pending.after.restore()
         self.adjustments.begin(pending.step)
         self.apply(gathered, pending.gradients)
@@ -441,7 +441,7 @@ class Engine:
     # ---- validation and the end ---------------------------------------------------------------------
 
     def validate_if_due(self) -> tuple[int, float] | None:
-        """Step and loss, if a validation of the current step is due and not done. Collective. Changes no state."""
+        """Run a due validation of the current step, and return (step, loss). Collective. Changes no state."""
         every, validation = self.config.validate_every, self._validation
         if not every or validation is None or self.step == 0 or self.step % every:
             return None
@@ -450,14 +450,14 @@ class Engine:
         return validation.run(self.group, self.step)
 
     def validated(self, step: int) -> tuple[float | None, dict[str, float]]:
-        """Validation loss and metrics of `step`, if a validation was due there."""
+        """Return the validation loss and metrics of `step`, if it was validated."""
         validation = self._validation
         if validation is None or validation.newest is None or validation.newest[0] != step:
             return None, {}
         return validation.newest[1], validation.metrics
 
     def leave(self) -> None:
-        """Training is over: nothing is read any more."""
+        """Stop the gradient reducer and close the data sources after training."""
         self._reducer.abort()
         for user in (self.feed, self._validation):
             if user is not None:
@@ -465,32 +465,32 @@ class Engine:
 
     @property
     def group(self) -> Group:
-        """Of the generation that stands."""
-        assert self._group is not None, "no generation stands"
+        """The communication group of the current generation."""
+        assert self._group is not None, "no generation has formed"
         return self._group
 
     def kinds(self) -> dict[int, str]:
-        """Hosted units and their kinds: those of one kind have tensors of the same names, shapes and types."""
+        """Map each hosted layer to its kind. Layers of one kind have the same tensor names, shapes and dtypes."""
         return {unit: kind_of(module) for unit, module in self.state.modules.items()}
 
     def forget(self) -> None:
-        """The state in this process' memory is not to be trained from: it is about to be, or may be, of two steps."""
+        """Mark the state as invalid for training, because it mixes two steps or is about to."""
         self.step = NO_STEP
 
     def gate(self) -> dict[str, Any]:
-        """What all ranks must agree on before a generation trains; None: this rank does not know."""
+        """Return the values that all ranks must agree on before a generation trains. None means unknown here."""
         schedule = getattr(self.state.scheduler, "last_epoch", None)
         return {"step": self.step, "loss scale": self.scaler.scale, "position of the schedule": schedule}
 
-    # ---- the owner of a state (owner.py) --------------------------------------------------------------
+    # ---- StateOwner (state/owner.py) ---- --------------------------------------------------------------
 
     @property
     def partition(self) -> int:
-        """Number of the partition that stands."""
+        """Number of the current partition."""
         return self.division.number
 
     def costs(self) -> dict[int, UnitCost]:
-        """What the units that are worked on here take."""
+        """Return the time and memory cost of the layers that this rank runs."""
         nbytes = dict.fromkeys(self.plan.worked(self.rank), 0)
         for entry in self.entries():
             unit = int(entry.name.partition(".")[0])
@@ -498,36 +498,36 @@ class Engine:
         return {unit: UnitCost(self._executor.seconds.get(unit, 0.0), size) for unit, size in nbytes.items()}
 
     def pace(self, generation: int, step_s: float) -> Pace:
-        """Of the last step, which took `step_s` seconds."""
+        """Return the timings of the last step, which took `step_s` seconds."""
         return Pace(generation, dict(self._executor.latest), self._executor.busy_s / step_s)
 
     def stages(self) -> tuple[Stage, ...]:
-        """Those of the script's own plan, if a coordinator may make others of them."""
+        """Return the stages of the script's own plan if the coordinator may repartition them, else nothing."""
         return stages_of(self.layout.of_groups()) if self.lossy.mode == "exact" else ()
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
-        """Ranks that kept any of the layers that are here, when the job was divided so."""
+        """Return the ranks that held any of this rank's layers under partition `before`."""
         if before.number == self.partition:
             return self.peers()
         plan, mine = self.layout.training(before), {*self.plan.hosted(self.rank)}
         return tuple(rank for rank in range(plan.world_size) if not mine.isdisjoint(plan.hosted(rank)))
 
     def entries(self) -> list[Entry]:
-        """Every tensor of the state, in a fixed order."""
+        """Return every tensor of the state, in a fixed order."""
         return self.state.entries()
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
-        """What the optimizer will add in its first step."""
+        """Predict the entries that the optimizer's first step will add."""
         return self.state.future_entries(at_most=at_most)
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """The elements that are kept here; None: all."""
+        """Return the range of local elements, or None for the full tensor."""
         return self.state.region(name, state)
 
     def metadata(self) -> dict[str, Any]:
-        """Everything to capture that is not a tensor of the model or the optimizer.
+        """Return all state other than the model's and the optimizer's tensors.
 
-        With the generation that made it: what two of them computed for one step need not be the same bits.
+        It names the generation that produced it, because two generations may compute different bits for one step.
         """
         due = self._origin["validates"] and self.step > 0 and self.step % self.config.validate_every == 0
         return {
@@ -547,7 +547,7 @@ class Engine:
         }
 
     def load(self, step: int, tensors: Tensors, metadata: Any, *, moments: bool = True) -> None:
-        """Become the state after `step`. `moments` False: the caller loads them, before the next update."""
+        """Load the state after `step`. With `moments=False`, the caller loads the optimizer state before an update."""
         self.forget()
         if self.model is not None:
             self.model.weights.restored(step)
@@ -561,6 +561,6 @@ class Engine:
         self.roll_forward.forget()
         self.lossy.load(metadata)
         self.loop.load(step, metadata)
-        # A survivor may be moved forward to a step that it never finished, and must still report it.
+        # A surviving rank may be moved forward to a step that it never finished, and must still report it.
         self.report = StepReport(**metadata["report"]) if metadata["report"] is not None else None
         self.step, self.born, self.begun = step, metadata["origin"]["generation"], True

@@ -1,10 +1,8 @@
-"""Checkpoints of a job as `holdfast run` is asked for them: where they go, how many stay, what the job starts from.
+"""The checkpoint options of `holdfast run`: where checkpoints go, how many are retained, and which to resume from.
 
-    plan_saving(arguments) ──▶ Saving        one clear line, before anything starts, for what cannot be done
-
-Not here: what is saved when (ckpt/saver); the saver's process (services.py). Invariants: a folder holds the
-checkpoints of one history, so "newest" is never of another; of several hosts the first one decides what the job starts
-from.
+plan_saving() validates the options before anything starts. Invariants: a folder holds the checkpoints of a single
+training history, so the newest one never belongs to another run; and in a multi-host job the first host decides which
+checkpoint to resume from.
 """
 
 from __future__ import annotations
@@ -33,19 +31,19 @@ from ..rendezvous.bootstrap import Bootstrap
 LATEST: Final = "latest"
 NONE: Final = "none"
 OWN: Final = "memory"
-"""Below the folder: checkpoints that scripts have written to HOLDFAST_MEMORY themselves."""
+"""Subfolder for checkpoints that scripts wrote to HOLDFAST_MEMORY themselves."""
 NEVER: Final = 1 << 40
 END_S: Final = 600.0
-"""A job that ended well waits so long for its last checkpoint; one that was stopped has its scheduler's grace only."""
+"""How long a finished job waits for its final checkpoint. A stopped job has only the scheduler's grace period."""
 PROOFS: Final = ".savers"
 SEEN_S: Final = 5.0
-"""A network file system may show another host's new file as late as this."""
+"""How long a network file system may take to show a file that another host created."""
 _POLL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Saving:
-    """What was asked for. `folder` None: no checkpoints are written while the job runs."""
+    """The validated checkpoint options. If `folder` is None, no checkpoints are written while the job runs."""
 
     folder: Path | None = None
     every: int = EVERY
@@ -56,30 +54,30 @@ class Saving:
     start: int = NO_STEP
     """Step of `resume`."""
     asked: str = ""
-    """The user's word for it."""
+    """The value that the user passed to --resume."""
     rescue: bool = True
-    """Without a folder: whether the newest state of a job that was stopped, or failed, is saved in the run's folder."""
+    """Without a folder: whether to save the newest state of a stopped or failed job in the run's folder."""
     by_script: bool = False
-    """The script has named the folder, and goes on from it by itself."""
+    """Whether the script chose the folder, in which case it also resumes from it by itself."""
 
     @property
     def by_option(self) -> bool:
-        """Whether --checkpoint-dir was given: a host that joins learns of the script's folder only from its ranks."""
+        """Whether --checkpoint-dir was given. A joining host learns a script's folder only from its ranks."""
         return self.folder is not None and not self.by_script
 
     def told(self) -> str:
-        """What the first host decided, for the others: the step and the path; empty: from the start."""
+        """Encode the first host's decision for the other hosts: "step:path", or empty to start from step 0."""
         return f"{self.start}:{self.resume}" if self.resume is not None else ""
 
     def into(self, run: Path) -> Saving:
-        """For the newest state alone, in the run's folder; or below it, where another run left its history there."""
+        """Return options that save only the final state, in `run` or in a subfolder if `run` has newer checkpoints."""
         folder, number = run, 1
         while max(committed_steps(folder), default=0) > max(self.start, 0):
             folder, number = run / f"again-{number}", number + 1
         return replace(self, folder=folder, every=NEVER)
 
     def refreshed(self) -> Saving:
-        """With what `latest` is now: the job before may have saved while this host waited. Raises ConfigError."""
+        """Resolve `latest` again, since a previous job may have saved while this host waited. Raises ConfigError."""
         there = committed_steps(self.folder) if self.folder is not None and self.asked == LATEST else {}
         if max(there, default=NO_STEP) <= self.start:
             return self
@@ -87,7 +85,7 @@ class Saving:
         return replace(self, resume=resume, start=start)
 
     def as_told(self, told: str | None) -> Saving:
-        """What the first host decided instead of what this one found later; None: it cannot be asked."""
+        """Adopt the first host's decision instead of this host's later finding. None means that it is unreachable."""
         if told is None:
             return replace(self, resume=None, start=NO_STEP) if self.asked == LATEST else self
         step, _, path = told.partition(":")
@@ -98,59 +96,60 @@ DEFAULT: Final = Saving()
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `holdfast run` that are about checkpoints."""
+    """Add the checkpoint options of `holdfast run` to `parser`."""
     add = parser.add_argument_group("holdfast, checkpoints").add_argument
     add(
         "--checkpoint-dir",
         default="",
         metavar="DIR",
-        help="write checkpoints to DIR/step-NNNNNNNN, in the background; several hosts: a folder that all share. "
-        "Without it the newest state of a run that is stopped, or fails, goes to the run's folder; 'none': nowhere",
+        help="write checkpoints to DIR/step-NNNNNNNN in the background; all hosts must share DIR. Without this "
+        "option, only the newest state of a stopped or failed run is saved, in the run's folder; 'none' disables that",
     )
     add(
         "--checkpoint-every",
         type=int,
         default=DEFAULT.every,
         metavar="N",
-        help="steps between two of them (default %(default)s)",
+        help="steps between checkpoints (default %(default)s)",
     )
     add(
         "--checkpoint-keep",
         type=int,
         default=DEFAULT.keep,
         metavar="N",
-        help="the newest that are kept (default %(default)s)",
+        help="number of most recent checkpoints to keep (default %(default)s)",
     )
     add(
         "--checkpoint-keep-best",
         type=int,
         default=DEFAULT.keep_best,
         metavar="N",
-        help="those with the lowest validation loss (without validation: loss) that are kept too (default %(default)s)",
+        help="also keep the N checkpoints with the lowest validation loss, or training loss if there is no "
+        "validation (default %(default)s)",
     )
     add(
         "--checkpoint-grace",
         type=argument_type(_grace),
         default=DEFAULT.grace_s,
         metavar="TIME",
-        help="when the run is stopped by a signal, longest wait for its last checkpoint (default %(default)gs)",
+        help="how long to wait for the final checkpoint when a signal stops the run (default %(default)gs)",
     )
     add(
         "--resume",
         default="",
         metavar="latest|PATH",
-        help="go on from the newest checkpoint in --checkpoint-dir (from the start if there is none), or from PATH; "
-        "the layout may be another one",
+        help="resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH; "
+        "the parallel layout may differ from the checkpoint's",
     )
 
 
 def _grace(text: str) -> float:
-    """A duration, or "inf" to wait as long as it takes."""
+    """Parse a duration, or "inf" for no limit."""
     return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
 
 
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
-    """The checked wish. Raises ConfigError with one line; makes the folder, and nothing else."""
+    """Validate the options. The only side effect is creating the folder. Raises a one-line ConfigError."""
     for name in ("checkpoint_every", "checkpoint_keep"):
         if getattr(arguments, name) < 1:
             raise ConfigError(f"--{name.replace('_', '-')} must be at least 1, got {getattr(arguments, name)}")
@@ -164,7 +163,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
         raise ConfigError("--resume latest needs --checkpoint-dir; or give --resume the path of a checkpoint")
     if folder is not None and arguments.snapshots == "off":
         raise ConfigError(
-            "--checkpoint-dir needs snapshots, which checkpoints are written from: leave out --snapshots off"
+            "--checkpoint-dir needs snapshots, because checkpoints are written from them: remove --snapshots off"
         )
     there = committed_steps(folder) if folder is not None else {}
     own = arguments.resume == LATEST and not there and folder is not None and (folder / OWN).is_dir()
@@ -187,12 +186,12 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
 
 
 def _start(asked: str, there: dict[int, Path]) -> tuple[Path | None, int]:
-    """The checkpoint to start from and its step."""
+    """Return the checkpoint to resume from and its step."""
     if not asked:
         return None, NO_STEP
     if asked == LATEST:
         if not there:
-            tell("--resume latest: no checkpoint there yet, the run starts from step 0")
+            tell("--resume latest: no checkpoint found; starting from step 0")
             return None, NO_STEP
         step = max(there)
         path = there[step]
@@ -202,31 +201,33 @@ def _start(asked: str, there: dict[int, Path]) -> tuple[Path | None, int]:
             raise ConfigError(f"--resume: no such folder: {asked}")
         if not committed(path):
             inside = committed_steps(path)
-            hint = f"; its newest one is {inside[max(inside)]}" if inside else ""
+            hint = f"; the newest checkpoint inside it is {inside[max(inside)]}" if inside else ""
             raise ConfigError(f"--resume: {asked} is not a committed checkpoint: it has no COMMIT{hint}")
     try:
         trainer = open_checkpoint(path).metadata.get("trainer")
     except CheckpointError as error:
         raise ConfigError(f"--resume {path}: {error}") from None
     if not isinstance(trainer, dict) or type(trainer.get("step")) is not int:
-        raise ConfigError(f"--resume {path}: it was not written by training: it has no trainer section to go on from")
+        raise ConfigError(
+            f"--resume {path}: it was not written by a training run and has no trainer section to resume from"
+        )
     tell(f"resuming from step {trainer['step']}: {path}")
     return path, int(trainer["step"])
 
 
 def check_history(folder: Path, start: int, *, asked: bool) -> None:
-    """Raise ConfigError if a job that starts there would write a second history into the folder."""
+    """Raise ConfigError if a job starting at step `start` would write a second history into the folder."""
     there = committed_steps(folder)
     newest = max(there, default=NO_STEP)
     if newest > max(start, 0) or (there and not asked):
         what = f"the run starts from step {max(start, 0)}"
         raise ConfigError(
-            f"{folder} has checkpoints up to step {newest}, {what}: give --resume latest to go on from there, or "
-            "another --checkpoint-dir"
+            f"{folder} has checkpoints up to step {newest}, but {what}: pass --resume latest to continue from there, "
+            "or use another --checkpoint-dir"
         )
     later = [path.name for path in sorted(folder.glob("trainer-*")) if committed_steps(path)]
     if later and not there:
-        raise ConfigError(f"{folder} has checkpoints of an earlier run in {later[0]}: give another --checkpoint-dir")
+        raise ConfigError(f"{folder} has checkpoints from an earlier run in {later[0]}: use another --checkpoint-dir")
 
 
 def _check_folder(folder: Path) -> None:
@@ -243,10 +244,10 @@ def _check_folder(folder: Path) -> None:
 
 
 def mark(folder: Path, job: str, token: str) -> None:
-    """The first host leaves a proof there that takes the job's token to make. Raises ConfigError if it cannot.
+    """On the first host, write a proof derived from the job token into the folder. Raises ConfigError on failure.
 
-    Hosts that each wrote into a folder of their own would never have a checkpoint, and would say so at the first due
-    step only, hours later.
+    The other hosts look for it. Hosts that wrote to separate folders would never complete a checkpoint, and without
+    this check would find out only at the first due step, hours later.
     """
     path = _proof_path(folder, job)
     try:
@@ -259,19 +260,19 @@ def mark(folder: Path, job: str, token: str) -> None:
 
 
 def refusal(folder: Path | None, job: str, token: str, bootstrap: Bootstrap | None) -> str:
-    """Why this host cannot take part in the job's checkpoints; empty: it can. `bootstrap` None: it is the first."""
+    """Return why this host cannot share the job's checkpoints, or "". `bootstrap` is None on the first host."""
     if bootstrap is None or bootstrap.checkpoints is None:
         return ""
     if bootstrap.checkpoints != (folder is not None):
         there, here = ("with", "without") if bootstrap.checkpoints else ("without", "with")
         return (
-            f"{bootstrap.host} was started {there} --checkpoint-dir, this host {here}: give it on all hosts, or on none"
+            f"{bootstrap.host} was started {there} --checkpoint-dir and this host {here}: pass it on all hosts or none"
         )
     if folder is None or _sees(folder, job, token):
         return ""
     return (
-        f"--checkpoint-dir {folder} is not the folder that {bootstrap.host} has there: hosts write a checkpoint "
-        "together, so it must be on a file system that all of them share"
+        f"--checkpoint-dir {folder} is not the same folder as on {bootstrap.host}: hosts write a checkpoint "
+        "together, so it must be on a shared file system"
     )
 
 

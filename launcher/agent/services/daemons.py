@@ -1,13 +1,13 @@
-"""What runs beside the ranks of a host, each a process of its own: how it is started, and what its end means.
+"""The daemons that the agent runs beside the ranks: their arguments, health checks and shutdown.
 
-    process            is there for                                    ends, when the job does
-    coordinator        who takes part in the job; one is in charge     with its standard input
-    snapshot manager   the ranks' snapshots, which outlive them        when it is told goodbye
-    protector          parity of other hosts' snapshots                killed: it owns nothing
-    saver              checkpoints                                     with its standard input, once all is written
+    process            purpose                                         at the end of the job
+    coordinator        the job's membership; one is the leader         exits when its stdin closes
+    snapshot manager   holds snapshots, which outlive the ranks        exits on a goodbye request
+    protector          parity of other hosts' snapshots                is killed, since it owns nothing
+    saver              writes checkpoints                              writes the last one when its stdin closes
 
-The snapshot manager is *meant* to outlive the agent for a while (its ttl): if that was killed it ends the ranks that
-are left, and removes the job's files. Not here: what these processes do; how each is kept running (child.py).
+The snapshot manager deliberately outlives the agent by its TTL. If the agent was killed, the manager kills the
+remaining ranks and removes the job's files. process.py keeps each daemon running.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from .process import GOODBYE_S, LocalJob, Service, python
 SMP_TTL_S: Final = 3
 RETRY_S: Final = 0.5
 SAVER_KILLS_MAX: Final = 3
-"""Savers that may be killed while they write the last checkpoint, before it is given up."""
+"""Give up on the final checkpoint after this many savers were killed while writing it."""
 
 
 class Coordinator(Service):
-    """On every host of the job one; on the first it leads."""
+    """The host's coordinator. The one on the first host starts as the leader."""
 
     title = "coordinator"
     command = python("holdfast.launcher.coordinator")
@@ -55,7 +55,7 @@ class Coordinator(Service):
         super().__init__(here)
         self.address = ""
         self.on_moved: Callable[[str], None] = lambda address: None
-        """Gets the address of one that was restarted."""
+        """Called with the address of a restarted coordinator."""
         self._bind = bind
         self._options = options
 
@@ -64,18 +64,18 @@ class Coordinator(Service):
         return ["--bind", self._bind, *self._options]
 
     def on_news(self, news: dict[str, Any]) -> None:
-        """It listens. The next one tries the same port: whoever knows the address then needs to learn nothing."""
+        """Record the listening address. A restart tries the same port, so that clients need no update."""
         self.address = self._bind = str(news["address"])
         self.on_moved(self.address)
 
     def on_end(self, code: int) -> bool:
-        """If somebody took the port meanwhile, the next one takes another."""
+        """Let the next process pick a free port if this one's was taken."""
         if code == 2 and self._bind == self.address:
             self._bind = self._bind.rpartition(":")[0] + ":0"
         return False
 
     def answers(self) -> bool:
-        """Whether it says what the job does."""
+        """Whether it answers a status request."""
         try:
             with ControlClient(self.address, self.here.token) as client:
                 client.status(1.0)
@@ -85,18 +85,18 @@ class Coordinator(Service):
 
 
 class SnapshotManager(Service):
-    """The host's snapshot manager. Its standard input tells it of our ranks, which it ends if we are killed."""
+    """The host's snapshot manager. It reads the ranks' PIDs from stdin, and kills them if the agent is killed."""
 
     title = "snapshot manager"
     command = python("holdfast.ckpt.memory.manager")
-    patience_s = 8.0  # its death costs what no living rank maps
+    patience_s = 8.0  # killing it loses every snapshot that no live rank has mapped
 
     def __init__(self, here: LocalJob, name: str) -> None:
         super().__init__(here)
         self.name = name
         self.ranks: Callable[[], list[int]] = list
         self.cleanup = [here.directory]
-        """What it removes if we are killed."""
+        """Paths that it removes if the agent is killed."""
         self._client: SmpClient | None = None
 
     def arguments(self) -> Sequence[str]:
@@ -104,28 +104,28 @@ class SnapshotManager(Service):
         return ["--socket", self.name, "--ttl", str(SMP_TTL_S), "--cleanup", *map(str, self.cleanup)]
 
     def on_start(self, pid: int) -> None:
-        """It knows of no rank."""
+        """Register the running ranks with the new process."""
         for rank in self.ranks():
             self.rank_started(rank)
 
     def rank_started(self, pid: int) -> None:
-        """It ends this process, and its session, if we are killed; 0: one that is about to start. Never waits."""
+        """Register a rank, whose session is killed if the agent is. 0 announces a starting rank. Never blocks."""
         self.child.write(b"%d\n" % pid)
 
     def on_news(self, news: dict[str, Any]) -> None:
-        """It listens: hold its lease, without which it would end."""
+        """Connect once it listens. This connection is its lease, without which it would exit."""
         try:
             self._client = self._connect("agent")
         except (HoldfastError, OSError):
             self.child.kill()
 
     def on_end(self, code: int) -> bool:
-        """The lease is void."""
+        """Drop the lease connection."""
         self._let_go()
         return False
 
     def answers(self) -> bool:
-        """Whether it takes a client."""
+        """Whether it answers a request from a new client."""
         try:
             with self._connect("admin", timeout_s=1.0) as client:
                 client.stats()
@@ -134,14 +134,14 @@ class SnapshotManager(Service):
         return True
 
     def halves(self) -> tuple[HalfInfo, ...]:
-        """What it keeps; nothing if it does not answer."""
+        """Return its snapshot buffers, or nothing if it does not answer."""
         try:
             return self._client.list() if self._client is not None else ()
         except (HoldfastError, OSError):
             return ()
 
     def held(self) -> tuple[HeldBefore, ...]:
-        """What it keeps of ranks' state, by partition."""
+        """Return its complete snapshots of rank state, by partition."""
         found: dict[int, dict[int, frozenset[int]]] = {}
         for half in self.halves():
             if half.whole and half.slot != PARITY_SLOT:
@@ -150,13 +150,13 @@ class SnapshotManager(Service):
         return tuple(HeldBefore(partition, slots) for partition, slots in sorted(found.items()))
 
     def close(self) -> None:
-        """Say goodbye: the job is over and nothing is to be kept."""
+        """Notify it that the job is over and no snapshot is needed any more."""
         leased = self._client is not None
         if self._client is not None:
             with contextlib.suppress(HoldfastError, OSError):
                 self._client.bye()
         self._let_go()
-        self.child.end(GOODBYE_S if leased else 0.0)  # without a lease nobody has kept anything there
+        self.child.end(GOODBYE_S if leased else 0.0)  # without a lease it has stored nothing
 
     def _connect(self, role: str, timeout_s: float = 2.0) -> SmpClient:
         return SmpClient(self.name, job=self.here.job, token=self.here.token, role=role, timeout_s=timeout_s)
@@ -169,17 +169,17 @@ class SnapshotManager(Service):
 
 
 class Protection(Service):
-    """The host's protector, and a thread that tells it who is there: its answers may take a while.
+    """The host's parity service, and a thread that sends it the host topology, because its replies can be slow.
 
-    Only the newest topology counts, and a new process is told it again.
+    Only the newest topology matters. It is sent again to a restarted process.
     """
 
     title = "protector"
     command = python("holdfast.ckpt.parity")
-    patience_s = 10.0  # it runs at a low priority, and its restart repeats a rebuild that is under way
+    patience_s = 10.0  # it runs at low priority, and a restart repeats any rebuild in progress
 
     def __init__(self, here: LocalJob, name: str, *, smp: str, bind: str, on_refused: Callable[[str], None]) -> None:
-        """`on_refused(why)` is called (by another thread) if the job's memory is not there at its start."""
+        """`on_refused(reason)` is called from another thread if parity memory cannot be reserved at job start."""
         super().__init__(here)
         self.name = name
         self.address = bind
@@ -187,11 +187,11 @@ class Protection(Service):
         self._on_refused = on_refused
         self._changed = threading.Condition()
         self._topology: Topology | None = None
-        self._told: Topology | None = None
+        self._sent: Topology | None = None
         self._reserved = False
         self._closed = False
         self._trainer = self._running = 1
-        """Number of the script's trainer that the ranks are at, and of the one whose states the process protects."""
+        """Numbers of the script's current trainer and of the trainer that the running process protects."""
         threading.Thread(target=self._send, name="holdfast-topology", daemon=True).start()
 
     def arguments(self) -> Sequence[str]:
@@ -201,14 +201,14 @@ class Protection(Service):
         return [*fixed, "--trainer", str(self._running)]
 
     def on_news(self, news: dict[str, Any]) -> None:
-        """It listens, and knows nobody."""
+        """Record the listening address, and send the topology to the new process."""
         self.address = str(news["address"])
         with self._changed:
-            self._told = None
+            self._sent = None
             self._changed.notify_all()
 
     def on_end(self, code: int) -> bool:
-        """Whether it made way for the next trainer's."""
+        """Whether the process was killed to make way for the next trainer's."""
         return self._running != self._trainer
 
     def answers(self) -> bool:
@@ -220,18 +220,18 @@ class Protection(Service):
         return True
 
     def follow(self, trainer: int) -> None:
-        """The script trains with its next trainer now, whose steps begin anew: so does a process that protects them."""
+        """Restart the process for the script's next trainer, whose step count starts over."""
         self._trainer = trainer
-        self.child.kill()  # it is deaf to SIGTERM, and owns nothing
+        self.child.kill()  # it blocks SIGTERM and owns nothing
 
-    def topology(self, told: Topology) -> None:
-        """The newest topology (any thread)."""
+    def topology(self, topology: Topology) -> None:
+        """Set the newest topology (any thread)."""
         with self._changed:
-            self._topology = told
+            self._topology = topology
             self._changed.notify_all()
 
     def close(self) -> None:
-        """End it. Parity lies in the snapshot manager."""
+        """Kill the process. The parity itself is stored in the snapshot manager."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -242,28 +242,28 @@ class Protection(Service):
     def _send(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._closed or self._topology != self._told)
+                self._changed.wait_for(lambda: self._closed or self._topology != self._sent)
                 if self._closed:
                     return
-                told = self._topology
-            assert told is not None
-            placement = placement_of(told.placement) if told.placement is not None else None
+                topology = self._topology
+            assert topology is not None
+            placement = placement_of(topology.placement) if topology.placement is not None else None
             try:
                 with ProtectorClient(self.name, job=self.here.job, token=self.here.token, role="agent") as client:
-                    client.topology(told.number, told.me, told.protectors, placement)
+                    client.topology(topology.number, topology.me, topology.protectors, placement)
                     self._reserve(client, placement)
             except HoldfastError as error:
                 with self._changed:
                     if self._changed.wait_for(lambda: self._closed, RETRY_S):
                         return
-                if not isinstance(error, PeerLost):  # while it is restarted there is nobody to tell
-                    tell(f"the protector was not told who is there: {error}")
+                if not isinstance(error, PeerLost):  # PeerLost is expected during a restart
+                    tell(f"could not send the host topology to the parity service: {error}")
                 continue
             with self._changed:
-                self._told = told
+                self._sent = topology
 
     def _reserve(self, client: ProtectorClient, placement: Placement | None) -> None:
-        """At the start of the job its memory is taken, or the job refused; later a job goes on as well as it can."""
+        """Reserve parity memory at job start, or refuse the job. Later placements are best effort."""
         if placement is None or self._reserved:
             return
         try:
@@ -274,9 +274,9 @@ class Protection(Service):
 
 
 class SaverProcess(Service):
-    """The host's saver. The record of the run gets what it tells; the terminal gets what failed.
+    """The host's checkpoint saver. Its reports go to the event log, and its failures also to the terminal.
 
-    Ranks never wait for it, nor does the agent before the end of the job.
+    Ranks never wait for it, and the agent waits for it only at the end of the job.
     """
 
     title = "saver"
@@ -292,7 +292,7 @@ class SaverProcess(Service):
         events: Path,
         host: str = "",
     ) -> None:
-        """`host`: what this one is called in a job of several, whose savers write together."""
+        """`host` is this host's name in a multi-host job, whose savers write each checkpoint together."""
         super().__init__(here)
         assert saving.folder is not None
         self.page = here.saver_page
@@ -303,7 +303,7 @@ class SaverProcess(Service):
         self._fixed += ["--world-size", str(world_size), *(["--host", host] if host else [])]
         self._events = EventLog(events)
         self._trainer = self._running = 1
-        """Number of the script's trainer whose steps are to be saved now, and of the one that the process serves."""
+        """Numbers of the script's current trainer and of the trainer that the running process saves."""
         self._began = False
         self._closing_s = 0.0
         self._lost = self._finished = False
@@ -311,17 +311,17 @@ class SaverProcess(Service):
         self._unsaved_trainer = 0
 
     def arguments(self) -> Sequence[str]:
-        """See ckpt/saver/__main__.py. Only the script's first trainer goes on from what the job started from."""
+        """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
         start = self._saving.start if self._running == 1 else NO_STEP
         return [*self._fixed, "--trainer", str(self._running), "--start", str(start)]
 
     def on_start(self, pid: int) -> None:
-        """The record shows it. It may be the first line, by which other hosts know the record as their job's."""
+        """Log the start. The event names the job, because other hosts identify the log by its first line."""
         self._began = True
         self._events.write({"event": "saver_started", "job": self.here.job, "pid": pid})
 
     def on_news(self, news: dict[str, Any]) -> None:
-        """A checkpoint was written, or was not."""
+        """Record a written or failed checkpoint, and notify the user where needed."""
         first, storage = news.pop("first", True), news.pop("storage", False)
         if news["event"] != "checkpoint_untidy":
             self._last_failed = news["event"] == "checkpoint_failed"
@@ -329,27 +329,27 @@ class SaverProcess(Service):
         self._events.write({"trainer": self._running, **news} if self._running > 1 else news)
         if news["event"] != "checkpoint_written":
             if first:
-                then = "" if self._closing_s else "; training goes on"
-                tell(f"no checkpoint of step {news['step']}: {news['reason']}{then}")
-            elif self._closing_s and not self._lost:  # the reason was told, maybe hours ago
+                then = "" if self._closing_s else "; training continues"
+                tell(f"could not save step {news['step']}: {news['reason']}{then}")
+            elif self._closing_s and not self._lost:  # the reason was already reported, possibly hours ago
                 self._lost = True
-                tell(f"no checkpoint of the last step {news['step']} either")
+                tell(f"could not save the final step {news['step']} either")
         elif self._closing_s:
             again = as_typed(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
             how = "the same command" if self._saving.by_script else f"--resume {again}"
-            advice = "" if self._finished else f"; go on with {how}"
+            advice = "" if self._finished else f"; resume with {how}"
             tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
 
     def on_end(self, code: int) -> bool:
-        """Whether it has done with a trainer that is over: the next process saves the next one's steps."""
+        """Whether the process exited because its trainer is finished. The next process saves the next trainer."""
         if code < 0 or self._running == self._trainer:
             return False
         self._next_trainer(code)
         return True
 
     def _next_trainer(self, code: int | None) -> None:
-        """The saver of an earlier trainer has ended with that exit code; None: it ran out of time."""
+        """Handle the exit of an earlier trainer's saver. `code` is None if it ran out of time."""
         if code != 0:
             tell(f"the last state of the script's trainer {self._running} is not on disk")
             if code is None or self._last_failed:  # a trainer that did no step has nothing to save
@@ -357,22 +357,25 @@ class SaverProcess(Service):
         self._running, self._last_failed = self._trainer, False
 
     def follow(self, trainer: int) -> None:
-        """The script trains with its next trainer now. What the one before left is written, then a process begins that
-        saves the new one's steps, in a folder of theirs."""
+        """Switch to the script's next trainer.
+
+        The running process writes the previous trainer's final state and exits. A new process then saves the new
+        trainer's steps in a separate folder.
+        """
         self._trainer = trainer
         page = SaverPage(self.page)
         page.trainer = trainer
         page.close()
 
     def finish(self, patience_s: float = END_S, *, finished: bool = False) -> bool:
-        """Have the newest state written, and end it. Whether that is on disk; after `patience_s` it is given up.
+        """Write the final checkpoint and stop the saver. Returns whether it reached the disk within `patience_s`.
 
-        `finished`: the job has come to its end, so there is nothing to go on with.
+        `finished` means that the job completed, so no advice on resuming is printed.
         """
         self._finished = finished
         code, kills, deadline = None, 0, time.monotonic() + patience_s
         while self._began:
-            if not self.child.pid:  # it was to be started again in a moment
+            if not self.child.pid:  # a restart was pending
                 self.child.start()
             self._closing_s = time.monotonic()
             left_s = max(1.0, deadline - self._closing_s)
@@ -390,7 +393,7 @@ class SaverProcess(Service):
         return self._saved
 
     def on_disk(self, trained: int) -> OnDisk:
-        """What is in the folder after finish(). `trained`: the last step of this host's ranks."""
+        """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""
         assert self._saving.folder is not None
         start = self._saving.start if self._trainer == 1 else NO_STEP
         step = max([start, *committed_steps(folder_of(self._saving.folder, self._trainer))])

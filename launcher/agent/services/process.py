@@ -1,13 +1,12 @@
-"""A process that runs beside the ranks: started, heard, restarted when it dies, ended with the job.
+"""Supervision of one daemon: start it, read its reports, restart it when it dies, and stop it with the job.
 
-    start() ──▶ process ──▶ on_news() for each line of JSON that it writes to --news-fd; the first says that it is up
-       ▲           └──▶ dies, or lives, does not answer and is killed ──▶ on_end() ──┐
-       └───────── at once, or a while later if it died young ◀───────────────────────┘
-    end(grace_s) ──▶ its standard input ends ──▶ it does its last work and ends, or is killed
+    start() ──▶ process ──▶ on_news() for each JSON line that it writes to --news-fd; the first means "ready"
+       ▲           └──▶ dies, or stops answering and is killed ──▶ on_end() ──┐
+       └───────── at once, or after a backoff if it was short-lived ◀─────────┘
+    end(grace_s) ──▶ its stdin closes ──▶ it finishes its work and exits, or is killed
 
-It leads a session of its own and is deaf to the signals that stop a job. Schedulers send these to every process,
-whatever its session; only the agent hears them, and ends the others in order, when it has no work for them any more.
-Not here: which processes there are (services.py); how they begin (ckpt/ipc/daemon.py).
+A daemon runs in its own session with the job's stop signals blocked (ckpt/ipc/launch.py). Schedulers send those signals
+to every process; only the agent reacts, and it stops each daemon once the daemon has no work left.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ from ..ranks.failure_detector import describe_exit
 START_DEADLINE_S: Final = 60.0
 BACKOFF_FIRST_S: Final = 0.1
 BACKOFF_MOST_S: Final = 5.0
-STABLE_S: Final = 5.0  # lived so long: the next death is a new story
+STABLE_S: Final = 5.0  # a process that lived this long resets the backoff
 ASK_S: Final = 1.0
 GOODBYE_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class LocalJob:
-    """The job on this host: its name, its secret, and the folder that is removed with it."""
+    """The job on this host: its name, its token, and a folder that is removed when it ends."""
 
     job: str
     token: str = field(repr=False)
@@ -52,50 +51,50 @@ class LocalJob:
 
     @property
     def saver_page(self) -> Path:
-        """Ranks have it from their start: a script may ask for checkpoints later."""
+        """Path of the saver's page. Ranks get it at startup, because a script may request checkpoints later."""
         return self.directory / "saver.page"
 
 
 class Service:
-    """What such a process is for, and all that differs between them. Its `child` calls the methods that begin with on_.
+    """Base class for the behaviour that differs between daemons. Its `child` calls the on_* methods.
 
-    They are called by the loop's thread, and before there is one by whoever starts the process.
+    They run in the event loop's thread, or in the thread that starts the process if there is no loop yet.
     """
 
     title: str
     command: tuple[str, ...]
     patience_s: float = 0.0
-    """One that lives and does not answer is killed after so long; 0: it is not asked."""
+    """A process that does not answer for this long is killed. 0 disables the health check."""
 
     def __init__(self, here: LocalJob) -> None:
         self.here: Final = here
         self.child: Final = Child(self, here)
 
     def arguments(self) -> Sequence[str]:
-        """What the next process is started with, beside what all of them need."""
+        """Return the next process's arguments, apart from those common to all daemons."""
         return ()
 
     def on_start(self, pid: int) -> None:
-        """There is a process."""
+        """Called when a process has started."""
 
     def on_news(self, news: dict[str, Any]) -> None:
-        """It says something."""
+        """Called for each JSON line that the process reports."""
 
     def on_end(self, code: int) -> bool:
-        """It ended. Whether it was to: then the next one starts at once, and nobody is told."""
+        """Called when it has exited. Return True if that was expected, to restart it at once and silently."""
         return False
 
     def answers(self) -> bool:
-        """Whether it answers a question. Asked by a thread of its own."""
+        """Run a health check. Called from a dedicated thread."""
         return True
 
     def close(self) -> None:
-        """The job is over (any thread; the loop has stopped)."""
+        """Stop the daemon at the end of the job (any thread, after the loop has stopped)."""
         self.child.end(GOODBYE_S)
 
 
 class Child:
-    """See the module's docstring."""
+    """The supervised process of a Service, across restarts."""
 
     def __init__(self, service: Service, here: LocalJob) -> None:
         self._service = service
@@ -113,7 +112,7 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """Its process; 0 while there is none."""
+        """The process ID, or 0 while no process is running."""
         process = self._process
         return process.pid if process is not None else 0
 
@@ -143,9 +142,9 @@ class Child:
         self._service.on_start(self._process.pid)
 
     def await_up(self) -> None:
-        """Wait for its first word.
+        """Wait until the process reports that it is ready.
 
-        Raises ConfigError if it refuses its arguments, TryAgain if it is killed or frozen, JobFailed if it fails.
+        Raises ConfigError if it rejects its arguments, TryAgain if it is killed or frozen, and JobFailed if it fails.
         """
         assert self._process is not None
         deadline = time.monotonic() + START_DEADLINE_S
@@ -158,37 +157,37 @@ class Child:
             self._process.wait(1.0)
         code, title = self._process.poll(), self._service.title
         if code is None or code < 0:
-            why = f"it said nothing for {START_DEADLINE_S:.0f} s" if code is None else describe_exit(code)
+            why = f"it did not report within {START_DEADLINE_S:.0f} s" if code is None else describe_exit(code)
             raise TryAgain(f"the {title} did not start: {why}")
-        said = self._last_line() or describe_exit(code)
+        reason = self._last_line() or describe_exit(code)
         if code == exits.USAGE:
-            raise ConfigError(said)
-        raise (TryAgain if code == exits.AGAIN else JobFailed)(f"the {title} did not start: {said}")
+            raise ConfigError(reason)
+        raise (TryAgain if code == exits.AGAIN else JobFailed)(f"the {title} did not start: {reason}")
 
     def watch(self, loop: Loop) -> None:
-        """Hear it, and restart it when it dies, from now on."""
+        """From now on, read the process's reports in `loop` and restart it when it dies."""
         self._loop = loop
         self._look()
         if self._service.patience_s:
             self._probe.start()
 
     def write(self, line: bytes) -> None:
-        """Tell it something by its standard input. Never waits; one that is gone is told nothing."""
+        """Write to the process's stdin. Never blocks, and does nothing if the process is gone."""
         process = self._process
         if process is not None and process.stdin is not None:
             with contextlib.suppress(OSError, ValueError):
                 process.stdin.write(line)
 
     def kill(self) -> None:
-        """End the process, so that the next one starts."""
+        """Kill the process, which triggers a restart."""
         process = self._process
         if process is not None:
             process.kill()
 
     def end(self, grace_s: float) -> int | None:
-        """Let it end by itself, and after `grace_s` by force (any thread; the loop has stopped).
+        """Close stdin and wait for the process, killing it after `grace_s` (any thread, after the loop has stopped).
 
-        Its exit code; None: it had to be killed, or there was none.
+        Returns its exit code, or None if it had to be killed or was not running.
         """
         self._ending.set()
         if self._probe.ident is not None:
@@ -203,7 +202,7 @@ class Child:
                 process.wait(grace_s)
             in_time = process.poll() is not None
         finally:
-            process.kill()  # unless it has ended; a signal may have broken off the wait
+            process.kill()  # no effect if it has exited; a signal may have interrupted the wait
             code = self._bury(process)
         return code if in_time else None
 
@@ -245,13 +244,13 @@ class Child:
         if self._service.on_end(code):
             self._restart()
             return
-        said = self._last_line() if code > 0 else ""
-        how = f"{describe_exit(code)}: {said}" if said else describe_exit(code)
+        reason = self._last_line() if code > 0 else ""
+        how = f"{describe_exit(code)}: {reason}" if reason else describe_exit(code)
         tell(f"the {self._service.title} ended ({how}); restarting it")
         self._loop.later(self._next_delay_s(), self._restart)
 
     def _next_delay_s(self) -> float:
-        """The first restart is at once; a process that dies young waits longer each time."""
+        """Return the restart delay: none at first, then growing while processes keep dying early."""
         if time.monotonic() - self._started_s > STABLE_S:
             self._delay_s = 0.0
         delay_s, self._delay_s = self._delay_s, min(BACKOFF_MOST_S, max(BACKOFF_FIRST_S, 2 * self._delay_s))
@@ -266,7 +265,7 @@ class Child:
         self._look()
 
     def _bury(self, process: subprocess.Popen[bytes]) -> int:
-        """Take the last words of a process that has ended, and let go of all that there was of it."""
+        """Reap an exited process, deliver its remaining reports and close its descriptors."""
         if self._pidfd >= 0:
             self._unwatch(self._pidfd)
             os.close(self._pidfd)
@@ -280,31 +279,31 @@ class Child:
         return code
 
     def _last_line(self) -> str:
-        """Last line of the log, without our own prefix; what a failed process had to say."""
+        """Return the log's last line without Holdfast's prefix. For a failed process this is its error."""
         with contextlib.suppress(OSError):
             lines = self._log.read_text(errors="replace").strip().splitlines()
             if lines:
                 return lines[-1].removeprefix("holdfast: error: ")
         return ""
 
-    # ---- a thread of its own --------------------------------------------------------------------------
+    # ---- health check thread --------------------------------------------------------------------------
 
     def _ask(self) -> None:
-        """End a process that lives and answers nobody: a pidfd shows only the end of one.
+        """Kill a process that is alive but unresponsive, which a pidfd cannot detect.
 
-        A coordinator that is stopped, or spins, keeps its streams open, and every rank would wait for it for ever.
-        Restarting it costs training nothing, so that to be too strict does little harm.
+        A stopped or spinning coordinator keeps its streams open, so every rank would wait for it forever. Restarting it
+        costs training nothing, so a false alarm does little harm.
         """
         answered_s, watched = time.monotonic(), self.pid
         while not self._ending.wait(ASK_S):
             asked_s, patience_s = time.monotonic(), self._service.patience_s if self._is_up else START_DEADLINE_S
-            # Without a descriptor nobody can be asked, and silence says nothing.
+            # Without a free descriptor the check cannot run, so its failure would mean nothing.
             if not has_descriptors() or self._service.answers() or self.pid != watched:
                 answered_s, watched = time.monotonic(), self.pid
                 continue
             if asked_s - answered_s < patience_s or not watched or self._ending.is_set():
                 continue
-            tell(f"the {self._service.title} has not answered for {time.monotonic() - answered_s:.0f} s; ending it")
+            tell(f"the {self._service.title} has not answered for {time.monotonic() - answered_s:.0f} s; killing it")
             self.kill()
             answered_s = time.monotonic()
 
