@@ -13,20 +13,18 @@ from __future__ import annotations
 
 import ctypes
 import os
-import subprocess
 import sys
 import tempfile
 import threading
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps
-from holdfast.proto import env
-from holdfast.proto import exit_codes as exits
+from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 
@@ -81,19 +79,19 @@ class SharedSaver:
         """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
         page = os.memfd_create("holdfast-saver-page")
         os.ftruncate(page, PAGE_BYTES)
-        command = [sys.executable, "-m", "holdfast.ckpt.saver", "--smp", identity.smp, "--job", identity.job]
-        command += ["--token-env", env.TOKEN, "--page", f"/proc/self/fd/{page}", "--dir", identity.checkpoints]
-        command += ["--every", str(every or EVERY), "--keep", str(KEEP), "--world-size", str(identity.world_size)]
-        command += ["--host", f"rank{identity.rank}", "--run", run] if run else []
-        with deaf_children():
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                pass_fds=[page],
-                env={**os.environ, env.TOKEN: identity.token},
-                start_new_session=True,
-            )
+        arguments = saver_arguments(
+            smp=identity.smp,
+            page=f"/proc/self/fd/{page}",
+            folder=identity.checkpoints,
+            every=every or EVERY,
+            keep=KEEP,
+            world_size=identity.world_size,
+            host=f"rank{identity.rank}" if run else "",
+            run=run,
+        )
+        process = start_daemon(
+            module_command(SAVER), arguments, job=identity.job, token=identity.token, pass_fds=[page]
+        )
         os.close(page)
         assert process.stdin is not None
         with process.stdin:
@@ -120,4 +118,4 @@ class SharedSaver:
 def _fail_at_exit() -> None:
     """Exit with 1 from a C exit handler. Python's cannot set the code, and os._exit() would skip the script's."""
     libc = ctypes.CDLL(None)
-    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exits.FAILED), None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exit_codes.FAILED), None)

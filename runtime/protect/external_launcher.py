@@ -14,6 +14,7 @@ host, so a replica shares the copying only with local replicas. Lost hosts and h
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import hashlib
 import logging
@@ -36,11 +37,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 
-from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.client import SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
@@ -292,25 +292,21 @@ def connect(session: Session, device: torch.device, every: int | None = None) ->
 
 def _need_manager(name: str, launcher: int) -> None:
     """Ensure that this host has a snapshot manager that lives as long as the launcher. Raises ConfigError."""
-    try:
+    with contextlib.suppress(PeerLost):
         SmpClient(name, job=name, token=name, role="admin").close()
         return
-    except PeerLost:
-        reading, writing = os.pipe2(os.O_CLOEXEC)
-    command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", name, "--job", name]
-    command += ["--token-env", env.TOKEN, "--news-fd", str(writing), "--life-fd", str(launcher), "--ttl", str(LEFT_S)]
-    with os.fdopen(reading) as news, deaf_children():
-        process = subprocess.Popen(
-            command,
+    with contextlib.closing(NewsPipe()) as news:
+        process = start_daemon(
+            module_command(SNAPSHOT_MANAGER),
+            manager_arguments(name, ttl_s=LEFT_S, life_fd=launcher),
+            job=name,
+            token=name,  # no secret is needed: the kernel identifies the user of each local client
+            news=news,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            pass_fds=(writing, launcher),
-            env={**os.environ, env.TOKEN: name},  # the kernel vouches for who is who
-            start_new_session=True,
+            pass_fds=[launcher],
         )
-        os.close(writing)
-        if not news.readline():
+        if not news.wait():
             raise ConfigError(f"the snapshot manager did not start: exit code {process.wait()}")
 
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from holdfast.ckpt.ipc.launch import SAVER, SNAPSHOT_MANAGER, manager_arguments, module_command, saver_arguments
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
@@ -36,7 +37,7 @@ from ...processes import as_typed, tell
 from ..exit_code import OnDisk
 from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, NEVER, Saving
-from .process import GOODBYE_S, LocalJob, Service, python
+from .process import GOODBYE_S, LocalJob, Service
 
 SMP_TTL_S: Final = 3
 RETRY_S: Final = 0.5
@@ -48,7 +49,7 @@ class Coordinator(Service):
     """The host's coordinator. The one on the first host starts as the leader."""
 
     title = "coordinator"
-    command = python("holdfast.launcher.coordinator")
+    command = module_command("holdfast.launcher.coordinator")
     patience_s = 3.0  # restarting it costs no step
 
     def __init__(self, here: LocalJob, bind: str, options: Sequence[str]) -> None:
@@ -88,7 +89,7 @@ class SnapshotManager(Service):
     """The host's snapshot manager. It reads the ranks' PIDs from stdin, and kills them if the agent is killed."""
 
     title = "snapshot manager"
-    command = python("holdfast.ckpt.memory.manager")
+    command = module_command(SNAPSHOT_MANAGER)
     patience_s = 8.0  # killing it loses every snapshot that no live rank has mapped
 
     def __init__(self, here: LocalJob, name: str) -> None:
@@ -101,7 +102,7 @@ class SnapshotManager(Service):
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/memory/manager.py."""
-        return ["--socket", self.name, "--ttl", str(SMP_TTL_S), "--cleanup", *map(str, self.cleanup)]
+        return manager_arguments(self.name, ttl_s=SMP_TTL_S, cleanup=self.cleanup)
 
     def on_start(self, pid: int) -> None:
         """Register the running ranks with the new process."""
@@ -175,7 +176,7 @@ class Protection(Service):
     """
 
     title = "protector"
-    command = python("holdfast.ckpt.parity")
+    command = module_command("holdfast.ckpt.parity")
     patience_s = 10.0  # it runs at low priority, and a restart repeats any rebuild in progress
 
     def __init__(self, here: LocalJob, name: str, *, smp: str, bind: str, on_refused: Callable[[str], None]) -> None:
@@ -280,7 +281,7 @@ class SaverProcess(Service):
     """
 
     title = "saver"
-    command = python("holdfast.ckpt.saver")
+    command = module_command(SAVER)
 
     def __init__(
         self,
@@ -298,9 +299,16 @@ class SaverProcess(Service):
         self.page = here.saver_page
         SaverPage.create(self.page)
         self._saving = saving
-        self._fixed = ["--smp", smp, "--page", str(self.page), "--dir", str(saving.folder)]
-        self._fixed += ["--every", str(saving.every), "--keep", str(saving.keep), "--keep-best", str(saving.keep_best)]
-        self._fixed += ["--world-size", str(world_size), *(["--host", host] if host else [])]
+        self._fixed = saver_arguments(
+            smp=smp,
+            page=self.page,
+            folder=saving.folder,
+            every=saving.every,
+            keep=saving.keep,
+            keep_best=saving.keep_best,
+            world_size=world_size,
+            host=host,
+        )
         self._events = EventLog(events)
         self._trainer = self._running = 1
         """Numbers of the script's current trainer and of the trainer that the running process saves."""

@@ -12,21 +12,17 @@ to every process; only the agent reacts, and it stops each daemon once the daemo
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
-from holdfast.ckpt.ipc.daemon import deaf_children
-from holdfast.ckpt.ipc.sockets import readable
-from holdfast.proto import env
-from holdfast.proto import exit_codes as exits
+from holdfast.ckpt.ipc.launch import NewsPipe, start_daemon
+from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 
 from ...processes import has_descriptors, tell
@@ -102,13 +98,12 @@ class Child:
         self._log = here.directory / f"{service.title.replace(' ', '-')}.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._pidfd = -1
-        self._news: IO[bytes] | None = None
-        self._partial = b""
+        self._news: NewsPipe | None = None
         self._is_up = False
         self._started_s = self._delay_s = 0.0
         self._loop: Loop | None = None
         self._ending = threading.Event()
-        self._probe = threading.Thread(target=self._ask, name=f"holdfast-probe-{service.title}", daemon=True)
+        self._probe = threading.Thread(target=self._check_health, name=f"holdfast-probe-{service.title}", daemon=True)
 
     @property
     def pid(self) -> int:
@@ -118,24 +113,18 @@ class Child:
 
     def start(self) -> None:
         """Start the process."""
-        reading, writing = os.pipe2(os.O_CLOEXEC)
-        os.set_blocking(reading, False)
-        self._news, self._partial, self._is_up = os.fdopen(reading, "rb", buffering=0), b"", False
-        given = ["--job", self._here.job, "--token-env", env.TOKEN, "--news-fd", str(writing)]
-        try:
-            with open(self._log if self._log.parent.is_dir() else os.devnull, "ab") as log, deaf_children():
-                self._process = subprocess.Popen(
-                    [*self._service.command, *given, *self._service.arguments()],
-                    bufsize=0,
-                    stdin=subprocess.PIPE,
-                    stdout=log,
-                    stderr=log,
-                    pass_fds=[writing],
-                    env={**os.environ, env.TOKEN: self._here.token},
-                    start_new_session=True,
-                )
-        finally:
-            os.close(writing)
+        service, here = self._service, self._here
+        with open(self._log if self._log.parent.is_dir() else os.devnull, "ab") as log:
+            self._news, self._is_up = NewsPipe(), False
+            self._process = start_daemon(
+                service.command,
+                service.arguments(),
+                job=here.job,
+                token=here.token,
+                news=self._news,
+                stdout=log,
+                stderr=log,
+            )
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
         self._started_s = time.monotonic()
@@ -147,10 +136,8 @@ class Child:
         Raises ConfigError if it rejects its arguments, TryAgain if it is killed or frozen, and JobFailed if it fails.
         """
         assert self._process is not None
-        deadline = time.monotonic() + START_DEADLINE_S
-        while self._news is not None and not self._is_up and (left_s := deadline - time.monotonic()) > 0:
-            readable(self._news, left_s)
-            self._hear()
+        if self._news is not None and not self._is_up:
+            self._deliver(self._news.wait(START_DEADLINE_S))
         if self._is_up:
             return
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -160,14 +147,14 @@ class Child:
             why = f"it did not report within {START_DEADLINE_S:.0f} s" if code is None else describe_exit(code)
             raise TryAgain(f"the {title} did not start: {why}")
         reason = self._last_line() or describe_exit(code)
-        if code == exits.USAGE:
+        if code == exit_codes.USAGE:
             raise ConfigError(reason)
-        raise (TryAgain if code == exits.AGAIN else JobFailed)(f"the {title} did not start: {reason}")
+        raise (TryAgain if code == exit_codes.AGAIN else JobFailed)(f"the {title} did not start: {reason}")
 
     def watch(self, loop: Loop) -> None:
         """From now on, read the process's reports in `loop` and restart it when it dies."""
         self._loop = loop
-        self._look()
+        self._watch_process()
         if self._service.patience_s:
             self._probe.start()
 
@@ -203,31 +190,32 @@ class Child:
             in_time = process.poll() is not None
         finally:
             process.kill()  # no effect if it has exited; a signal may have interrupted the wait
-            code = self._bury(process)
+            code = self._reap(process)
         return code if in_time else None
 
     # ---- the loop's thread ----------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _watch_process(self) -> None:
         assert self._loop is not None
         assert self._process is not None
         self._pidfd = os.pidfd_open(self._process.pid)
         self._loop.watch(self._pidfd, self._ended)
         if self._news is not None:
-            self._loop.watch(self._news.fileno(), self._hear)
+            self._loop.watch(self._news.fileno(), self._read_news)
 
-    def _hear(self) -> None:
-        """Hand on what it has said."""
-        while self._news is not None and (data := self._news.read(65536)) is not None:
-            self._partial += data
-            if not data:
-                self._hear_no_more()
-        *lines, self._partial = self._partial.split(b"\n")
-        for line in lines:
+    def _read_news(self) -> None:
+        if self._news is not None:
+            self._deliver(self._news.read())
+
+    def _deliver(self, reports: Sequence[dict[str, Any]]) -> None:
+        """Pass reports on to the service, and close the pipe if it has ended."""
+        if self._news is not None and self._news.ended:
+            self._close_news()
+        for report in reports:
             self._is_up = True
-            self._service.on_news(json.loads(line))
+            self._service.on_news(report)
 
-    def _hear_no_more(self) -> None:
+    def _close_news(self) -> None:
         if self._news is not None:
             self._unwatch(self._news.fileno())
             self._news.close()
@@ -240,7 +228,7 @@ class Child:
     def _ended(self) -> None:
         assert self._loop is not None
         assert self._process is not None
-        code = self._bury(self._process)
+        code = self._reap(self._process)
         if self._service.on_end(code):
             self._restart()
             return
@@ -262,9 +250,9 @@ class Child:
             self._loop.later(BACKOFF_FIRST_S, self._restart)
             return
         self.start()
-        self._look()
+        self._watch_process()
 
-    def _bury(self, process: subprocess.Popen[bytes]) -> int:
+    def _reap(self, process: subprocess.Popen[bytes]) -> int:
         """Reap an exited process, deliver its remaining reports and close its descriptors."""
         if self._pidfd >= 0:
             self._unwatch(self._pidfd)
@@ -273,8 +261,8 @@ class Child:
         code = process.wait()
         assert process.stdin is not None
         process.stdin.close()
-        self._hear()
-        self._hear_no_more()
+        self._read_news()
+        self._close_news()
         self._process = None
         return code
 
@@ -288,7 +276,7 @@ class Child:
 
     # ---- health check thread --------------------------------------------------------------------------
 
-    def _ask(self) -> None:
+    def _check_health(self) -> None:
         """Kill a process that is alive but unresponsive, which a pidfd cannot detect.
 
         A stopped or spinning coordinator keeps its streams open, so every rank would wait for it forever. Restarting it
@@ -306,8 +294,3 @@ class Child:
             tell(f"the {self._service.title} has not answered for {time.monotonic() - answered_s:.0f} s; killing it")
             self.kill()
             answered_s = time.monotonic()
-
-
-def python(module: str) -> tuple[str, ...]:
-    """The command that runs a module of ours."""
-    return (sys.executable, "-m", module)
