@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import hashlib
 import logging
 import os
@@ -27,10 +26,9 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from queue import SimpleQueue
-from types import FrameType
 from typing import Any, Final
 
 import torch
@@ -50,6 +48,7 @@ from holdfast.proto.recovery.durability import Durability, reserved
 from ..rank.fault_injection import Injector
 from ..rank.fork_hooks import part_from_children
 from ..rank.session import Session
+from ..rank.shutdown import DeferredSignals, die_of
 from .checkpointing import SharedSaver
 
 log = logging.getLogger(__name__)
@@ -225,28 +224,17 @@ class Foreign:
     # ---- shutdown-----------------------------------------------------------------------------------
 
     def _end_in_order(self) -> None:
-        """End with the launcher; and on SIGTERM, with which it ends ranks when another is lost, not within a copy.
+        """Exit when the launcher does, and finish the copy in progress before dying of SIGTERM.
 
-        The kernel's handler wakes a thread of ours: Python's own waits for the main thread, which may be in a
-        collective for ever. A handler of the script's is left as it is.
+        A launcher sends SIGTERM to the surviving ranks when one is lost. A separate thread handles it, because the
+        main thread may be blocked in a collective forever.
         """
         reading, writing = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-
-        def heard(number: int, frame: FrameType | None) -> None:
-            os.write(writing, bytes([number]))  # an event loop may have taken the kernel's handler for itself
-
-        def default() -> None:
-            if signal.getsignal(signal.SIGTERM) is heard:
-                signal.set_wakeup_fd(-1)
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, heard)
-            signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
-            os.register_at_fork(after_in_child=default)
-            atexit.register(default)  # after the one that waits for the copy, which is registered later
-        told = partial(self._await_end, reading, lambda: signal.getsignal(signal.SIGTERM) is heard)
-        threading.Thread(target=told, name="holdfast-end", daemon=True).start()
+        # The callback writes to the pipe too, because an event loop may have replaced the wakeup descriptor.
+        handler = DeferredSignals(lambda number: os.write(writing, bytes([number])))
+        handler.install([signal.SIGTERM], wakeup_fd=writing)
+        atexit.register(handler.uninstall)  # runs after the wait for the copy, which is registered later
+        threading.Thread(target=self._await_end, args=(reading, handler), name="holdfast-end", daemon=True).start()
 
     def _leave(self, process: int) -> None:
         """Finish the snapshot of the last committed step, and its checkpoint if enabled. No-op in a forked child."""
@@ -256,7 +244,7 @@ class Foreign:
             if self._saver is not None:
                 self._saver.leave(_held_bytes(self._name))
 
-    def _await_end(self, signals: int, ours: Callable[[], bool]) -> None:
+    def _await_end(self, signals: int, handler: DeferredSignals) -> None:
         poller = select.poll()
         poller.register(self._launcher, select.POLLIN)
         poller.register(signals, select.POLLIN)
@@ -264,11 +252,10 @@ class Foreign:
             ready = {descriptor for descriptor, _ in poller.poll()}
             if self._launcher in ready:
                 os._exit(1)  # an orphaned rank must not keep training
-            if signal.SIGTERM in os.read(signals, 4096) and ours():
+            if signal.SIGTERM in os.read(signals, 4096) and handler.handles(signal.SIGTERM):
                 break
         self._leave(os.getpid())
-        ctypes.CDLL(None).signal(signal.SIGTERM, ctypes.c_void_p(0))
-        os.kill(os.getpid(), signal.SIGTERM)
+        die_of(signal.SIGTERM)
 
 
 @cache

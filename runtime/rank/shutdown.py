@@ -16,7 +16,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
 
@@ -28,23 +28,68 @@ COPY_S: Final = 10.0
 POLL_S: Final = 0.02
 
 
+class DeferredSignals:
+    """Replaces the default action of stop signals with a callback, so that a snapshot copy can finish first.
+
+    Ranks use it under an agent (Stopping) and under other launchers (protect/external_launcher.py). A handler that the
+    script has set is left alone, and forked children, such as data loader workers, get the default action back.
+    """
+
+    def __init__(self, on_signal: Callable[[int], object]) -> None:
+        """`on_signal` runs in the main thread and must not block. Its owner calls die_of() when it is safe to."""
+        self._on_signal = on_signal
+        self._has_wakeup_fd = False
+
+    def install(self, numbers: Iterable[int], *, wakeup_fd: int = -1) -> None:
+        """Handle those signals that still have their default action. Does nothing outside the main thread.
+
+        Python runs a handler only when the main thread executes bytecode. The signal's number is written to
+        `wakeup_fd` at once, even while the main thread is blocked in a collective.
+        """
+        if threading.current_thread() is not threading.main_thread():
+            return
+        unhandled = [number for number in numbers if signal.getsignal(number) is signal.SIG_DFL]
+        for number in unhandled:
+            signal.signal(number, self._handle)
+        if unhandled and wakeup_fd >= 0:
+            signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
+            self._has_wakeup_fd = True
+        os.register_at_fork(after_in_child=self.uninstall)
+
+    def handles(self, number: int) -> bool:
+        """Whether this object is the signal's current handler (any thread)."""
+        return signal.getsignal(number) == self._handle
+
+    def uninstall(self) -> None:
+        """Restore the default action of the signals that this object still handles."""
+        for number in filter(self.handles, signal.valid_signals()):
+            if self._has_wakeup_fd:
+                signal.set_wakeup_fd(-1)
+            signal.signal(number, signal.SIG_DFL)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        self._on_signal(number)
+
+
+def die_of(number: int) -> None:
+    """Terminate this process with the default action of a signal (any thread)."""
+    # Python can set handlers only in the main thread, which may be busy for a long time.
+    ctypes.CDLL(None).signal(number, ctypes.c_void_p(0))
+    os.kill(os.getpid(), number)
+
+
 class Stopping:
     """How a rank under an agent reacts to stop signals."""
 
     def __init__(self, page: LeasePage) -> None:
         self._page = page
+        self._signals = DeferredSignals(self._on_signal)
 
     def outlive(self, names: Iterable[str]) -> None:
-        """Do not die at once of these signals, where the script leaves them as they are. Main thread, else nothing."""
-        if threading.current_thread() is not threading.main_thread():
-            return
-        for name in names:
-            number = getattr(signal, name, None)
-            if number is not None and signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, self._heard)
-        os.register_at_fork(after_in_child=self._forget)
+        """Do not die at once of the named signals, unless the script handles them. Only works in the main thread."""
+        self._signals.install(getattr(signal, name) for name in names if hasattr(signal, name))
 
-    def _heard(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, number: int) -> None:
         threading.Thread(target=self._end_if_alone, args=(number,), name="holdfast-signal", daemon=True).start()
 
     def _end_if_alone(self, number: int) -> None:
@@ -53,15 +98,7 @@ class Stopping:
             if self._page.get(Word.HOLD):
                 return
             pause.wait(POLL_S)
-        # Python sets handlers in the main thread only, which may be busy for long.
-        ctypes.CDLL(None).signal(number, ctypes.c_void_p(0))
-        os.kill(os.getpid(), number)
-
-    def _forget(self) -> None:
-        """A process that the script forks (a data loader's, say) is nobody's rank."""
-        for number in signal.valid_signals():
-            if signal.getsignal(number) == self._heard:
-                signal.signal(number, signal.SIG_DFL)
+        die_of(number)
 
     def excuse_workers(self, names: Iterable[str]) -> None:
         """Suppress torch's error when a job-wide stop signal kills a data loader worker. Main thread only.
@@ -94,7 +131,7 @@ class Stopping:
 
     def own_end(self) -> bool:
         """Whether the script handles SIGTERM itself (any thread)."""
-        return signal.getsignal(signal.SIGTERM) not in (self._heard, signal.SIG_DFL)
+        return not self._signals.handles(signal.SIGTERM) and signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""
