@@ -85,7 +85,7 @@ class ScriptSnapshots(Snapshots):
         self._watched = job = replace(job, changed=self._state.watch().changed)
         with self._gate:
             self._put_off(job)
-            self._go_on()
+            self._start_if_free()
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
         """Return this rank's final report of the snapshots that it has up to `step`."""
@@ -97,21 +97,19 @@ class ScriptSnapshots(Snapshots):
         """Apply a retention decision."""
         with self._gate:
             self._keep = keep
-            self._former = self._former if keep.sealed == NO_STEP else None
-            self.durability = Durability(keep.sealed, keep.protected, keep.placement, keep.due)
+            self._set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due))
             self.saver.tell(self._slot, self.steps(), self.durability)
-            self._go_on()
+            self._start_if_free()
             self._gate.notify_all()
 
-    def _go_on(self) -> None:
+    def _start_if_free(self) -> None:
         if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
             self._mixed = self._waiting.step
             self._leave_out()  # shares of differing replicas could not restore any of them
-        steps = {half: step for half, step in enumerate(self.steps()) if half != self._former}
-        half = free_half(steps, self._keep) if self._waiting is not None else None
-        if self._waiting is not None and half is not None:
-            job, self._waiting, self._late = self._waiting, None, False
-            self._start(half, job)
+        half = free_half(self._reusable_steps(), self._keep) if self._waiting is not None else None
+        if half is not None:
+            self._late = False
+            self._start_waiting(half)
         elif (waiting := self._waiting) and waiting is not self._spared and self._keep.decided >= waiting.step - 1:
             self._spared = waiting if self._start_spare(waiting) else None
 
@@ -164,8 +162,7 @@ class ScriptSnapshots(Snapshots):
         if job is not None and (names := job.changed()):
             self._state.copy_early(names)
             with self._gate:  # the change may have started during the copy; no rank relies on this step yet
-                for index in [index for index, step in (self._steps | self._spares).items() if step == job.step]:
-                    self._discard(index)
+                self._discard_step(job.step)
 
     def goes_on_from(self, step: int, before: int) -> None:
         """Prepare to resume after `step`. Newer snapshots will be recomputed, and older ones are not needed.
@@ -176,14 +173,10 @@ class ScriptSnapshots(Snapshots):
         if not step and self._state.overwritten:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
         if before != self._owner.partition:
-            for half in list(self._buffers):
-                self._unmap(half)  # any rank of this host may have had one of them filled, and with another size
-            self.held()
-            self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, before)), None)
+            self._retain_former(step, before)
         self._prepare(step)
         with self._gate:
-            self._superseded = [half for half, held in self._steps.items() if held > step]
-            self._steps = {half: held if held <= step else NO_STEP for half, held in self._steps.items()}
+            self._superseded = self._forget_after(step)
             self._keep = Keep(decided=step, steps=frozenset({step}))
 
     def drop(self, slot: int, step: int | None = None) -> None:

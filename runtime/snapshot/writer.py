@@ -72,7 +72,11 @@ def _await_copy(idle: threading.Event, process: int) -> None:
 
 
 class Snapshots:
-    """Takes the snapshots of one rank's state. Call it from the main thread only; it owns the copy thread."""
+    """Takes the snapshots of one rank's state. Call it from the main thread only; it owns the copy thread.
+
+    Only this class modifies the tables of buffers. A subclass with another retention policy (protect/snapshots.py)
+    uses its underscored methods, and shares the lock `_gate`.
+    """
 
     def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: int, exact: bool) -> None:
         """`every` is the number of steps between snapshots. `exact` means that a recomputed step is bit-identical."""
@@ -209,6 +213,16 @@ class Snapshots:
             self._idle.clear()
             self._jobs.put(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
 
+    def _reusable_steps(self) -> dict[int, int]:
+        """Return the step in each main buffer, except the one retained from the former partition."""
+        return {half: step for half, step in enumerate(self.steps()) if half != self._former}
+
+    def _start_waiting(self, half: int) -> None:
+        """Start the copy that is waiting for a buffer. The caller holds `_gate`."""
+        job, self._waiting = self._waiting, None
+        assert job is not None
+        self._start(half, job)
+
     def _record(self, index: int, step: int) -> None:
         """Note which step a half or a spare holds."""
         if index in HALVES:
@@ -221,6 +235,11 @@ class Snapshots:
         self._record(index, NO_STEP)
         if index in self._buffers:
             self._buffers[index].mapped.half.clear()
+
+    def _discard_step(self, step: int) -> None:
+        """Clear every buffer that holds `step`."""
+        for index in [index for index, held in (self._steps | self._spares).items() if held == step]:
+            self._discard(index)
 
     def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
         """Return this rank's entries, the encoded metadata and each holder's share. Raises ConfigError."""
@@ -516,13 +535,25 @@ class Snapshots:
         self.durability = Durability.of(holdings, self.redundancy.placement)
         halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
         self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
-        for index, held in self._steps.items():
-            if held > step:
-                self._steps[index] = NO_STEP  # this step will be recomputed
-                if self._session.identity.recovery != "exact":  # the recomputed step may differ
-                    self._discard(index)
+        for half in self._forget_after(step):
+            if self._session.identity.recovery != "exact":  # the recomputed step may differ
+                self._discard(half)
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)
+
+    def _forget_after(self, step: int) -> list[int]:
+        """Stop counting main buffers newer than `step`, whose steps will be recomputed. Returns those buffers."""
+        newer = [half for half, held in self._steps.items() if held > step]
+        for half in newer:
+            self._record(half, NO_STEP)
+        return newer
+
+    def _retain_former(self, step: int, partition: int) -> None:
+        """Reload the buffer table from the manager, and retain the snapshot of `step` under an earlier partition."""
+        for half in list(self._buffers):
+            self._unmap(half)  # any rank of this host may have had it refilled, with a different size
+        self.held()
+        self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, partition)), None)
 
     def _prepare(self, step: int) -> None:
         """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError."""
