@@ -27,6 +27,7 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
+from ..snapshot_metadata import Origin, SnapshotMetadata
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
@@ -53,12 +54,11 @@ class Share:
 
     taken: Taken | Description
     extras: list[Extra]
-    meta: Mapping[str, Any]
+    meta: SnapshotMetadata
 
     @property
-    def origin(self) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self.meta["origin"]
-        return found
+    def origin(self) -> Origin:
+        return self.meta["origin"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +252,7 @@ def _setting(share: Share, value: Any) -> Small | None:
 
 def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | None, step_dtype: str) -> dict[str, Any]:
     first = shares[0]
+    origin: Mapping[str, object] = first.origin
     kept = ("seed", "shuffle", "microbatch_size", "microbatches", "exact", "world_size", "replicas", "units")
     trainer = {
         "step": first.taken.step,
@@ -260,7 +261,7 @@ def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | N
         "loss": loss,
         "step_dtype": step_dtype,
         "generation": first.origin["generation"],
-        **{key: first.origin[key] for key in kept},
+        **{key: origin[key] for key in kept},
     }
     topics: dict[str, Any] = {
         "trainer": trainer,

@@ -31,6 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.snapshot_metadata import SnapshotMetadata, script_origin
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.plan import Partition
@@ -137,7 +138,7 @@ class ScriptState:
         blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
 
     def _check_others(self) -> int:
-        """Return the size of the tensors in the other objects' state dicts. Raises ConfigError if one is unsupported."""
+        """Return the size of the tensors in the other objects' state dicts. Raises ConfigError if unsupported."""
         nbytes = 0
         for name, value in self._others.items():
             _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
@@ -219,23 +220,14 @@ class ScriptState:
         shared = self._peers if self._named.replicated and len(self._peers) > 1 else len(self._peers) > 1
         self.plan_digest = hashlib.sha256(repr((self._world_size, shared, layout)).encode()).digest()
         kinds = [f"{type(o).__module__}.{type(o).__qualname__}" for o in self._trainers.values()]
-        self._origin = {
-            "world_size": self._world_size,
-            "units": 1,
-            "hosted": [0],
-            "replica": self._rank,
-            "replicas": self._world_size,
-            "ties": [list(tie) for tie in self._named.ties],
-            "optimizer": " and ".join(kinds),
-            "seed": 0,  # of the engine's data and generators, as the next four
-            "shuffle": False,
-            "microbatch_size": 0,
-            "microbatches": 0,
-            "exact": False,
-            "compute": numerics_identity(None, self._device),
-            "validates": False,
-            "validation_due": False,
-        }
+        self._origin = partial(
+            script_origin,
+            rank=self._rank,
+            world_size=self._world_size,
+            ties=[list(tie) for tie in self._named.ties],
+            optimizer=" and ".join(kinds),
+            compute=numerics_identity(None, self._device),
+        )
 
     def _find_peers(self) -> tuple[int, ...]:
         """Return the ranks that are guaranteed to have the same tensors, including this one.
@@ -378,12 +370,12 @@ class ScriptState:
         cut = self._ranges.get(name)
         return (cut.start, cut.start + cut.shape.numel()) if cut is not None and cut.whole == shape else None
 
-    def metadata(self) -> dict[str, Any]:
-        """Everything that is not an entry; the topics are those of Engine.metadata()."""
+    def metadata(self) -> SnapshotMetadata:
+        """Return all state that is not an entry."""
         return {
             "step": self.step,
             "signature": self.plan_digest.hex(),
-            "origin": {**self._origin, "generation": self.born, **self._ranks()},
+            "origin": self._origin(generation=self.born, resized=bool(self.partition)),
             "user": self._user_states(),
             "extra": {name: module.get_extra_state() for name, module in self._named.speaking.items()},
             "groups": [group for kept in self._kept for group in kept.groups()],
@@ -406,17 +398,13 @@ class ScriptState:
         states = {name: value.state_dict() for name, value in self._others.items()}
         return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
-    def _ranks(self) -> dict[str, list[int]]:
-        """List the ranks after repartitioning. Otherwise the saver would wait for the job's original ranks."""
-        return {"ranks": list(range(self._world_size))} if self.partition else {}
-
     # ---- restore ------------------------------------------------------------------------------------
 
     def forget(self) -> None:
         """Mark the state as invalid, because it may mix two steps."""
         self.step = NO_STEP
 
-    def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
+    def load(self, step: int, tensors: Tensors, metadata: SnapshotMetadata) -> None:
         """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True

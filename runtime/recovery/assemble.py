@@ -14,6 +14,7 @@ import torch
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.pieces import Piece, cover
+from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import SnapshotIncomplete
 
 from ..state.owner import MODEL_STATES
@@ -39,10 +40,11 @@ class Keeper(ABC):
         """Return the piece's name. Metadata tensors are prefixed with the slot, since each slot has its own."""
         return f"slot{self.slot}.{piece.name}" if piece.state == "extra" else piece.name
 
-    def metadata(self, tensor: Callable[[str, str], Any]) -> Any:
+    def metadata(self, tensor: Callable[[str, str], Any]) -> SnapshotMetadata:
         """Decode the metadata. `tensor(name, state)` returns the value to use for each tensor in it."""
         extra = [tensor(self.name(piece), piece.state) for piece in self.pieces if piece.state == "extra"]
-        return blob.decode(blob.unmarked(self._encoded), extra)
+        decoded: SnapshotMetadata = blob.decode(blob.unmarked(self._encoded), extra)
+        return decoded
 
 
 def old_of(keepers: Iterable[Keeper], where: str) -> Old:

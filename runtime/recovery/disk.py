@@ -21,6 +21,7 @@ import torch
 
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.snapshot_metadata import Origin, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
@@ -112,7 +113,7 @@ class Checkpoints:
         """Check that the checkpoint matches this model, and describe its ranks. Raises a one-line ConfigError."""
         own, where = self._owner.metadata(), str(checkpoint.root)
         old, origin = Old.of(checkpoint), own["origin"]
-        if old.by_trainer != bool(origin["microbatches"]):
+        if old.by_trainer != is_from_trainer(origin):
             that, this = ("a Trainer", "protect()")[:: 1 if old.by_trainer else -1]
             raise ConfigError(
                 f"{where} was written by a script that uses {that}, but this one uses {this}: load only the weights "
@@ -197,7 +198,7 @@ def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:
     return checkpoint.states.get((checkpoint.aliases.get(name, name), state))
 
 
-def _own(checkpoint: Checkpoint, old: Old, origin: dict[str, Any], name: str, state: str) -> TensorState | None:
+def _own(checkpoint: Checkpoint, old: Old, origin: Origin, name: str, state: str) -> TensorState | None:
     """Find this replica's own copy of a state, provided that the number of replicas is unchanged."""
     same = origin["replicas"] == old.replicas
     return _find(checkpoint, name, of_replica(state, origin["replica"])) if same else None

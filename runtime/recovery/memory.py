@@ -29,6 +29,7 @@ from holdfast.ckpt.memory.memfd import MappedHalf
 from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
+from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
@@ -53,9 +54,7 @@ class Memory:
         self._session = session
         self._slot = session.identity.rank
 
-    def restore(
-        self, formed: Form, over: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda own: own
-    ) -> list[Fetched]:
+    def restore(self, formed: Form, over: Callable[[SnapshotMetadata], Any] = lambda own: own) -> list[Fetched]:
         """Load the state after formed.resume_step, if the Form says that it is in memory.
 
         The "stale" source is an older snapshot, and `over` converts its metadata to that of the resume step. Raises
@@ -136,7 +135,9 @@ class Memory:
         self._session.lease.renew(Phase.RECOVERING)
         return rung
 
-    def _read(self, step: int, partition: int, opened: ExitStack) -> tuple[Sequence[Snapshot], _LazyTensors, Any]:
+    def _read(
+        self, step: int, partition: int, opened: ExitStack
+    ) -> tuple[Sequence[Snapshot], _LazyTensors, SnapshotMetadata]:
         """Return the buffers used, the tensors and the metadata of `step`. Unsplit tensors are views of the arenas."""
         owner, where = self._owner, dict(self._where(step, partition))
         peers, mark = owner.peers(), mark_of(owner)

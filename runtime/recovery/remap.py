@@ -20,6 +20,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.snapshot_metadata import InexactHistory, Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.hyperparameters import Small, spelt
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto.errors import ConfigError, HoldfastError
@@ -54,7 +55,7 @@ class Old:
     """The ranks whose state was saved. `slots` maps each to its metadata, with tensors as Refs."""
 
     where: str
-    slots: Mapping[int, Mapping[str, Any]]
+    slots: Mapping[int, SnapshotMetadata]
     aliases: Mapping[str, str]
     states_by_name: Mapping[str, tuple[str, ...]]
     """Maps a parameter to the keys of its optimizer state."""
@@ -83,10 +84,9 @@ class Old:
         return Old(where, dict(sorted(slots.items())), checkpoint.aliases, states, step_dtype)
 
     @property
-    def first(self) -> Mapping[str, Any]:
+    def first(self) -> Origin:
         """The origin of the lowest slot."""
-        found: Mapping[str, Any] = next(iter(self.slots.values()))["origin"]
-        return found
+        return next(iter(self.slots.values()))["origin"]
 
     @property
     def units(self) -> int:
@@ -96,7 +96,7 @@ class Old:
     @property
     def by_trainer(self) -> bool:
         """Whether a Trainer produced the state, as opposed to a protected script."""
-        return bool(self.first["microbatches"])
+        return is_from_trainer(self.first)
 
     @property
     def replicas(self) -> int:
@@ -112,18 +112,18 @@ class Old:
         """Return the names of the user's objects."""
         return set(next(iter(self.slots.values()))["user"])
 
-    def differences(self, now: Mapping[str, Any]) -> list[str]:
+    def differences(self, now: Origin) -> list[str]:
         """Return the settings in the new run's origin `now` that would make its results differ."""
         return [text for key, text in MATTERS.items() if self.first.get(key) != now.get(key)]
 
-    def nearest(self, now: Mapping[str, Any]) -> int:
+    def nearest(self, now: Origin) -> int:
         """Return the slot whose RNG state and user objects go to the rank with origin `now`."""
         hosted = now["hosted"]
         holders = [s for s, meta in self.slots.items() if hosted and hosted[-1] in meta["origin"]["hosted"]]
         same = [slot for slot in holders if self.slots[slot]["origin"]["replica"] == now["replica"]]
         return (same or holders or list(self.slots))[0]
 
-    def of_another_replica(self, slot: int, now: Mapping[str, Any]) -> bool:
+    def of_another_replica(self, slot: int, now: Origin) -> bool:
         """Whether the slot belonged to a different replica than origin `now`, with the replica count unchanged."""
         before = self.slots[slot]["origin"]
         return bool(before["replicas"] == now["replicas"] and before["replica"] != now["replica"])
@@ -138,18 +138,18 @@ class Old:
         }
 
 
-def trained(own: Mapping[str, Any], old: Old) -> list[str]:
+def trained(own: SnapshotMetadata, old: Old) -> list[str]:
     """Return the parameters that an owner with metadata `own` trains after loading the old state."""
     return [name for group in _groups(own, old) for name in group["names"]]
 
 
-def _groups(own: Mapping[str, Any], old: Old) -> list[Mapping[str, Any]]:
+def _groups(own: SnapshotMetadata, old: Old) -> list[Mapping[str, Any]]:
     """Return the owner's groups, or the old ones if the script had added groups (protect/state.py)."""
     nearest = old.slots[old.nearest(own["origin"])]
     return list((nearest if nearest.get("grown") else own).get("groups", ()))
 
 
-def wanted(entries: Sequence[Entry], own: Mapping[str, Any], old: Old) -> list[tuple[str, str]]:
+def wanted(entries: Sequence[Entry], own: SnapshotMetadata, old: Old) -> list[tuple[str, str]]:
     """Return the name and state of every tensor needed by an owner with these entries and metadata."""
     found = [(entry.name, entry.state) for entry in entries if entry.state in MODEL_STATES]
     for name in trained(own, old):
@@ -157,11 +157,11 @@ def wanted(entries: Sequence[Entry], own: Mapping[str, Any], old: Old) -> list[t
     return found
 
 
-def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor]) -> dict[str, Any]:
+def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor]) -> SnapshotMetadata:
     """Build the metadata with which the owner resumes from `old`. `read` loads a tensor by name and state."""
     own = owner.metadata()
     nearest = old.slots[old.nearest(own["origin"])]
-    meta = dict(nearest)
+    meta = nearest.copy()
     meta["scalars"] = {
         name: values for name in trained(own, old) if (values := _scalars(old, old.aliases.get(name, name))) is not None
     }
@@ -171,8 +171,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         name: value for slot in (*old.slots.values(), nearest) for name, value in slot.get("extra", {}).items()
     }
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
-    if "loop" in own:  # loop memory belongs to the rank, whichever layers it has
-        meta["loop"] = old.slots.get(own["loop"]["rank"], nearest).get("loop")
+    if (loop := own.get("loop")) is not None:  # loop memory belongs to the rank, whichever layers it has
+        meta["loop"] = old.slots.get(loop["rank"], nearest).get("loop")
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:
@@ -183,11 +183,11 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
             if None in schedulers.values():
                 raise ConfigError(f"{old.where} has no scheduler state: it was written without one")
             meta["scheduler"] = merge_scheduler(schedulers, pairs)
-    resolved: dict[str, Any] = _resolve(meta, read)
+    resolved: SnapshotMetadata = _resolve(meta, read)
     return resolved
 
 
-def _lossy(old: Old, hosted: Collection[str]) -> dict[str, Any]:
+def _lossy(old: Old, hosted: Collection[str]) -> InexactHistory:
     """Return since when the old run was inexact, and which of the hosted layers it had rebuilt."""
     found = [meta["lossy"] for meta in old.slots.values() if "lossy" in meta]
     since = min((lossy["since"] for lossy in found if lossy["since"]), default=0)

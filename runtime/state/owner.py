@@ -17,10 +17,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import torch
 
+from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Partition
 
@@ -93,10 +94,10 @@ class StateOwner(Protocol):
         """Return the owned range of a logical tensor with that shape, or None for all of it."""
         return None
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
 
-    def load(self, step: int, tensors: Tensors, metadata: Any) -> None:
+    def load(self, step: int, tensors: Tensors, metadata: SnapshotMetadata) -> None:
         """Load the state after `step`. Tensors are copied."""
 
     def forget(self) -> None:

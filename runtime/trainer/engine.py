@@ -14,10 +14,11 @@ import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 
+from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
@@ -77,6 +78,11 @@ class StepReport:
     ledger: int = 0
     """Running hash of all batches consumed so far, each once and in order."""
     metrics: dict[str, float] = field(default_factory=dict)
+
+
+def _topics(values: Mapping[str, Any]) -> SnapshotMetadata:
+    """Treat metadata that a component builds as a plain mapping as keys of the schema. Nothing is checked."""
+    return cast("SnapshotMetadata", values)
 
 
 class Engine:
@@ -161,7 +167,8 @@ class Engine:
         self._executor = self._make_executor(self.plan, costs)
         if self._validation is not None:
             self._validation.prepare(self.layout, self.division, self.feed.source.names, self._make_executor)
-        self._origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
+        origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
+        self._origin = cast("PlanOrigin", origin)
         if self.partition:
             self._origin["ranks"] = [rank for rank in range(self.plan.world_size) if self.plan.worked(rank)]
 
@@ -524,7 +531,7 @@ class Engine:
         """Return the range of local elements, or None for the full tensor."""
         return self.state.region(name, state)
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> SnapshotMetadata:
         """Return all state other than the model's and the optimizer's tensors.
 
         It names the generation that produced it, because two generations may compute different bits for one step.
@@ -534,33 +541,34 @@ class Engine:
             "step": self.step,
             "signature": self.signature(),
             "origin": {**self._origin, "generation": self.born, "validation_due": due},
-            **self.state.metadata(),
+            **_topics(self.state.metadata()),
             "report": asdict(self.report) if self.report is not None else None,
             "scaler": self.scaler.state_dict(),
-            **self.feed.metadata(self.step),
+            **_topics(self.feed.metadata(self.step)),
             "rng": rng.capture(self.device.device),
             "outside": self.outside.names,
             "by_hand": self.adjustments.newest,
-            **self.lossy.metadata(),
-            **self.loop.metadata(self.step),
-            **(self.model.description if self.model is not None else {}),
+            **_topics(self.lossy.metadata()),
+            **_topics(self.loop.metadata(self.step)),
+            **_topics(self.model.description if self.model is not None else {}),
         }
 
-    def load(self, step: int, tensors: Tensors, metadata: Any, *, moments: bool = True) -> None:
+    def load(self, step: int, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
         """Load the state after `step`. With `moments=False`, the caller loads the optimizer state before an update."""
         self.forget()
+        saved = _topics(metadata)
         if self.model is not None:
             self.model.weights.restored(step)
         self.state.load(tensors, metadata, moments=moments)
         self.adjustments.captured()
-        self.adjustments.newest = metadata.get("by_hand", NO_STEP)
-        self.scaler.load_state_dict(metadata["scaler"])
+        self.adjustments.newest = saved.get("by_hand", NO_STEP)
+        self.scaler.load_state_dict(saved["scaler"])
         self.feed.load(step, metadata)
-        rng.restore(metadata["rng"], self.device.device)
-        self.outside.names = sorted({*self.outside.names, *metadata.get("outside", ())})
+        rng.restore(saved["rng"], self.device.device)
+        self.outside.names = sorted({*self.outside.names, *saved.get("outside", ())})
         self.roll_forward.forget()
         self.lossy.load(metadata)
         self.loop.load(step, metadata)
         # A surviving rank may be moved forward to a step that it never finished, and must still report it.
-        self.report = StepReport(**metadata["report"]) if metadata["report"] is not None else None
-        self.step, self.born, self.begun = step, metadata["origin"]["generation"], True
+        self.report = StepReport(**saved["report"]) if saved["report"] is not None else None
+        self.step, self.born, self.begun = step, saved["origin"]["generation"], True

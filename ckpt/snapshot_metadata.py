@@ -1,0 +1,161 @@
+"""The schema of snapshot metadata: all state of a rank other than its weights, buffers and optimizer tensors.
+
+A Trainer's Engine and protect()'s ScriptState write it. Recovery and the checkpoint saver read it. memory/metadata.py
+encodes it, and replaces each tensor in it with a reference. Keys are stored in snapshots and checkpoints in insertion
+order, so neither their names nor their order may change. A key that is not required may be missing from an older
+checkpoint or from either writer, so readers must allow for that. No I/O.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict
+
+
+class PlanOrigin(TypedDict):
+    """The part of a state's origin that stays the same for as long as the plan does."""
+
+    world_size: int
+    """Number of ranks in the plan."""
+    ranks: NotRequired[list[int]]
+    """The ranks that have state after repartitioning. Empty or absent means all ranks that the job started with."""
+    units: int
+    """Number of layers in the model."""
+    hosted: list[int]
+    """The layers that this rank runs."""
+    replica: int
+    """Index of this rank's data-parallel replica."""
+    replicas: int
+    """Number of data-parallel replicas."""
+    ties: list[list[str]]
+    """Tied parameters, as pairs of the first name and another name."""
+    optimizer: str
+    """Qualified class name of the optimizer, or several joined by " and ". Empty if the rank trains nothing."""
+    seed: int
+    """The Trainer's seed for the data order and the random number generators."""
+    shuffle: bool
+    """Whether the Trainer shuffles its data."""
+    microbatch_size: int
+    """Samples per microbatch."""
+    microbatches: int
+    """Microbatches per step. 0 identifies the state of a protected script."""
+    exact: bool
+    """The Trainer's `exact` setting."""
+    accumulate: NotRequired[int]
+    """The Trainer's `accumulate` setting, if it is above 1."""
+    compute: str
+    """Identifies what the numerics depend on, such as the torch build and the number of threads."""
+    validates: bool
+    """Whether the job validates. If so, checkpoints are ranked by validation loss."""
+
+
+class Origin(PlanOrigin):
+    """Where and how a state was produced. Recovery uses it to check compatibility and to map old ranks to new ones."""
+
+    generation: int
+    """The generation that committed the state. Two generations may compute different bits for one step."""
+    validation_due: bool
+    """Whether this step is validated, in which case the saver waits for its validation loss."""
+
+
+class InexactHistory(TypedDict):
+    """The inexact recoveries of a run."""
+
+    since: int
+    """The first step that was not exact, or 0 if all were."""
+    rebuilt: dict[str, int]
+    """Maps a layer's number, as text, to the step after which it was last rebuilt."""
+
+
+class SnapshotMetadata(TypedDict):
+    """The result of StateOwner.metadata()."""
+
+    step: int
+    """The last step applied to the state."""
+    signature: str
+    """Identifies the plan and the settings that all ranks must agree on."""
+    origin: Origin
+    """Where and how the state was produced."""
+    user: dict[str, Any]
+    """The state_dict() of each of the user's objects, by name."""
+    extra: dict[str, Any]
+    """The get_extra_state() of each module that has one, by name."""
+    report: dict[str, Any] | None
+    """The fields of a Trainer's last StepReport. None before the first step, and for a protected script."""
+    scaler: dict[str, Any]
+    """State of a Trainer's loss scaler. Empty for a protected script."""
+    rng: dict[str, Any]
+    """State of the Python, numpy, torch and device random number generators."""
+    groups: NotRequired[list[dict[str, Any]]]
+    """Settings of each optimizer group, with its parameters under "names". Absent without an optimizer."""
+    scalars: NotRequired[dict[str, dict[str, Any]]]
+    """Optimizer state that is not a tensor, by parameter name. Absent without an optimizer."""
+    outside: NotRequired[list[str]]
+    """Descriptions of module attributes that change but are not snapshotted."""
+    config: NotRequired[str]
+    """The config.json of a transformers model or the adapter_config.json of a PEFT model. Empty for other models."""
+
+    # Written only by a Trainer.
+    scheduler: NotRequired[Any]
+    """The state_dict() of the learning rate scheduler."""
+    data: NotRequired[Any]
+    """Position in the training data."""
+    by_hand: NotRequired[int]
+    """The last committed step for which the script set optimizer settings itself, or NO_STEP."""
+    lossy: NotRequired[InexactHistory]
+    """The run's inexact recoveries. A Trainer omits it while the run is exact."""
+    loop: NotRequired[dict[str, Any] | None]
+    """The "memory" of the script's loop and the "rank" that it belongs to, if the script uses it."""
+    model: NotRequired[dict[str, Any]]
+    """With Trainer(model=...), the "aliases" needed to export the weights under the model's own names."""
+
+    # Written only by protect().
+    flags: NotRequired[list[str]]
+    """Changes to `training`, `requires_grad` and `require_forward_param_sync`, with one character per object."""
+    attributes: NotRequired[dict[str, float]]
+    """Numeric module attributes that the script has set since protect()."""
+    gradients: NotRequired[dict[str, Any]]
+    """Nonzero gradients that no optimizer step has consumed yet, by parameter name."""
+    graded: NotRequired[str]
+    """One character per parameter: "1" if it has a dense gradient. Trailing zeros are omitted."""
+    grown: NotRequired[list[int]]
+    """Number of groups of each optimizer if the script has added groups since protect(), else empty."""
+    early: NotRequired[list[str]]
+    """Parameters that change between optimizer steps, and are therefore cloned at commit."""
+    separate: NotRequired[bool]
+    """Whether replicas snapshot their full state instead of one share each."""
+
+
+def script_origin(
+    *, rank: int, world_size: int, ties: list[list[str]], optimizer: str, compute: str, generation: int, resized: bool
+) -> Origin:
+    """Return the origin of a protected script's state: one layer on every rank, and none of the Trainer's settings.
+
+    `resized` means that the number of ranks has changed since the job started. The ranks are then listed, or the saver
+    would wait for the original ones.
+    """
+    origin = Origin(
+        world_size=world_size,
+        units=1,
+        hosted=[0],
+        replica=rank,
+        replicas=world_size,
+        ties=ties,
+        optimizer=optimizer,
+        seed=0,
+        shuffle=False,
+        microbatch_size=0,
+        microbatches=0,
+        exact=False,
+        compute=compute,
+        validates=False,
+        validation_due=False,
+        generation=generation,
+    )
+    if resized:
+        origin["ranks"] = list(range(world_size))
+    return origin
+
+
+def is_from_trainer(origin: Origin) -> bool:
+    """Whether a Trainer produced the state, as opposed to a protected script."""
+    return bool(origin["microbatches"])
