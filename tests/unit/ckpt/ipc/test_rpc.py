@@ -1,4 +1,4 @@
-"""The one RPC: frames, the proof of the job's key, typed errors, and deadlines that no trickle of bytes gets around."""
+"""The framed RPC: frames, authentication with the job key, typed errors, and deadlines for slow peers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def listener() -> Iterator[socket.socket]:
 
 
 def serve(listener: socket.socket, key: Key, then: Callable[[Channel], None]) -> tuple[threading.Thread, list[object]]:
-    """Welcome one caller, as a server does, and do that with it."""
+    """Authenticate one caller as a server does, then run the given function on its channel."""
     ended: list[object] = []
 
     def run() -> None:
@@ -73,14 +73,14 @@ def test_frames_go_both_ways_with_payloads_of_any_size(listener: socket.socket) 
 @pytest.mark.parametrize(("job", "token"), [("job", "other"), ("other", "token")])
 def test_each_side_refuses_the_other_without_the_key(listener: socket.socket, job: str, token: str) -> None:
     thread, ended = serve(listener, Key(job, token), lambda channel: None)
-    with pytest.raises(PeerLost, match="without the job key"):
+    with pytest.raises(PeerLost, match="does not have the job key"):
         connect(address(listener), Key("job", "token"), patience_s=5.0)
     thread.join()
     assert isinstance(ended[0], EOFError | OSError)
 
 
 def test_a_server_without_the_key_cannot_borrow_the_proof_of_its_client(listener: socket.socket) -> None:
-    """It sends the client's nonce back as its own, in the hope of a proof it could use."""
+    """The server echoes the client's nonce as its own, to obtain a proof that it could reuse."""
     key = Key("job", "token")
     mine, theirs = bytes(range(32)), bytes(range(32, 64))
     assert key.proof(b"client", theirs, mine) != key.proof(b"server", mine, theirs)
@@ -88,7 +88,7 @@ def test_a_server_without_the_key_cannot_borrow_the_proof_of_its_client(listener
     assert key.proof(b"client", theirs, mine) != Key("job2", "token").proof(b"client", theirs, mine)
 
 
-def test_a_peer_that_drips_is_late_for_the_frame_however_often_it_sends(listener: socket.socket) -> None:
+def test_a_peer_that_trickles_bytes_misses_the_frame_deadline(listener: socket.socket) -> None:
     key = Key("job", "token")
     thread, ended = serve(listener, key, lambda channel: channel.receive())
     channel = connect(address(listener), key, patience_s=5.0)
@@ -110,7 +110,7 @@ def test_a_peer_that_drips_is_late_for_the_frame_however_often_it_sends(listener
 
 
 class Service:
-    """Answers in this process; its clients are real."""
+    """A server in this process, with real clients."""
 
     def __init__(self) -> None:
         self.name = f"holdfast-test-{secrets.token_hex(8)}"
@@ -155,7 +155,7 @@ def test_an_operation_answers_with_values_an_error_with_its_type_and_fields(serv
         assert client._call("echo", n=8)["n"] == 8, "an error is an answer"
 
 
-def test_who_asks_for_something_long_keeps_only_himself_waiting(service: Service) -> None:
+def test_a_slow_request_delays_only_its_own_caller(service: Service) -> None:
     with service.client() as patient, service.client() as quick:
         waiting = threading.Thread(target=lambda: patient._call("block"))
         waiting.start()
@@ -180,7 +180,7 @@ def test_a_descriptor_travels_with_its_request_and_with_its_answer(service: Serv
     [{"op": "nonsense"}, {"op": "end"}, {"op": "echo", "n": 11}, {"op": "echo", "n": True}, {"op": "echo"}],
     ids=repr,
 )
-def test_what_is_not_allowed_ends_that_connection_only(service: Service, request_: dict[str, Any]) -> None:
+def test_a_forbidden_request_closes_only_its_own_connection(service: Service, request_: dict[str, Any]) -> None:
     with service.client() as bystander:
         with service.client() as client, pytest.raises(PeerLost, match="lost the test service"):
             client._call(**request_)
@@ -197,7 +197,7 @@ def test_a_message_that_is_too_long_is_refused_before_a_byte_of_it_is_sent(servi
 
 
 @pytest.mark.parametrize("changed", [{"token": "no"}, {"token": "\ud800"}, {"job": "no"}, {"role": "king"}], ids=repr)
-def test_a_stranger_is_told_why_and_not_served(service: Service, changed: dict[str, str]) -> None:
+def test_an_unauthenticated_caller_gets_the_reason_and_is_not_served(service: Service, changed: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
         service.client(**changed)
 

@@ -1,4 +1,4 @@
-"""A disk with room for just the checkpoints that are to be kept gets new ones, and never holds none."""
+"""A disk that fits only the retained checkpoints still gets new ones, and always holds at least one."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.retention import Candidate, plan_prune, read_latest
 
-from unit.ckpt.saver.test_multihost import await_, check, keep, runs, team  # noqa: F401
-from unit.ckpt.saver.test_service import Run, Shelf, fill, page, shelf  # noqa: F401
+from support.saver import Run, fill
+from support.saver_hosts import await_, check, keep
+from support.shelf import Shelf
 
 
 class Quota(Disk):
@@ -45,7 +46,7 @@ def train(run: Run, on: Shelf, steps: range) -> None:
 
 
 @pytest.mark.parametrize("room", [2, 3])
-def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:  # noqa: F811
+def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
     disk = Quota(tmp_path / "runs", room)
     run = Run(shelf, page, disk.folder, disk, keep=room)
     train(run, shelf, range(10, 60, 10))
@@ -60,8 +61,8 @@ def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp
 def test_room_is_made_before_the_write_if_free_space_shows_the_need(
     free: int,
     refused: int,
-    shelf: Shelf,  # noqa: F811
-    page: SaverPage,  # noqa: F811
+    shelf: Shelf,
+    page: SaverPage,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -73,7 +74,7 @@ def test_room_is_made_before_the_write_if_free_space_shows_the_need(
     assert (list(committed_steps(disk.folder)), disk.refused) == ([20, 30], refused)
 
 
-def test_the_only_checkpoint_stays(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:  # noqa: F811
+def test_the_only_checkpoint_stays(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
     disk = Quota(tmp_path / "runs", 1)
     run = Run(shelf, page, disk.folder, disk, keep=1)
     train(run, shelf, range(10, 30, 10))
@@ -82,7 +83,7 @@ def test_the_only_checkpoint_stays(shelf: Shelf, page: SaverPage, tmp_path: Path
     assert (read_latest(disk.folder).name, run.saved, page.failed) == ("step-00000010", [False], True)
 
 
-def test_a_disk_that_others_fill_costs_one_old_checkpoint(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:  # noqa: F811
+def test_a_disk_that_others_fill_costs_one_old_checkpoint(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
     disk = Quota(tmp_path / "runs", 9)
     run = Run(shelf, page, disk.folder, disk, keep=3)
     train(run, shelf, range(10, 50, 10))
@@ -93,10 +94,10 @@ def test_a_disk_that_others_fill_costs_one_old_checkpoint(shelf: Shelf, page: Sa
 
 
 @pytest.mark.parametrize("known", [False, True], ids=["found by the saver", "found by the manager"])
-def test_an_older_step_in_place_of_a_damaged_last_one_is_not_called_saved(
+def test_saving_an_older_step_instead_of_a_damaged_last_one_is_not_reported_as_success(
     known: bool,
-    shelf: Shelf,  # noqa: F811
-    page: SaverPage,  # noqa: F811
+    shelf: Shelf,
+    page: SaverPage,
     tmp_path: Path,
 ) -> None:
     fill(shelf, 0, 6)
@@ -109,7 +110,7 @@ def test_an_older_step_in_place_of_a_damaged_last_one_is_not_called_saved(
 
 
 @pytest.mark.parametrize("at_the_end", [False, True])
-def test_several_hosts_make_room_when_one_of_them_meets_the_quota(at_the_end: bool, team: Any, runs: Path) -> None:  # noqa: F811
+def test_several_hosts_make_room_when_one_of_them_meets_the_quota(at_the_end: bool, team: Any, runs: Path) -> None:
     hosts = team(None, Quota(runs, 3))
     for number, step in enumerate((10, 20, 30)):
         keep(hosts, number % 2, step)

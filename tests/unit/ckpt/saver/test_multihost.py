@@ -1,13 +1,11 @@
-"""Savers of several hosts: who writes what, one checkpoint from their parts, and what a lost host costs. In threads."""
+"""Savers of several hosts, run in threads: dividing the work, merging the parts, and losing a host."""
 
 from __future__ import annotations
 
 import errno
 import itertools
 import os
-import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,100 +14,22 @@ import pytest
 
 from holdfast.ckpt.memory.table import ArenaEntry
 from holdfast.ckpt.saver.attempt import Attempt, attempt_name, begun
-from holdfast.ckpt.saver.multihost import MultiHostSaver
 from holdfast.ckpt.saver.parts import assign, merge, renamed, written_as
-from holdfast.ckpt.saver.service import Options
 from holdfast.ckpt.saver.share_description import RemoteBytes
-from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.saver.step_selection import committed_steps, common, holders
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import IncompleteError
 from holdfast.ckpt.universal.open import open_checkpoint
-from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import remove_hidden
-from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.save import Part, save_universal
 
-from support.shelf import Shelf, origin
-
-RUN = "0123456789abcdef"
-SHAPE = (64, 3)
-
-
-def values(name: str, step: int) -> Any:
-    return np.arange(np.prod(SHAPE), dtype=np.float32).reshape(SHAPE) + step + 1000 * int(name.partition(".")[0])
-
-
-def states(name: str, step: int) -> dict[tuple[str, str], Any]:
-    value = values(name, step)
-    moments = {(name, "exp_avg"): value * 0.5, (name, "exp_avg_sq"): value * value}
-    return {(name, "weight"): value, **moments, (name, "step"): np.array(step, dtype=np.float32)}
-
-
-class HostOf:
-    """One host: a shelf, a page, a saver in a thread. `disk`: what fails there."""
-
-    def __init__(self, root: Path, folder: Path, name: str, world: int, disk: Disk | None = None) -> None:
-        self.shelf, self.news = Shelf(), list[dict[str, Any]]()
-        root.mkdir(parents=True, exist_ok=True)
-        SaverPage.create(root / name)
-        self.page = SaverPage(root / name)
-        options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j")
-        connect: Any = self.shelf.connect
-        self.saver = MultiHostSaver(connect, self.page, options, self.news.append, disk, run=RUN, host=name)
-        self.thread = threading.Thread(target=self.saver.run)
-        self.thread.start()
-
-    def fill(self, slot: int, half: int, step: int, *names: str, generation: int = 1, **meta: Any) -> None:
-        """Slot `slot`'s rank, which hosts these parameters, has kept `step` here."""
-        tensors = {key: value for name in names for key, value in states(name, step).items()}
-        settings = {"lr": 0.1, "names": list(names)}
-        where = origin(hosted=[slot], generation=generation, **meta)
-        self.shelf.fill(slot, half, step, tensors, groups=[settings], scalars={}, origin=where)
-
-    def end(self) -> list[str]:
-        self.saver.stop()
-        return self.ended()
-
-    def ended(self) -> list[str]:
-        self.thread.join(40)
-        assert not self.thread.is_alive()
-        return [f"{event['event']} {event['step']}" for event in self.news]
-
-
-@pytest.fixture
-def runs(tmp_path: Path) -> Path:
-    """The folder that all hosts share."""
-    (tmp_path / "runs").mkdir()
-    return tmp_path / "runs"
-
-
-@pytest.fixture
-def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Makes hosts, one for each disk, that look into their folder more often than real ones."""
-    monkeypatch.setattr("holdfast.ckpt.saver.attempt.POLL_S", 0.02)
-    monkeypatch.setattr("holdfast.ckpt.saver.multihost.LOOK_S", 0.05)
-    made: list[HostOf] = []
-
-    def make(*disks: Disk | None, world: int = 0) -> list[HostOf]:
-        for number, disk in enumerate(disks):
-            made.append(HostOf(tmp_path / "pages", runs, f"host{number}", world or len(disks), disk))
-        return made
-
-    yield make
-    for name in ("GATHER_S", "FOLLOW_S"):
-        monkeypatch.setattr(f"holdfast.ckpt.saver.multihost.{name}", 0.3)
-    for host in made:
-        host.saver.stop()
-    for host in made:
-        host.thread.join(40)
-        host.page.close()
-        host.shelf.free()
+from support.saver_hosts import RUN, SHAPE, await_, check, keep, values
+from support.shelf import origin
 
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host that is silent for two seconds is lost."""
+    """Treat a host as lost after two seconds of silence."""
     monkeypatch.setattr("holdfast.ckpt.saver.attempt.BEAT_S", 0.1)
     monkeypatch.setattr("holdfast.ckpt.saver.attempt.SILENT_S", 2.0)
 
@@ -118,36 +38,10 @@ def names_in(folder: Path) -> set[str]:
     return {path.name for path in folder.iterdir()}
 
 
-def keep(hosts: list[HostOf], half: int, step: int) -> None:
-    """Every rank holds `step`, and rank 0 says that all leave it untouched."""
-    for slot, host in enumerate(hosts):
-        host.fill(slot, half, step, f"{slot}.w")
-    hosts[0].page.reserved = step
-
-
-def await_(ready: Any, what: Any = "") -> None:
-    limit = time.monotonic() + 20
-    while not ready():
-        assert time.monotonic() < limit, what
-        threading.Event().wait(0.005)
-
-
-def check(path: Path, step: int, names: list[str]) -> None:
-    """Whole, and the bytes of that step."""
-    assert verify(path) == []
-    found = open_checkpoint(path)
-    assert found.steps == dict.fromkeys(names, step)
-    with Reader(found) as reader:
-        for name in names:
-            for (_, state), value in states(name, step).items():
-                if state != "step":
-                    assert bytes(reader.read(name, state)) == value.tobytes(), (name, state)
-
-
 # ---- together -----------------------------------------------------------------------------------------------
 
 
-def test_each_host_writes_what_it_holds_and_one_checkpoint_comes_of_it(team: Any, runs: Path) -> None:
+def test_each_host_writes_its_own_shares_into_one_checkpoint(team: Any, runs: Path) -> None:
     hosts = team(None, None, None)
     keep(hosts, 0, 10)
     await_(lambda: hosts[0].page.due == 20, hosts[0].news)
@@ -160,7 +54,7 @@ def test_each_host_writes_what_it_holds_and_one_checkpoint_comes_of_it(team: Any
     assert all(f'"{n}.w": "model-{n + 1:05}-of-00003.safetensors"' in index for n in range(3))
     assert names_in(path) == {"COMMIT", "MANIFEST.json", "optim", "state", "weights"}
     assert names_in(runs) == {"latest", "step-00000010"}
-    assert [host.page.due for host in hosts[1:]] == [-1, -1], "the leader's host alone says what is due"
+    assert [host.page.due for host in hosts[1:]] == [-1, -1], "only the leader publishes a due step"
     for host in hosts:
         host.saver.stop()
     assert [host.ended() for host in hosts] == [["checkpoint_written 10"], [], []]
@@ -176,7 +70,7 @@ def test_the_last_state_that_all_hosts_have_is_saved_at_the_end(team: Any, runs:
     check(runs / "step-00000006", 6, ["0.w", "1.w"])
 
 
-def test_hosts_that_are_stopped_while_a_checkpoint_is_due_leave_it_whole_and_once(team: Any, runs: Path) -> None:
+def test_hosts_stopped_while_a_checkpoint_is_due_write_it_completely_and_once(team: Any, runs: Path) -> None:
     hosts = team(None, None)
     keep(hosts, 0, 10)
     await_(lambda: begun(runs, RUN))
@@ -187,10 +81,10 @@ def test_hosts_that_are_stopped_while_a_checkpoint_is_due_leave_it_whole_and_onc
     assert names_in(runs) == {"latest", "step-00000010"}
 
 
-def test_a_folder_that_shows_late_what_others_wrote_and_clocks_that_differ_cost_time_only(
+def test_delayed_file_visibility_and_clock_skew_cost_only_time(
     team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a network file system does, whose clients keep what they have seen for a while."""
+    """Simulates a network file system whose clients cache directory listings."""
     shown: dict[Attempt, list[set[str]]] = {}
     look, hours = Attempt.names, itertools.count(0, 3600)
 
@@ -207,7 +101,7 @@ def test_a_folder_that_shows_late_what_others_wrote_and_clocks_that_differ_cost_
 
 
 def test_a_parameter_of_two_hosts_is_one_tensor_with_a_slab_of_each(tmp_path: Path) -> None:
-    """As sharded moments are: elements [0, 100) on one host, [100, 192) on the other."""
+    """As with sharded optimizer state: elements [0, 100) are on one host and [100, 192) on the other."""
     whole = values("0.w", 3)
     held = []
     for slot, (start, stop) in enumerate(((0, 100), (100, whole.size))):
@@ -232,7 +126,7 @@ def test_a_parameter_of_two_hosts_is_one_tensor_with_a_slab_of_each(tmp_path: Pa
     paths = {name: parts[host].root / path for (host, path), name in names.items()}
     data = b"".join(paths[slab.span.file].read_bytes()[slab.span.offset : slab.span.stop] for slab in slabs)
     assert data == whole.tobytes()
-    with pytest.raises(IncompleteError, match="not what it was to write"):
+    with pytest.raises(IncompleteError, match="does not match its assignment"):
         merge({"a": work["b"], "b": work["a"]}, parts, names)
 
 
@@ -269,12 +163,12 @@ def test_a_host_lost_while_it_writes_costs_that_checkpoint_and_leaves_nothing(te
     with Attempt(folder, "host1.gone", Disk()) as lost:
         lost.hold({1: [10]})
         lost.gather("choice", [lost.leader])
-    await_(lambda: host.news)  # it is not heard of any more
+    await_(lambda: host.news)  # the lost host stays silent
     assert [(e["event"], e["step"]) for e in host.news] == [("checkpoint_failed", 10)]
     assert "host1" in host.news[0]["reason"]
     await_(lambda: names_in(runs) == set(), names_in(runs))
     await_(lambda: host.page.due == 20)
-    host.fill(1, 0, 20, "1.w")  # its rank goes on here
+    host.fill(1, 0, 20, "1.w")  # its rank resumes on this host
     host.fill(0, 1, 20, "0.w")
     host.page.reserved = 20
     await_(lambda: host.page.due == 30, host.news)
@@ -282,7 +176,7 @@ def test_a_host_lost_while_it_writes_costs_that_checkpoint_and_leaves_nothing(te
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_leader_lost_in_the_middle_holds_up_nobody_and_who_leads_next_takes_nothing_of_its(
+def test_a_leader_lost_midway_blocks_no_host_and_the_next_leader_reuses_none_of_its_files(
     team: Any, runs: Path
 ) -> None:
     hosts = team(None, None, world=3)
@@ -291,9 +185,9 @@ def test_a_leader_lost_in_the_middle_holds_up_nobody_and_who_leads_next_takes_no
     with Attempt(runs / attempt_name(10, RUN, "host9.gone"), "host9.gone", Disk()) as lost:
         await_(lambda: len(lost.held(lost.names())) == 2)
         shares = [[slot, host] for host, held in lost.held(lost.names()).items() for slot in held]
-        lost.tell("choice", {"step": 10, "hosts": [[0, "host9.gone"], *shares], "last": False})
+        lost.publish("choice", {"step": 10, "hosts": [[0, "host9.gone"], *shares], "last": False})
         lost.gather("shares", [host for _, host in shares])
-    hosts[1].fill(0, 0, 10, "0.w")  # it is not heard of any more, and rank 0 is here now
+    hosts[1].fill(0, 0, 10, "0.w")  # the leader stays silent, and rank 0 has moved here
     hosts[1].page.reserved = 10
     await_(lambda: hosts[1].page.due == 20, hosts[1].news)
     check(runs / "step-00000010", 10, ["0.w", "1.w", "2.w"])
@@ -301,7 +195,7 @@ def test_a_leader_lost_in_the_middle_holds_up_nobody_and_who_leads_next_takes_no
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fsync", "mkdir"])
-def test_a_full_disk_on_one_host_fails_that_checkpoint_by_its_name(call: str, team: Any, runs: Path) -> None:
+def test_a_full_disk_on_one_host_fails_that_checkpoint_and_names_the_host(call: str, team: Any, runs: Path) -> None:
     disk = Disk()
     hosts = team(None, disk)
 
@@ -320,12 +214,12 @@ def test_a_full_disk_on_one_host_fails_that_checkpoint_by_its_name(call: str, te
     assert list(committed_steps(runs)) == [20]
 
 
-def test_who_takes_over_the_lead_removes_what_the_lost_leader_left(team: Any, runs: Path) -> None:
-    earlier = runs / attempt_name(10, "f" * 16, "host1.gone")  # by a run of the job that is over
+def test_a_new_leader_removes_what_the_lost_leader_left(team: Any, runs: Path) -> None:
+    earlier = runs / attempt_name(10, "f" * 16, "host1.gone")  # left by an earlier run of the job
     (earlier / "host1.gone.part").mkdir(parents=True)
     (earlier / "host1.gone.part/x").write_text("half")
     (runs / ".mine.tmp-0").mkdir()
-    assert begun(runs, RUN) == [], "nobody takes part in it"
+    assert begun(runs, RUN) == [], "no host takes part in it"
     hosts = team(None, None)
     hosts[1].fill(1, 0, 10, "1.w")
     hosts[1].fill(0, 0, 10, "0.w")  # rank 0 is here now
@@ -348,7 +242,7 @@ def test_a_step_that_only_rank_0_still_has_is_passed_over_for_the_next_that_all_
 
 
 def test_states_of_two_generations_are_never_put_together(team: Any, runs: Path) -> None:
-    """A host that was cut off may still hold a step as it was before the others did it again."""
+    """A host that was cut off may still hold an old version of a step that the others have recomputed."""
     hosts = team(None, None)
     hosts[0].fill(0, 0, 10, "0.w", generation=2)
     hosts[1].fill(1, 0, 10, "1.w")
@@ -362,7 +256,7 @@ def test_states_of_two_generations_are_never_put_together(team: Any, runs: Path)
     check(runs / "step-00000011", 11, ["0.w", "1.w"])
 
 
-def test_of_two_that_believe_to_lead_one_checkpoint_comes(team: Any, runs: Path) -> None:
+def test_two_hosts_that_both_lead_produce_one_checkpoint(team: Any, runs: Path) -> None:
     hosts = team(None, None)
     for host in hosts:
         for slot in range(2):
@@ -374,7 +268,7 @@ def test_of_two_that_believe_to_lead_one_checkpoint_comes(team: Any, runs: Path)
     check(runs / "step-00000010", 10, ["0.w", "1.w"])
 
 
-def test_of_two_that_begin_at_the_same_moment_one_gives_way(team: Any, runs: Path) -> None:
+def test_one_of_two_simultaneous_attempts_yields(team: Any, runs: Path) -> None:
     """Each would wait for what the other has."""
     (host,) = team(None, world=2)
     host.fill(0, 0, 10, "0.w")
@@ -394,7 +288,7 @@ def test_a_host_alone_ends_without_a_leader(team: Any, monkeypatch: pytest.Monke
     assert hosts[1].end() == ["checkpoint_failed 6"]
 
 
-def test_a_host_that_is_stopped_alone_has_all_save_its_newest_step_also_one_that_still_copies(
+def test_a_host_stopped_alone_makes_all_hosts_save_its_newest_step_even_if_one_is_still_copying(
     team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast.ckpt.saver.multihost.NEWEST_S", 30.0)
@@ -414,7 +308,7 @@ def test_a_host_that_is_stopped_alone_has_all_save_its_newest_step_also_one_that
 # ---- decisions ----------------------------------------------------------------------------------------------
 
 
-def test_a_share_is_copied_where_it_is_whole_and_every_rank_must_have_one() -> None:
+def test_a_share_is_copied_on_a_host_where_it_is_complete_and_every_rank_needs_one() -> None:
     held = {"a": {0: [9, 10]}, "b": {0: [10], 1: [10]}, "c": {2: [9]}}
     assert holders(held, range(2), 10) == {0: "a", 1: "b"}
     assert common(held.values(), range(1)) == [9, 10]

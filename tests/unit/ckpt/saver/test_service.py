@@ -1,4 +1,4 @@
-"""The saver: which step, what is left untouched for it, how ranks' shares become one checkpoint, and what may fail."""
+"""The checkpoint saver: choosing a step, copying it, combining the ranks' shares, and handling failures."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ import pytest
 
 from holdfast.ckpt.memory.client import HalfInfo
 from holdfast.ckpt.saver.compose import compose
-from holdfast.ckpt.saver.service import Options, Saver, metric_of
+from holdfast.ckpt.saver.service import metric_of
 from holdfast.ckpt.saver.share_description import Description, describe
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.saver.snapshot_copy import take
@@ -29,73 +28,8 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotIncomplete
 
+from support.saver import A, B, Run, fill, group, weights
 from support.shelf import Shelf, origin
-
-A, B = np.arange(6, dtype=np.float32).reshape(2, 3), np.arange(4, dtype=np.float32) - 2.5
-
-
-def weights(name: str, value: Any, step: int) -> dict[tuple[str, str], Any]:
-    """A parameter with AdamW's states."""
-    return {
-        (name, "weight"): value + step,
-        (name, "exp_avg"): value * 0.5,
-        (name, "exp_avg_sq"): value * value,
-        (name, "step"): np.array(step, dtype=np.float32),
-    }
-
-
-def group(*names: str, **settings: Any) -> dict[str, Any]:
-    return {"lr": 0.1, "betas": (0.9, 0.95), **settings, "names": list(names)}
-
-
-def fill(shelf: Shelf, half: int, step: int, *, generations: tuple[int, int] = (1, 1), **where: Any) -> None:
-    """Both ranks hold `step`."""
-    for slot, (name, value) in enumerate([("0.w", A), ("1.w", B)]):
-        home = origin(hosted=[slot], generation=generations[slot], **where)
-        shelf.fill(slot, half, step, weights(name, value, step), groups=[group(name)], scalars={}, origin=home)
-
-
-@pytest.fixture
-def shelf() -> Iterator[Shelf]:
-    made = Shelf()
-    yield made
-    made.free()
-
-
-@pytest.fixture
-def page(tmp_path: Path) -> Iterator[SaverPage]:
-    SaverPage.create(tmp_path / "page")
-    made = SaverPage(tmp_path / "page")
-    yield made
-    made.close()
-
-
-class Run:
-    """A saver in a thread."""
-
-    def __init__(self, shelf: Shelf, page: SaverPage, folder: Path, disk: Disk | None = None, **options: Any) -> None:
-        folder.mkdir(exist_ok=True)
-        chosen = {"every": 10, "keep": 3, "keep_best": 0, "world_size": 2, "start": -1, "job": "j", **options}
-        self.news: list[dict[str, Any]] = []
-        self.page = page
-        self.saver = Saver(shelf.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
-        self.saved: list[bool] = []
-        self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
-        self.thread.start()
-
-    def await_(self, ready: Any) -> None:
-        limit = time.monotonic() + 20
-        while not ready():
-            assert time.monotonic() < limit, self.news
-            time.sleep(0.005)
-
-    def end(self) -> list[str]:
-        """Stop; the events by name and step."""
-        self.saver.stop()
-        self.thread.join(20)
-        assert not self.thread.is_alive()
-        return [f"{event['event']} {event['step']}" for event in self.news]
-
 
 # ---- decisions ----------------------------------------------------------------------------------------------
 
@@ -108,7 +42,7 @@ def info(slot: int, step: int, state: str = "SEALED") -> HalfInfo:
     return HalfInfo(slot, 0, step, state, 4096)
 
 
-def test_the_first_step_that_is_due_and_whole_on_every_rank_is_saved() -> None:
+def test_the_first_due_step_that_is_complete_on_every_rank_is_saved() -> None:
     halves = [info(0, 10), info(0, 11), info(1, 11), info(1, 10, "FILLING"), info(7, 10)]
     assert pick(halves, range(2), 10) == 11
     assert pick([*halves, info(1, 10, "COPIED")], range(2), 10) == 10
@@ -117,7 +51,7 @@ def test_the_first_step_that_is_due_and_whole_on_every_rank_is_saved() -> None:
     assert pick([info(0, 10, "CORRUPT"), info(1, 10)], range(2), 10) is None
 
 
-def test_the_last_checkpoint_is_of_the_newest_whole_step_unless_it_is_there() -> None:
+def test_the_last_checkpoint_is_the_newest_complete_step_unless_already_saved() -> None:
     halves = [info(0, 11), info(0, 12), info(1, 11), info(1, 10)]
     assert pick_last(halves, range(2), 10) == 11
     assert pick_last(halves, range(2), 11) is None
@@ -134,7 +68,7 @@ def test_only_committed_checkpoints_count(tmp_path: Path) -> None:
     assert name_of(10) == "step-00000010"
 
 
-def test_a_page_that_was_never_written_wants_nothing(page: SaverPage) -> None:
+def test_nothing_is_due_on_a_new_page(page: SaverPage) -> None:
     assert page.due == -1
     page.due = 0
     assert page.due == 0
@@ -143,16 +77,16 @@ def test_a_page_that_was_never_written_wants_nothing(page: SaverPage) -> None:
     assert (page.validation(5), page.validation(4)) == (-0.25, None)
 
 
-def test_no_page_is_one_clear_error(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no page of the saver"):
+def test_a_missing_page_is_one_clear_error(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="cannot open the saver's shared page"):
         SaverPage(tmp_path / "none")
 
 
 # ---- copies ------------------------------------------------------------------------------------------------
 
 
-def test_what_its_manager_has_not_judged_yet_is_taken_and_accused_of_nothing(shelf: Shelf) -> None:
-    fill(shelf, 0, 9)  # another digest lies where the next one will
+def test_a_snapshot_that_is_not_sealed_yet_is_copied_and_not_reported_corrupt(shelf: Shelf) -> None:
+    fill(shelf, 0, 9)  # leaves a stale digest where the next one will be stored
     fill(shelf, 1, 8)
     shelf.copy(0, 0, 10, weights("0.w", A, 10))
     fill(shelf, 1, 10)
@@ -164,16 +98,16 @@ def test_what_its_manager_has_not_judged_yet_is_taken_and_accused_of_nothing(she
     assert shelf.accused == []
 
 
-def test_what_is_not_what_was_sealed_or_was_condemned_is_not_taken(shelf: Shelf) -> None:
+def test_a_snapshot_that_mismatches_its_digest_or_is_marked_corrupt_is_not_copied(shelf: Shelf) -> None:
     fill(shelf, 0, 10)
     arena = shelf.half(1, 0).half
     table = arena.read()
     arena.view(table.entries[0])[0] ^= 1
-    with pytest.raises(SnapshotCorrupt, match="not what was sealed"):
+    with pytest.raises(SnapshotCorrupt, match="does not match its sealed digest"):
         take(shelf, 10, shelf.list(), [0, 1])  # type: ignore[arg-type]
     assert shelf.accused == [(1, 0, 10)]
     arena.condemn(table.fill)
-    seen = [replace(half, state="SEALED") for half in shelf.list()]  # as it was when somebody looked
+    seen = [replace(half, state="SEALED") for half in shelf.list()]  # a listing from before it was marked
     with pytest.raises(SnapshotCorrupt, match="marked corrupt"):
         take(shelf, 10, seen, [0, 1])  # type: ignore[arg-type]
 
@@ -181,7 +115,7 @@ def test_what_is_not_what_was_sealed_or_was_condemned_is_not_taken(shelf: Shelf)
 # ---- the service --------------------------------------------------------------------------------------------
 
 
-def test_a_due_step_is_written_whole_and_the_next_multiple_is_due(
+def test_a_due_step_is_written_completely_and_the_next_multiple_is_due(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     run = Run(shelf, page, tmp_path / "runs")
@@ -191,7 +125,7 @@ def test_a_due_step_is_written_whole_and_the_next_multiple_is_due(
     fill(shelf, 1, 10)
     run.await_(lambda: page.due == 20)
     assert run.end() == ["checkpoint_written 10"]
-    assert page.due == -1, "a saver that has ended wants nothing"
+    assert page.due == -1, "nothing is due after the saver has exited"
     found = open_checkpoint(tmp_path / "runs/step-00000010")
     assert verify(found.root) == []
     assert found.steps == {"0.w": 10, "1.w": 10}
@@ -205,7 +139,7 @@ def test_a_due_step_is_written_whole_and_the_next_multiple_is_due(
 
 @pytest.mark.parametrize("told", [False, True])
 def test_a_rate_that_is_a_tensor_is_one_number_whatever_rank_it_was_on(shelf: Shelf, told: bool) -> None:
-    """And the state goes on in another layout: settings are compared by their values, not by where they lie."""
+    """The state also loads under another layout, because settings are compared by value and not by location."""
     rate = np.array(0.01, np.float32)
     for slot, name in enumerate(("0.w", "1.w")):
         settings = group(name, lr=np.array(rate), betas=(0.9, np.array(0.95, np.float32)))
@@ -217,7 +151,7 @@ def test_a_rate_that_is_a_tensor_is_one_number_whatever_rank_it_was_on(shelf: Sh
     assert (found.hyper["lr"], found.hyper["betas"], found.params) == (0.01, [0.9, 0.95], ("0.w", "1.w"))
 
 
-def test_while_it_writes_nothing_is_held_and_what_passed_meanwhile_is_not_made_up_for(
+def test_nothing_is_reserved_during_a_write_and_missed_due_steps_are_skipped(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     reached, go = threading.Event(), threading.Event()
@@ -247,7 +181,7 @@ def test_the_end_of_a_job_leaves_its_newest_state_once(shelf: Shelf, page: Saver
 
 
 @pytest.mark.parametrize(("whole", "alone", "safe"), [(None, 0, True), (None, 7, False), (6, 7, True)])
-def test_a_job_whose_ranks_have_no_step_in_common_is_not_called_saved(
+def test_a_job_whose_ranks_have_no_common_step_is_not_reported_as_saved(
     shelf: Shelf, page: SaverPage, tmp_path: Path, whole: int | None, alone: int, safe: bool
 ) -> None:
     if whole is not None:
@@ -270,7 +204,7 @@ def test_the_last_step_is_written_again_if_its_folder_was_removed(
     assert list(committed_steps(tmp_path / "runs")) == [10]
 
 
-def test_a_full_disk_is_told_once_and_tried_again_at_the_next_due_step(
+def test_a_full_disk_is_reported_once_and_retried_at_the_next_due_step(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     class Full(Disk):
@@ -296,7 +230,7 @@ def test_a_full_disk_is_told_once_and_tried_again_at_the_next_due_step(
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fsync", "rename", "mkdir", "write_file"])
-def test_a_write_that_fails_anywhere_leaves_nothing_and_ends_nothing(
+def test_a_write_that_fails_at_any_point_leaves_no_files_and_the_saver_continues(
     call: str, shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     disk = Disk()
@@ -312,7 +246,7 @@ def test_a_write_that_fails_anywhere_leaves_nothing_and_ends_nothing(
     assert list((tmp_path / "runs").iterdir()) == []
 
 
-def test_damage_in_a_snapshot_is_found_before_it_is_written_and_told_to_its_manager(
+def test_damage_in_a_snapshot_is_found_before_the_write_and_reported_to_the_manager(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     fill(shelf, 0, 10)
@@ -326,7 +260,7 @@ def test_damage_in_a_snapshot_is_found_before_it_is_written_and_told_to_its_mana
     assert run.end() == ["checkpoint_failed 10", "checkpoint_written 20"]
 
 
-def test_a_half_that_a_rank_begins_again_while_it_is_copied_is_not_taken(
+def test_a_buffer_that_is_overwritten_during_the_copy_is_rejected(
     shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(shelf, 0, 10)
@@ -345,11 +279,11 @@ def test_a_half_that_a_rank_begins_again_while_it_is_copied_is_not_taken(
 
 def test_a_share_of_a_step_that_is_not_there_any_more_is_incomplete(shelf: Shelf) -> None:
     fill(shelf, 0, 10)
-    with pytest.raises(SnapshotIncomplete, match="not held here"):
+    with pytest.raises(SnapshotIncomplete, match="not on this host"):
         take(shelf, 9, shelf.list(), [1])  # type: ignore[arg-type]
 
 
-def test_what_is_taken_does_not_change_when_the_ranks_go_on(shelf: Shelf) -> None:
+def test_a_copy_does_not_change_when_the_ranks_continue(shelf: Shelf) -> None:
     fill(shelf, 0, 10)
     taken = take(shelf, 10, shelf.list(), range(2))  # type: ignore[arg-type]
     before = [bytes(one.view(entry)) for one in taken for entry in one.entries]
@@ -358,7 +292,7 @@ def test_what_is_taken_does_not_change_when_the_ranks_go_on(shelf: Shelf) -> Non
 
 
 def test_states_of_two_generations_are_never_put_together(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
-    """One rank's copy is from before a failure, the other's from after it: of one step, but not of one history."""
+    """One rank's snapshot is from before a failure and the other's from after it: same step, different history."""
     fill(shelf, 0, 10, generations=(1, 2))
     run = Run(shelf, page, tmp_path / "runs")
     run.await_(lambda: page.due == 11)
@@ -367,7 +301,7 @@ def test_states_of_two_generations_are_never_put_together(shelf: Shelf, page: Sa
     assert run.end() == ["checkpoint_written 11"]
 
 
-def test_a_manager_that_is_gone_for_good_ends_it(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
+def test_the_saver_exits_if_the_manager_does_not_come_back(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
     shelf.lost = True
     run = Run(shelf, page, tmp_path / "runs")
     run.thread.join(20)
@@ -375,7 +309,7 @@ def test_a_manager_that_is_gone_for_good_ends_it(shelf: Shelf, page: SaverPage, 
     assert page.due == -1
 
 
-def test_what_an_interrupted_saver_left_is_removed_but_not_what_somebody_writes(
+def test_leftovers_of_an_interrupted_saver_are_removed_but_a_write_in_progress_is_not(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
     folder = tmp_path / "runs"
@@ -439,10 +373,10 @@ def test_a_tied_parameter_is_an_alias_only_if_its_copies_are_equal(
 
 
 @pytest.mark.parametrize("differs", [False, True])
-def test_moments_in_parts_become_whole_and_those_of_tied_parameters_are_compared_as_a_whole(
+def test_sharded_optimizer_state_is_assembled_and_tied_parameters_are_compared_in_full(
     shelf: Shelf, page: SaverPage, tmp_path: Path, differs: bool
 ) -> None:
-    """With ZeRO-1 every holder has the weights, and a part of the moments; another part of each parameter."""
+    """With ZeRO-1 every holder has the weights and a shard of the optimizer state, which differs by parameter."""
     cuts = {"0.w": (0, 4, 6), "1.w": (0, 1, 6)}
     other = A * 0.5
     if differs:

@@ -1,4 +1,4 @@
-"""Who started a rank that has no agent, read from a /proc of a few files."""
+"""Finding the launcher of a rank that has no agent, using a fake /proc."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Processes:
         (root / "self" / "ns" / "pid").symlink_to("pid:[4026531836]")
 
     def add(self, process: int, parent: int, *, born: int = 5, **environment: str) -> None:
-        """The name of a program may hold anything, also what looks like the end of its name."""
+        """Add a process whose name contains a closing parenthesis, as a real name may."""
         folder = self.root / str(process)
         folder.mkdir(exist_ok=True)
         folder.joinpath("environ").write_text("".join(f"{name}={value}\0" for name, value in environment.items()))
@@ -50,7 +50,7 @@ def test_under_srun_torchrun_is_the_launcher_and_not_slurm(processes: Processes)
     assert launcher_of({"SLURM_STEP_ID": "0"}, 20, processes.root)[0] == 10
 
 
-def test_another_launch_has_another_name_also_if_its_process_has_the_same_number(processes: Processes) -> None:
+def test_each_launch_has_its_own_name_even_if_the_pid_is_reused(processes: Processes) -> None:
     names = {
         launcher_of(TORCHRUN, 10, processes.root)[1],
         launcher_of({**TORCHRUN, "RANK": "0"}, 10, processes.root)[1],
@@ -62,5 +62,5 @@ def test_another_launch_has_another_name_also_if_its_process_has_the_same_number
     assert len(names) == 3
 
 
-def test_a_process_that_nobody_would_start_again_has_no_launcher(processes: Processes) -> None:
+def test_a_process_that_nothing_would_restart_has_no_launcher(processes: Processes) -> None:
     assert launcher_of({"RANK": "0", "WORLD_SIZE": "2"}, 10, processes.root) == (0, "")

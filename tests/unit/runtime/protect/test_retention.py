@@ -1,4 +1,4 @@
-"""Ranks without a barrier never lose the step that all of them hold, whatever their pace and the way of their words."""
+"""Ranks without a barrier never lose the step that all of them hold, whatever their pace and message delays."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
     assert free_half({0: 4, 1: 5}, keep) == 0
 
 
-def test_a_step_that_one_rank_left_out_is_nobodys_and_the_one_before_stays() -> None:
+def test_a_step_that_one_rank_skipped_is_not_retained_and_the_previous_one_is() -> None:
     keeping = Retention(1, 2, 0)
     keeping.heard(0, held(6, 5, 6))
     keep = keeping.heard(1, held(6, 4, 5))
@@ -49,8 +49,8 @@ def test_the_step_that_the_saver_copies_stays() -> None:
     assert keep.steps == {8, 9}
 
 
-def test_the_last_step_is_decided_on_when_all_have_asked_again_what_it_waits_for() -> None:
-    """Here for parity of step 8, while the saver copies 9."""
+def test_the_last_step_is_decided_again_once_all_ranks_have_repeated_their_report() -> None:
+    """Here the ranks wait for the parity of step 8 while the saver copies step 9."""
     keeping = Retention(1, 2, 1)
     waiting = Holds(1, 9, frozenset({8, 9}), 1, 8, NO_STEP, 8)
     assert keeping.heard(0, waiting) is None
@@ -58,14 +58,14 @@ def test_the_last_step_is_decided_on_when_all_have_asked_again_what_it_waits_for
     assert keep is not None
     assert free_half({0: 8, 1: 9}, keep) is None
     assert keeping.heard(0, replace(waiting, last=True)) is None
-    assert keeping.heard(0, replace(waiting, last=True)) is None, "one rank says it twice"
+    assert keeping.heard(0, replace(waiting, last=True)) is None, "one rank reports twice"
     keep = keeping.heard(1, replace(waiting, last=True))
     assert keep is not None
     assert free_half({0: 8, 1: 9}, keep) == 1, "there is no further step that parity could come to"
 
 
 class Rank:
-    """Keeps what ScriptSnapshots would: two halves, a copy that may come too late."""
+    """A model of ScriptSnapshots: two buffers, and a copy that may start too late."""
 
     def __init__(self) -> None:
         self.step, self.steps = 0, {0: 0, 1: NO_STEP}
@@ -74,7 +74,7 @@ class Rank:
 
     def commit(self) -> Holds:
         self.step += 1
-        self.copying = None  # the fence was passed: what had not begun is left out
+        self.copying = None  # past the fence, a copy that has not started is skipped
         return Holds(1, self.step - 1, frozenset(self.steps.values()) - {NO_STEP})
 
     def copy(self) -> None:
@@ -109,4 +109,4 @@ def test_at_every_moment_some_step_is_held_by_all(lockstep: bool) -> None:
             common = set.intersection(*(set(rank.steps.values()) for rank in ranks)) - {NO_STEP}
             assert common, (seed, [rank.steps for rank in ranks])
         kept += max(common) > 0
-    assert kept > 30, "and it goes on"
+    assert kept > 30, "snapshots keep being taken"

@@ -1,4 +1,4 @@
-"""Whatever a script gives to protect() is kept under the model's own names, and another process gets it back."""
+"""Objects passed to protect() are snapshotted under the model's own names and restored in another process."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def protect(rank: int = 0, world_size: int = 1, **objects: Any) -> ScriptState:
 
 @pytest.fixture
 def four() -> Iterator[None]:
-    """This process is rank 2 of 4, whose messages nobody gets."""
+    """Make this process rank 2 of 4 in a group that delivers no messages."""
     dist.init_process_group("fake", store=FakeStore(), rank=2, world_size=4)
     yield
     dist.destroy_process_group()
@@ -51,7 +51,7 @@ def four() -> Iterator[None]:
 
 
 class Counts(nn.Module):
-    """Keeps a number that is no tensor, and buffers of both kinds."""
+    """A module with a non-tensor counter, and both persistent and non-persistent buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class Counts(nn.Module):
 class Tied(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.module = nn.Linear(3, 3)  # a part of that name is no wrapper
+        self.module = nn.Linear(3, 3)  # a submodule with this name does not make it a wrapper
         self.frozen = nn.Linear(3, 3).requires_grad_(False)
         self.counts = Counts()
         self.head = nn.Linear(3, 3, bias=False)
@@ -127,7 +127,7 @@ def bits(state: ScriptState) -> dict[str, torch.Tensor]:
 
 
 class Heads:
-    """One head a step, zeros for the gradient of the other; a body that is only clipped; a rate out of numpy."""
+    """Trains one head per step with zero gradients for the other. The body is only clipped; the rate is numpy's."""
 
     def __init__(self, seed: int) -> None:
         torch.manual_seed(seed)
@@ -163,7 +163,7 @@ def test_gradients_of_zeros_gradients_that_pile_up_and_a_rate_of_numpy_come_back
         torch.testing.assert_close(bits(script.state), bits(unbroken.state), rtol=0, atol=0)
 
 
-def test_a_new_process_goes_on_with_the_same_bits_from_memory_and_from_disk(host: Host, tmp_path: Path) -> None:
+def test_a_new_process_resumes_bit_identically_from_memory_and_from_disk(host: Host, tmp_path: Path) -> None:
     unbroken = Script(0)
     keeper = Keeper(unbroken.state, 0, 1, host.smp)
     unbroken.train(3)
@@ -187,7 +187,7 @@ def test_a_new_process_goes_on_with_the_same_bits_from_memory_and_from_disk(host
     assert open_checkpoint(tmp_path / "step-00000003").aliases == {"model.head.weight": "model.module.weight"}
 
 
-def test_ranks_that_take_the_state_of_another_draw_numbers_of_their_own_and_the_same_each_time() -> None:
+def test_ranks_that_load_another_ranks_state_get_distinct_reproducible_random_numbers() -> None:
     kept = protect(model=nn.Linear(2, 2))
     tensors, metadata = {(entry.name, entry.state): entry.tensor for entry in kept.entries()}, kept.metadata()
     unbroken, drawn = torch.rand(1).item(), []
@@ -247,7 +247,7 @@ def test_several_modules_begin_with_their_own_name() -> None:
     assert [entry.name for entry in state.entries()] == ["actor.weight", "critic.weight"]
 
 
-# ---- who has the same ---------------------------------------------------------------------------------------
+# ---- shared state -------------------------------------------------------------------------------------------
 
 
 def wrapped(*layers: nn.Module, optimizer: Any = torch.optim.AdamW, outside: bool = False) -> ScriptState:
@@ -257,7 +257,7 @@ def wrapped(*layers: nn.Module, optimizer: Any = torch.optim.AdamW, outside: boo
 
 
 class Mine(torch.optim.SGD):
-    """May keep anything."""
+    """A user's optimizer, which may have arbitrary state."""
 
 
 def test_only_what_a_wrapper_keeps_equal_is_shared_between_ranks(four: None) -> None:
@@ -272,7 +272,7 @@ def test_only_what_a_wrapper_keeps_equal_is_shared_between_ranks(four: None) -> 
 # ---- every step ---------------------------------------------------------------------------------------------
 
 
-def test_tensors_are_listed_anew_only_when_they_are_others() -> None:
+def test_tensors_are_listed_again_only_when_they_are_replaced() -> None:
     model = nn.Linear(3, 2)
     optimizer = torch.optim.AdamW(model.parameters())
     state = protect(model=model, optimizer=optimizer)
@@ -325,7 +325,7 @@ def test_a_step_costs_less_than_a_millisecond_for_a_thousand_parameters() -> Non
     assert min(took) < 2e-3, "twice the goal: a busy machine is slower"
 
 
-# ---- what cannot be kept --------------------------------------------------------------------------------------
+# ---- unsupported state - --------------------------------------------------------------------------------------
 
 
 class Holds:
@@ -342,21 +342,24 @@ LINEAR = nn.Linear(2, 2)
     [
         ({"data": [1]}, r"data \(a list\) has no state_dict"),
         ({"optimizer": torch.optim.SGD(LINEAR.parameters())}, r"optimizer trains a parameter of shape \[2, 2\]"),
-        ({"model": nn.LazyLinear(2)}, "weight has no memory yet"),
-        ({"model": nn.Linear(2, 2, device="meta")}, "weight has no memory yet"),
+        ({"model": nn.LazyLinear(2)}, "weight is a lazy or meta tensor"),
+        ({"model": nn.Linear(2, 2, device="meta")}, "weight is a lazy or meta tensor"),
         (
             {"model": nn.Linear(2, 2, dtype=torch.complex64)},
-            "weight cannot be kept: it is a Parameter of torch.complex",
+            "cannot snapshot weight: it is a Parameter of torch.complex",
         ),
         ({"sampler": Holds({1, 2})}, r"cannot capture sampler\.inner\[0\]"),
-        ({"sampler": Holds(torch.ones(1, dtype=torch.complex64))}, r"sampler\.inner\[0\] cannot be kept"),
+        (
+            {"sampler": Holds(torch.ones(1, dtype=torch.complex64))},
+            r"cannot snapshot sampler\.inner\[0\]: it is a Tensor",
+        ),
         (
             {"model": LINEAR, "a": torch.optim.SGD(LINEAR.parameters()), "b": torch.optim.SGD(LINEAR.parameters())},
             "weight is trained by two optimizers, a and b",
         ),
     ],
 )
-def test_what_cannot_be_kept_is_one_line_at_once(objects: dict[str, Any], said: str) -> None:
+def test_unsupported_state_is_refused_at_once_in_one_line(objects: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said) as error:
         protect(**objects)
     assert "\n" not in str(error.value)
@@ -369,7 +372,7 @@ def test_what_cannot_be_kept_is_one_line_at_once(objects: dict[str, Any], said: 
 def test_weights_that_each_rank_has_for_itself_come_back_from_disk_to_that_rank(
     host: Host, tmp_path: Path, classes: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A classifier that is cut by hand, local experts, local SGD."""
+    """For example a manually sharded classifier, local experts, or local SGD."""
 
     def script(rank: int, steps: int, world_size: int = 3) -> ScriptState:
         torch.manual_seed(rank + 10 * steps)
@@ -414,7 +417,7 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
     for step in (1, 2):
         script.train(1)
         expected = bits(script.state)
-        snapshots.kept(Keep(decided=-2))  # no half is free: the copy begins after the change
+        snapshots.kept(Keep(decided=-2))  # no buffer is free, so the copy starts after the change
         snapshots.begin(step)
         with torch.no_grad():
             CHANGES[change](script)
@@ -437,7 +440,7 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
         pytest.param(2, Holdings(parity=2, due=1000), False, id="both have caught up"),
     ],
 )
-def test_the_loop_waits_for_a_free_half_only_where_that_helps(
+def test_the_loop_waits_for_a_free_buffer_only_if_that_helps(
     host: Host, monkeypatch: pytest.MonkeyPatch, decided: int, now: Holdings, waits: bool
 ) -> None:
     monkeypatch.setattr("holdfast.runtime.protect.snapshots.SOON_S", 0.001)
@@ -457,7 +460,7 @@ def test_the_loop_waits_for_a_free_half_only_where_that_helps(
         session.lease.on_hold()
         snapshots.fence()
         assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
-        assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts go on keeping the protected one"
+        assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts still retain the protected one"
 
 
 def test_parity_has_room_for_gradients_that_pile_up(host: Host) -> None:
@@ -489,14 +492,14 @@ def test_a_backward_that_adds_to_the_local_part_of_a_used_gradient_is_noticed(fo
     assert "bias" in state.metadata()["gradients"]
 
 
-def test_replicas_of_a_table_that_a_forward_scales_are_each_kept(four: None) -> None:
+def test_replicas_of_an_embedding_with_max_norm_are_snapshotted_separately(four: None) -> None:
     model = DistributedDataParallel(nn.Embedding(4, 2, max_norm=1.0), init_sync=False)
     state = protect(2, 4, model=model, optimizer=torch.optim.SGD(model.parameters()))
     assert state.peers() == (2,)
     assert all(entry.early for entry in state.entries())
 
 
-def test_replicas_of_what_thaws_under_ddp_are_each_kept(four: None) -> None:
+def test_replicas_of_a_parameter_unfrozen_under_ddp_are_snapshotted_separately(four: None) -> None:
     model = Tied()
     del model.counts
     state = protect(2, 4, model=DistributedDataParallel(model, init_sync=False))
@@ -548,7 +551,9 @@ def test_gradients_are_kept_if_no_step_has_used_them_since_the_last_commit(
         (lambda script: [s.update(exp_avg=s["exp_avg"] * 0) for s in script.adam.state.values()], "optimizer state"),
     ],
 )
-def test_what_a_script_changes_before_its_loop_goes_on_is_found(change: Callable[[Script], Any], name: str) -> None:
+def test_changes_that_a_script_makes_before_its_loop_resumes_are_detected(
+    change: Callable[[Script], Any], name: str
+) -> None:
     script = Script(0)
     script.train(1)
     script.critic.bias.sum().backward()

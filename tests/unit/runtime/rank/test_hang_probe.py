@@ -1,4 +1,4 @@
-"""What is found of a thread: only what cannot be otherwise. Each case runs in a thread of its own."""
+"""The hang probe reports only provable findings. Each case runs in its own thread."""
 
 from __future__ import annotations
 
@@ -123,14 +123,14 @@ def ended_by_us(busy: Callable[[], None]) -> None:
 
 
 def found(busy: Callable[[], None], others: tuple[Callable[[], None], ...] = ()) -> set[Finding]:
-    """What several looks at a thread that runs `busy` find, while `others` run too."""
+    """Return the findings of several probes of a thread that runs `busy`, while `others` run too."""
     threads = [threading.Thread(target=ended_by_us, args=(target,), daemon=True) for target in (busy, *others)]
     for thread in threads:
         thread.start()
     known = [thread.ident or 0 for thread in threads]
     try:
         deadline = time.monotonic() + 20
-        while True:  # until all are where they stay
+        while True:  # until every thread has reached its final position
             frames = sys._current_frames()
             names = [{f.f_code.co_name for f in outwards(frames[ident])} for ident in known]
             if all(t.__name__ in n for t, n in zip((busy, *others), names, strict=True)):
@@ -174,14 +174,14 @@ def test_a_loop_without_a_way_out_is_found(busy: Callable[[], None]) -> None:
         lock_with_a_limit,
     ],
 )
-def test_what_may_go_on_is_never_taken_for_a_hang(busy: Callable[[], None]) -> None:
+def test_code_that_may_make_progress_is_never_reported_as_hung(busy: Callable[[], None]) -> None:
     assert found(busy) == {Finding.NOTHING}
 
 
-def test_a_thread_of_the_standard_library_may_bring_what_is_waited_for() -> None:
+def test_a_standard_library_thread_may_end_the_wait() -> None:
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         worker = pool.submit(threading.get_ident).result()
-        pool.submit(time.sleep, 0.5)  # of C: it has no frame of its own
+        pool.submit(time.sleep, 0.5)  # implemented in C, so it has no frame
         assert _may_wake([sys._current_frames()[worker]])
     timer = threading.Timer(1000, print)
     timer.start()
@@ -195,11 +195,11 @@ def test_a_wait_without_limit_is_abandoned_if_no_other_thread_could_end_it(busy:
     assert found(busy, (sleep,)) == {Finding.NOTHING}
 
 
-def test_whoever_sits_at_a_prompt_is_found() -> None:
+def test_a_debugger_prompt_is_detected() -> None:
     assert found(prompt) == {Finding.DEBUGGED}
 
 
-def test_a_signal_that_nobody_uses_writes_the_stack_and_leaves_the_users_signals_alone() -> None:
+def test_an_unused_signal_dumps_the_stack_and_user_signals_are_left_alone() -> None:
     mine = signal.signal(signal.SIGRTMAX, lambda *_: None)
     try:
         with tempfile.TemporaryFile() as file:
@@ -207,14 +207,14 @@ def test_a_signal_that_nobody_uses_writes_the_stack_and_leaves_the_users_signals
             assert number not in (0, signal.SIGRTMAX)
             os.kill(os.getpid(), number)
             file.seek(0)
-            assert b"test_a_signal_that_nobody_uses" in file.read()
+            assert b"test_an_unused_signal_dumps_the_stack" in file.read()
     finally:
         signal.signal(signal.SIGRTMAX, mine)
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_a_thread_that_only_c_knows_may_bring_what_is_waited_for(known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A library may answer an event from it: found only where all such threads are gloo's and grpc's."""
+def test_an_unknown_native_thread_may_end_the_wait(known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A library may set an event from such a thread, so a hang is reported only if all belong to gloo or grpc."""
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     made = Witness(page)
     monkeypatch.setattr("holdfast.runtime.rank.hang_probe.examine", lambda frames, thread: Finding.ABANDONED)

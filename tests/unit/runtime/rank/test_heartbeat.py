@@ -1,4 +1,4 @@
-"""What the lease page learns of a rank: its longest phase, by a clock that the test moves, and what is found."""
+"""What a rank records in its lease page: its longest phase (under a fake clock) and hang findings."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_longest_phase_is_remembered_but_not_a_wait_for_peers(clock: Clock) 
 
 
 def test_a_finding_counts_for_the_action_in_which_it_was_made() -> None:
-    """A monitor thread that gets no processor cannot take it back in time."""
+    """A monitor thread that is starved of CPU cannot retract a finding in time."""
     page = make().page
     page.renew(1, Phase.FORWARD)
     page.find(Finding.ENDLESS, page.get(Word.ACTION))

@@ -1,4 +1,4 @@
-"""A rank and its coordinator's orders: what is of a generation that is over changes nothing, however late it comes."""
+"""A rank's handling of coordinator orders: those of an ended generation have no effect, however late they arrive."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def addresses(generation: int) -> Addresses:
 
 @pytest.fixture
 def rank() -> RankProtocol:
-    """It was fenced into generation 3, and joins it."""
+    """A rank that was fenced into generation 3 and is joining it."""
     rank = RankProtocol(Hello(1, 0, 7, 0, 2))
     rank.on_order(fence(3))
     rank.say(join(3))
@@ -49,7 +49,7 @@ def rank() -> RankProtocol:
 
 
 def begun(rank: RankProtocol, *unsent: RankMessage) -> list[type]:
-    """What it says when a stream is opened, after its hello."""
+    """Return the messages that the rank sends on a new stream after its hello."""
     hello, *others = rank.opened(unsent)
     assert isinstance(hello, Hello)
     return [type(message) for message in others]
@@ -63,7 +63,7 @@ def test_a_late_answer_to_an_older_generation_is_no_answer_to_this_one(rank: Ran
     assert rank.formed(3) == form(3, step=5)
 
 
-def test_a_generation_that_ended_while_it_was_formed_is_not_begun(rank: RankProtocol) -> None:
+def test_a_generation_that_ended_while_forming_is_not_entered(rank: RankProtocol) -> None:
     rank.on_order(form(3, step=5))
     rank.on_order(fence(4))
     with pytest.raises(Fenced, match="rank 4 lost"):
@@ -86,14 +86,14 @@ def test_addresses_of_another_generations_members_are_not_taken(rank: RankProtoc
     assert rank.on_order(addresses(3)) == addresses(3)
 
 
-def test_a_join_is_said_once_on_every_stream_until_it_is_answered(rank: RankProtocol) -> None:
+def test_a_join_is_sent_once_on_every_stream_until_it_is_answered(rank: RankProtocol) -> None:
     assert begun(rank) == begun(rank, join(3)) == [Join]
     rank.on_order(form(3, step=5))
     assert begun(rank) == []
     assert rank.opened(())[0].generation == 3, "its hello says that it is in it"
 
 
-def test_a_coordinator_that_did_not_hear_the_join_hears_where_the_rank_is_in_its_generation(rank: RankProtocol) -> None:
+def test_a_coordinator_that_missed_the_join_receives_the_ranks_address(rank: RankProtocol) -> None:
     rank.say(replace(join(3), address=b"here"))
     rank.on_order(form(3, step=5))
     assert rank.opened(())[1:] == [Address(3, b"here")]
@@ -101,7 +101,7 @@ def test_a_coordinator_that_did_not_hear_the_join_hears_where_the_rank_is_in_its
     assert begun(rank) == []
 
 
-def test_what_was_said_in_a_generation_that_is_over_is_not_said_again_but_for_the_goodbye(rank: RankProtocol) -> None:
+def test_messages_of_an_ended_generation_are_not_resent_except_the_goodbye(rank: RankProtocol) -> None:
     rank.on_order(form(3, step=5))
     rank.say(WhereAre(3, (0,)))
     rank.say(Suspect(3, "reset"))
@@ -111,7 +111,7 @@ def test_what_was_said_in_a_generation_that_is_over_is_not_said_again_but_for_th
     assert begun(rank) == [Goodbye]
 
 
-def test_news_that_no_stream_took_is_said_on_the_next_and_then_no_more(rank: RankProtocol) -> None:
+def test_unsent_progress_reports_are_sent_on_the_next_stream_only(rank: RankProtocol) -> None:
     committed = Committed(3, 6, 1.0, first=True)
     rank.on_order(form(3, step=5))
     rank.say(committed)
@@ -119,8 +119,8 @@ def test_news_that_no_stream_took_is_said_on_the_next_and_then_no_more(rank: Ran
     assert begun(rank) == []
 
 
-def test_a_goodbye_to_one_trainer_of_the_script_is_not_said_after_the_join_of_the_next(rank: RankProtocol) -> None:
-    """It would count as one to the next."""
+def test_a_goodbye_for_one_trainer_is_not_resent_after_joining_the_next(rank: RankProtocol) -> None:
+    """It would count as a goodbye for the next trainer."""
     goodbye = Goodbye(3, 9)
     rank.on_order(form(3, step=5))
     rank.say(goodbye)

@@ -223,7 +223,7 @@ def test_the_protector_reads_frozen_blocks_once_and_checks_them_then() -> None:
 
 
 def lagging(host: Host) -> Rank:
-    """Its halves hold step 1, which has parity, and step 2, which waits for it."""
+    """Return a rank whose buffers hold step 1, which has parity, and step 2, which is waiting for it."""
     rank = Rank(host, torch.zeros(ELEMENTS))
     rank.train(2)
     rank.snapshots.durability = Durability(sealed=2, protected=1, placement=1)
@@ -243,7 +243,7 @@ def test_every_step_is_snapshotted_while_parity_lags(host: Host) -> None:
     assert rank.snapshots.held()[0][0] == {6, 7}
 
 
-def test_a_step_that_is_done_again_does_not_stay_in_a_spare(host: Host) -> None:
+def test_a_recomputed_step_does_not_stay_in_a_spare(host: Host) -> None:
     lagging(host).train(2)
     replacement = Rank(host, torch.zeros(ELEMENTS))
     replacement.snapshots.held()
@@ -349,7 +349,7 @@ def test_damaged_metadata_never_reaches_the_owner(host: Host) -> None:
     assert rank.loaded == []
 
 
-def test_what_could_not_be_verified_is_not_trained_from(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unverified_state_is_not_trained_from(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def lost(*call: Any) -> None:
         raise PeerLost("lost the snapshot manager")
 

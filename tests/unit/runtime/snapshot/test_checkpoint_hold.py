@@ -1,4 +1,4 @@
-"""What ranks leave untouched for the saver, and for how long; and where a state comes from in another layout."""
+"""Which snapshot ranks retain for the saver and for how long; restoring from disk; and remapping to a new layout."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def kept(sealed: int, due: int = NO_STEP, protected: int = NO_STEP, placement: i
     return Durability(sealed, protected, placement, due)
 
 
-# ---- the due half -------------------------------------------------------------------------------------------
+# ---- the due buffer-----------------------------------------------------------------------------------------
 
 
 def test_without_a_due_step_nothing_changes() -> None:
@@ -33,21 +33,21 @@ def test_without_a_due_step_nothing_changes() -> None:
     assert choose([10, NO_STEP], 11, kept(10)) == 1
 
 
-def test_the_half_of_a_due_step_is_left_until_it_is_copied() -> None:
+def test_the_buffer_of_a_due_step_is_retained_until_it_is_copied() -> None:
     assert choose([10, 9], 11, kept(10, due=10)) == 1
     assert choose([10, 11], 12, kept(11, due=10)) is None
     assert choose([10, 11], 12, kept(11, due=20)) == 0, "copied: the next one is due"
     assert choose([10, 11], 12, kept(11)) == 0, "copied: nothing is due while it is written"
 
 
-def test_the_first_step_since_the_due_one_is_the_savers_and_the_others_are_not() -> None:
+def test_only_the_first_snapshot_since_the_due_step_is_retained_for_the_saver() -> None:
     assert reserved([12, 15], kept(15, due=10)) == 12
     assert reserved([9, 12], kept(12, due=10)) == 12
     assert choose([12, 15], 18, kept(15, due=10)) is None
     assert choose([9, 12], 15, kept(12, due=10)) == 0
 
 
-def test_a_due_step_that_not_every_rank_holds_is_no_reason_to_leave_a_snapshot_out() -> None:
+def test_a_due_step_that_some_rank_lacks_causes_no_skipped_snapshot() -> None:
     assert choose([10, 9], 11, kept(9, due=10)) == 0
 
 
@@ -55,26 +55,24 @@ def test_recovery_and_the_end_of_the_job_come_before_the_saver() -> None:
     assert choose([10, 11], 12, kept(11, due=10), must=True) == 0
 
 
-def test_with_parity_too_the_due_half_is_left() -> None:
+def test_the_due_buffer_is_also_retained_with_parity() -> None:
     assert choose([10, 11], 12, kept(11, protected=11, placement=1)) == 0
     assert choose([10, 11], 12, kept(11, due=10, protected=11, placement=1)) is None
 
 
-def test_a_saver_that_is_silent_or_does_not_get_done_is_not_waited_for() -> None:
+def test_a_silent_or_stuck_saver_is_not_waited_for() -> None:
     assert patient(beat_age_ns=SILENT_NS, held_ns=HOLD_NS)
     assert not patient(beat_age_ns=SILENT_NS + 1, held_ns=0)
     assert not patient(beat_age_ns=0, held_ns=HOLD_NS + 1)
 
 
-def test_what_is_due_is_what_rank_0_read_whatever_stands_on_the_pages_of_other_hosts() -> None:
+def test_the_due_step_is_the_one_that_rank_0_read_regardless_of_other_hosts_pages() -> None:
     rows = [Holdings(10, 11, due=due) for due in (10, 20, -1)]
     assert Durability.of(rows, 0).due == 10
     assert Durability.of([rows[2], *rows[:2]], 0).due == NO_STEP
 
 
-def test_a_rank_brings_what_the_page_says_while_the_saver_lives(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_rank_reports_the_due_step_while_the_saver_is_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [time.monotonic_ns()]
     monkeypatch.setattr(time, "monotonic_ns", lambda: now[0])
     SaverPage.create(tmp_path / "page")
@@ -83,17 +81,17 @@ def test_a_rank_brings_what_the_page_says_while_the_saver_lives(
     page.due, page.beat_ns = 10, now[0]
     assert hold.due([9, 10]) == 10
     now[0] += SILENT_NS + 1
-    assert hold.due([10, 11]) == NO_STEP, "it does not beat"
+    assert hold.due([10, 11]) == NO_STEP, "the saver sends no heartbeats"
     page.beat_ns = now[0]
     assert hold.due([10, 11]) == 10
     now[0] += HOLD_NS
     page.beat_ns = now[0]
-    assert hold.due([10, 11]) == NO_STEP, "it beats, but the half was held for too long"
+    assert hold.due([10, 11]) == NO_STEP, "the saver is alive, but the buffer was held for too long"
     page.due = 20
     assert hold.due([11, 12]) == 20, "the next one gets its time"
 
 
-def test_rank_0_alone_tells_savers_which_step_all_ranks_leave_untouched(tmp_path: Path) -> None:
+def test_only_rank_0_publishes_the_retained_step(tmp_path: Path) -> None:
     SaverPage.create(tmp_path / "page")
     hold, page = SaverReservation(str(tmp_path / "page")), SaverPage(tmp_path / "page")
     assert page.reserved == NO_STEP
@@ -112,8 +110,8 @@ def test_without_a_saver_nothing_is_due(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("copy_steps", [0, 1, 3, 7])
-def test_every_due_step_outlives_a_copy_of_any_length_and_snapshots_go_on_after_it(copy_steps: int) -> None:
-    """A model of one rank and a saver whose copy takes so many steps."""
+def test_every_due_step_outlives_a_copy_of_any_length_and_snapshots_continue_afterwards(copy_steps: int) -> None:
+    """A model of one rank and a saver whose copy takes the given number of steps."""
     halves, due, copying, saved, left_out = [NO_STEP, NO_STEP], 10, -1, [], 0
     for step in range(1, 60):
         sealed = max(halves)
@@ -133,7 +131,7 @@ def test_every_due_step_outlives_a_copy_of_any_length_and_snapshots_go_on_after_
     assert left_out == len(saved) * max(0, copy_steps - 1)
 
 
-# ---- the disk rung ------------------------------------------------------------------------------------------
+# ---- restoring from disk------------------------------------------------------------------------------------
 
 
 def report(rank: int, live: int, disk: set[int], held: dict[int, set[int]] | None = None) -> Join:
@@ -184,8 +182,8 @@ def test_a_schedulers_lists_follow_the_groups_and_the_rest_is_the_first_ones() -
     assert (merged["last_epoch"], merged["other"]) == (7, [1, 2])
 
 
-def test_groups_are_one_in_another_layout_if_their_settings_are_equal_wherever_they_lie() -> None:
-    """A rate that is a tensor was kept by each rank for itself."""
+def test_groups_with_equal_settings_merge_in_another_layout_whichever_rank_held_them() -> None:
+    """Each rank snapshotted its own copy of a tensor learning rate."""
     rates = {"slot0.lr": torch.tensor(0.01), "slot1.lr": torch.tensor(0.01), "slot2.lr": torch.tensor(0.02)}
     slots = {
         slot: {

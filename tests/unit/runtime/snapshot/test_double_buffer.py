@@ -1,8 +1,8 @@
-"""Which half a snapshot may overwrite: the rule by itself, and in a model of ranks and parity that lags.
+"""Which buffer (half) a snapshot may overwrite: the rule alone, and in a model of ranks with lagging parity.
 
-The model: every rank has two halves, every host two halves of parity. A barrier tells all ranks what all keep; each
-begins a snapshot if the rule lets it; parity of a step is complete on a host some time after all ranks hold the step,
-or never, because they did not hold it long enough. What must hold at all times is said in the properties.
+In the model, every rank has two snapshot buffers and every host two parity buffers. At a barrier all ranks learn what
+the others hold, and each starts a snapshot if the rule allows it. A step's parity completes on a host some time after
+all ranks hold the step, or never if they do not hold it long enough. The properties state the invariants.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NO = NO_STEP
     [
         ([NO, NO], NO, NO, 0),  # nothing yet
         ([0, NO], 0, NO, 1),  # the first has no parity yet: the other half is empty
-        ([0, 1], 1, NO, None),  # whichever of them parity is being computed for
+        ([0, 1], 1, NO, None),  # parity may be in progress for either
         ([0, 1], 1, 0, None),  # 1 is what a lost process resumes from, 0 what a lost host does
         ([0, 1], 1, 1, 0),  # parity has caught up
         ([2, 1], 2, 2, 1),
@@ -38,7 +38,7 @@ NO = NO_STEP
         ([5, NO], 5, 5, 1),
         ([NO, 5], 5, 5, 0),
         ([4, NO], 4, NO, 1),
-        ([6, 5], 5, 5, 0),  # 6 is not whole on every rank: nobody can resume from it
+        ([6, 5], 5, 5, 0),  # 6 is not complete on every rank, so the job cannot resume from it
     ],
 )
 def test_a_half_that_recovery_may_need_is_not_overwritten(
@@ -47,7 +47,7 @@ def test_a_half_that_recovery_may_need_is_not_overwritten(
     assert choose_protected_half(steps, max(steps) + 1, sealed=sealed, protected=protected) == half
 
 
-def test_after_its_patience_fresh_snapshots_come_before_those_that_wait_for_parity() -> None:
+def test_after_a_time_limit_new_snapshots_replace_those_that_wait_for_parity() -> None:
     late = 5 + PATIENCE
     assert choose_protected_half([3, 5], late, sealed=5, protected=3) is None
     assert choose_protected_half([3, 5], late + 1, sealed=5, protected=3) == 1, "never the one that is protected"
@@ -60,7 +60,7 @@ def test_the_resume_step_and_the_last_step_are_kept_at_once() -> None:
 
 
 @given(st.lists(st.integers(NO, 30), min_size=2, max_size=2), st.integers(0, 40), st.booleans(), st.data())
-def test_what_is_protected_is_never_overwritten_nor_what_all_hold_unless_it_is_late(
+def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_late(
     steps: list[int], ahead: int, must: bool, data: st.DataObject
 ) -> None:
     sealed, protected = data.draw(st.sampled_from([*steps, NO])), data.draw(st.sampled_from([*steps, NO]))
@@ -83,7 +83,7 @@ def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], da
     assert steps[choose_half(steps, keep)] in (NO, *(step for step in steps if step != keep))
 
 
-# ---- what is told at the barrier ---------------------------------------------------------------------------
+# ---- reports at the barrier ---- ---------------------------------------------------------------------------
 
 
 def told(*ranks: tuple[int, ...]) -> list[Holdings]:
@@ -92,7 +92,7 @@ def told(*ranks: tuple[int, ...]) -> list[Holdings]:
 
 def test_a_step_is_protected_once_every_host_has_its_parity_under_this_placement() -> None:
     assert Durability.of(told((4, 5, 7, 5), (4, 5, 7, 5)), 7) == Durability(5, 5, 7)
-    assert Durability.of(told((4, 5, 7, 5), (4, 5, 6, 5)), 7).protected == NO, "one host's is of another placement"
+    assert Durability.of(told((4, 5, 7, 5), (4, 5, 6, 5)), 7).protected == NO, "one host's parity has another placement"
     assert Durability.of(told((4, 5, 7, 5), (4, 5, 7, NO)), 7).protected == NO
     assert Durability.of(told((4, 5, 0, 5), (4, 5, 0, 5)), 0).protected == NO, "a job without parity"
     assert Durability.of(told((4, 5, 7, 5), (3, 4, 7, 4)), 7).sealed == 4
@@ -115,7 +115,7 @@ def test_parity_of_a_step_that_no_rank_holds_any_more_protects_nothing() -> None
 
 @dataclass
 class Model:
-    """`ranks` hosts of one rank each, training without end."""
+    """`ranks` hosts with one rank each, training indefinitely."""
 
     ranks: int
     step: int = 0
@@ -132,15 +132,15 @@ class Model:
         self.filling = [None] * self.ranks
 
     def held(self) -> set[int]:
-        """Steps that every rank holds whole."""
+        """Return the steps that are complete on every rank."""
         return set(self.halves[0]).intersection(*self.halves[1:]) - {NO}
 
     def protected(self) -> set[int]:
-        """Steps that any loss of a host leaves recoverable: held by all, and parity of them everywhere."""
+        """Return the steps that survive the loss of any host: held by all ranks, with parity on all hosts."""
         return self.held().intersection(*self.parity)
 
     def barrier(self) -> None:
-        """All ranks commit a step, and keep it if the rule lets them."""
+        """Commit a step on all ranks, and snapshot it if the rule allows."""
         rows = [Holdings(*self.halves[rank], 1, max(self.parity[rank])) for rank in range(self.ranks)]
         self.kept = Durability.of(rows, 1, self.kept)
         self.step += 1
@@ -152,7 +152,7 @@ class Model:
             self.keep = max(self.keep, self.kept.protected)
 
     def encode(self, host: int) -> None:
-        """A host finishes what it was at, if the ranks still hold it, and turns to the newest step they all hold."""
+        """Finish a host's current encoding if the ranks still hold that step, and start on their newest common step."""
         if self.filling[host] is not None:
             half, step = self.filling[host]
             self.filling[host] = None
@@ -160,7 +160,7 @@ class Model:
                 self.parity[host][half] = step
         newest = newest_common(self.halves)
         if newest == NO or newest in self.parity[host] or max(self.parity[host]) > self.keep >= 0:
-            return  # nothing to do; or ranks are about to be told what would be overwritten
+            return  # nothing to do, or the buffer to overwrite is about to be reported to the ranks
         whole = [ParityHalf(half, 1, step) for half, step in enumerate(self.parity[host]) if step != NO]
         half = choose_parity_half(whole, self.keep, lambda _, step: all(step in p for p in self.parity))
         self.parity[host][half] = NO
@@ -169,7 +169,7 @@ class Model:
 
 RANKS = 3
 MOVES = st.lists(st.integers(0, RANKS), min_size=1, max_size=120)
-"""0: the ranks take a step; i: host i - 1 gets on with its parity."""
+"""0: the ranks take a step; i: host i - 1 advances its parity."""
 
 
 def _play(moves: list[int]) -> None:
@@ -190,14 +190,14 @@ def _play(moves: list[int]) -> None:
 
 @settings(max_examples=600, deadline=None, derandomize=True, phases=(Phase.generate,))
 @given(MOVES)
-def test_what_is_called_protected_is_so_and_stays_so_however_parity_lags(moves: list[int]) -> None:
+def test_a_step_reported_as_protected_is_and_stays_protected_however_parity_lags(moves: list[int]) -> None:
     _play(moves)
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.lists(st.permutations(range(1, RANKS + 1)), min_size=1, max_size=40), st.integers(1, 3))
 def test_parity_that_keeps_up_protects_ever_newer_steps(orders: list[list[int]], steps: int) -> None:
-    """Hosts that lag by a few steps only: nothing is left out for ever."""
+    """If hosts lag by only a few steps, snapshots are not skipped forever."""
     model = Model(RANKS)
     for order in orders:
         for _ in range(steps):

@@ -1,4 +1,4 @@
-"""Replicated state: an owner's image is read from another's tensors, byte for byte; who does it, and what differs."""
+"""Replicated state: reading an owner's image from another replica, dividing the parity work, and mismatches."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JOB = "job"
 
 
 def state(seed: int) -> list[Entry]:
-    """Odd shapes, narrow types, nothing at all, and tensors that do not lie in row-major order."""
+    """Entries with odd shapes, narrow dtypes, empty tensors and non-contiguous tensors."""
     generator = torch.Generator().manual_seed(seed)
 
     def made(*shape: int) -> torch.Tensor:
@@ -52,7 +52,7 @@ def state(seed: int) -> list[Entry]:
 
 
 def snapshot(entries: list[Entry], extra: torch.Tensor, *, clear: bool = True) -> tuple[Half, bytes]:
-    """A half that its owner filled over another step's layout, and its image."""
+    """Return a buffer that its owner filled over another step's layout, and its image."""
     entries = [*entries, Entry("rng", "extra", extra)]
     listed = [arena_entry(entry) for entry in entries]
     memory = bytearray(arena_bytes(listed, None))
@@ -71,7 +71,7 @@ def snapshot(entries: list[Entry], extra: torch.Tensor, *, clear: bool = True) -
 
 
 def whole(image: TensorImage, seed: int) -> bytes:
-    """An image, read in pieces of any length."""
+    """Read a complete image in chunks."""
     rng, at, found = random.Random(seed), 0, bytearray()
     while at < image.nbytes:
         room = bytearray(b"\x55" * min(image.nbytes - at, rng.choice((1, 63, 64, 65, 5000, 70_001, 1 << 20))))
@@ -111,7 +111,7 @@ def test_one_flipped_bit_of_a_replica_changes_its_image() -> None:
     assert sum(a != b for a, b in zip(before, after, strict=True)) == 1
 
 
-def test_state_that_is_not_shared_is_kept_whole_and_without_the_mark() -> None:
+def test_unshared_state_is_snapshotted_completely_and_without_the_mark() -> None:
     kept = shares(state(1), (3,))
     assert list(kept) == [3]
     assert [(e.name, e.state) for e in kept[3]] == [(e.name, e.state) for e in state(1)]
@@ -151,7 +151,7 @@ def test_every_local_parity_chunk_is_the_work_of_exactly_one_rank_of_its_host_th
     assert 6 not in work_of(laid, 0)
 
 
-def test_state_that_nobody_shares_is_nobodys_work() -> None:
+def test_unshared_state_yields_no_local_parity_work() -> None:
     laid = placement([-1, -1, -1], [0, 1, 2], (2, 1))
     assert [work_of(laid, host) for host in (0, 1, 2)] == [{}, {}, {}]
 
@@ -185,7 +185,7 @@ def test_work_that_fits_no_code_is_refused() -> None:
             ParityWork.of(3, {**good, **bad})
 
 
-def test_the_operator_hears_once_of_a_difference_that_every_rank_of_a_host_tells() -> None:
+def test_a_mismatch_that_every_rank_of_a_host_reports_is_shown_once() -> None:
     job = Job(2)
     found = job.on_mismatch(0, 9, "replicas differ after step 8: …")
     assert [type(action) for action in found] == [EventRecord, Announce]

@@ -1,4 +1,4 @@
-"""Any owner of a state is kept in memory and gets it back; and what owners under one plan kept, others load."""
+"""Any StateOwner can be snapshotted and restored, also under a different plan."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from support.crew import Crew, FakeSession, assert_equal  # noqa: E402
 from support.protected import JOB, TOKEN, Host  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 
-# ---- a script without our Trainer -----------------------------------------------------------------------
+# ---- a script without a Trainer -- -----------------------------------------------------------------------
 
 
 class Plain(StateOwner):
@@ -75,7 +75,7 @@ class Plain(StateOwner):
         self.step = NO_STEP
 
 
-def test_a_module_with_an_optimizer_gets_back_what_two_processes_kept_half_each(host: Host) -> None:
+def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes(host: Host) -> None:
     identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True)
 
     def begun(rank: int, incarnation: int) -> tuple[Plain, Snapshots, Memory]:
@@ -105,7 +105,7 @@ def test_a_module_with_an_optimizer_gets_back_what_two_processes_kept_half_each(
         assert torch.equal(ours.tensor, theirs.tensor), ours.name
 
 
-def test_what_the_next_forward_changes_before_the_copy_has_begun_is_kept_as_it_was(
+def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_unchanged(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
@@ -125,8 +125,8 @@ def test_what_the_next_forward_changes_before_the_copy_has_begun_is_kept_as_it_w
     assert loaded == [1, 1, 1]
 
 
-def test_once_training_is_over_nobody_reads_the_state_for_parity_any_more(host: Host) -> None:
-    """The script may change it now: replicas would seem to differ."""
+def test_the_state_is_not_read_for_parity_after_training_ends(host: Host) -> None:
+    """The script may then modify the state, and replicas would appear to differ."""
     session: Any = FakeSession(Identity(0, 0, 2, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
     snapshots = Snapshots(Plain(), session, CpuDevice(), every=1, exact=True)
     client: Any = SimpleNamespace(withdraw=lambda slot, order: None)
@@ -138,7 +138,7 @@ def test_once_training_is_over_nobody_reads_the_state_for_parity_any_more(host: 
 
 
 class Locking(CpuDevice):
-    """Keeps account of what is page-locked, as a GPU's driver does."""
+    """Tracks page-locked memory, as a GPU driver does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -192,7 +192,7 @@ REPLICAS_2 = {"stages": 2, "replicas": 2}
     ],
     ids=["PP=4 to PP=3", "PP=4 to PP=2 x DP=2", "PP=4 to ZeRO-1", "ZeRO-1 to PP=3"],
 )
-def test_what_ranks_under_one_plan_kept_others_under_another_restore_in_place_with_the_same_bits(
+def test_snapshots_from_one_plan_restore_bit_identically_under_another(
     host: Host, before: dict[str, int], after: dict[str, int]
 ) -> None:
     common: dict[str, Any] = {
@@ -214,7 +214,7 @@ def test_what_ranks_under_one_plan_kept_others_under_another_restore_in_place_wi
     second = ranks(after, smp=host.smp, resume=first.leave())
     assert {source.rung for restored in second.restored.values() for source in restored.sources} == {"snapshot"}
     second.train(7)
-    second.dead = {1}  # and what was kept since is theirs
+    second.dead = {1}  # the snapshots taken since then belong to the new plan
     second.recover()
     assert second.restored[1].sources[0].rung in ("snapshot", "peer")
     second.train(9)
@@ -225,7 +225,7 @@ def test_what_ranks_under_one_plan_kept_others_under_another_restore_in_place_wi
 
 
 class Torn:
-    """A stream whose file cannot be read for a moment, in the midst of a step."""
+    """A stream whose file is briefly unreadable in the middle of a step."""
 
     def __init__(self, fails: int = 0) -> None:
         self.at, self.fails = 0, fails
@@ -244,7 +244,7 @@ class Torn:
         self.at = state["at"]
 
 
-def test_a_step_that_was_told_is_kept_although_the_next_ones_data_cannot_be_read(host: Host) -> None:
+def test_a_reported_step_is_snapshotted_even_if_the_next_steps_data_cannot_be_read(host: Host) -> None:
     def alone(data: Torn, **more: Any) -> Crew:
         make: Any = {"layers": [lambda: nn.Linear(DIM, DIM)], "loss": nn.functional.mse_loss, "microbatches": 2}
         return Crew(
@@ -262,11 +262,11 @@ def test_a_step_that_was_told_is_kept_although_the_next_ones_data_cannot_be_read
     assert torch.equal(second.state()["0.weight@weight"], whole.state()["0.weight@weight"])
 
 
-# ---- a step that some only had ready --------------------------------------------------------------------
+# ---- a step pending on some ranks -- --------------------------------------------------------------------
 
 
-def test_what_is_copied_behind_a_recovery_is_owed_to_who_heard_of_that_step(host: Host) -> None:
-    """A job that is stopped at that moment waits for it (launcher/agent/ranks/failure_detector.py)."""
+def test_a_snapshot_copied_after_a_recovery_is_marked_as_owed(host: Host) -> None:
+    """A job that is stopped at that moment waits for the copy (launcher/agent/ranks/failure_detector.py)."""
     crew = Crew(
         2,
         "exact",

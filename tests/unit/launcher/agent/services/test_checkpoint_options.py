@@ -1,4 +1,4 @@
-"""What `holdfast run` answers to options about checkpoints, before anything starts."""
+"""Validation of the checkpoint options of `holdfast run`, and the agent's handling of the saver's reports."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def runs(tmp_path: Path) -> Iterator[Path]:
     shutil.rmtree(tmp_path / "runs")
 
 
-def test_nothing_asked_for_is_nothing_done() -> None:
+def test_by_default_there_is_no_folder_and_no_resume() -> None:
     saving = ask()
     assert (saving.folder, saving.resume, saving.start) == (None, None, -1)  # type: ignore[attr-defined]
 
@@ -59,13 +59,13 @@ def test_the_newest_committed_checkpoint_is_the_latest_whatever_the_pointer_says
     assert (saving.resume, saving.start) == (runs / "step-00000020", 20)  # type: ignore[attr-defined]
 
 
-def test_the_latest_of_nothing_is_a_fresh_start_that_is_told(
+def test_resume_latest_without_checkpoints_starts_fresh_and_says_so(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saving = ask("--checkpoint-dir", str(tmp_path / "new"), "--resume", "latest")
     assert (saving.resume, saving.start) == (None, -1)  # type: ignore[attr-defined]
     assert (tmp_path / "new").is_dir()
-    assert "the run starts from step 0" in capsys.readouterr().err
+    assert "no checkpoint found; starting from step 0" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -73,13 +73,13 @@ def test_the_latest_of_nothing_is_a_fresh_start_that_is_told(
     [
         (
             ("--checkpoint-dir", "{runs}"),
-            "up to step 20, the run starts from step 0: give --resume latest",
+            "up to step 20, but the run starts from step 0: pass --resume latest",
         ),
         (("--checkpoint-dir", "{runs}", "--resume", "{runs}/step-00000010"), "the run starts from step 10"),
         (("--resume", "latest"), "needs --checkpoint-dir"),
         (
             ("--resume", "{runs}"),
-            "it has no COMMIT; its newest one is {runs}/step-00000020",
+            "it has no COMMIT; the newest checkpoint inside it is {runs}/step-00000020",
         ),
         (("--resume", "{runs}/none"), "no such folder"),
         (("--checkpoint-every", "0"), "--checkpoint-every must be at least 1"),
@@ -89,22 +89,22 @@ def test_the_latest_of_nothing_is_a_fresh_start_that_is_told(
         (("--checkpoint-dir", "{runs}/step-00000010/COMMIT/x"), "cannot be written"),
     ],
 )
-def test_what_cannot_be_done_is_one_line(options: tuple[str, ...], says: str, runs: Path) -> None:
+def test_invalid_options_are_refused_in_one_line(options: tuple[str, ...], says: str, runs: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         ask(*(option.format(runs=runs) for option in options))
     assert says.format(runs=runs) in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_a_host_that_comes_late_to_a_job_of_several_is_not_refused_for_what_the_job_has_written(runs: Path) -> None:
+def test_a_late_host_is_not_refused_because_of_checkpoints_that_its_job_has_written(runs: Path) -> None:
     saving = ask("--checkpoint-dir", str(runs), hosts=2)
     assert (saving.folder, saving.start) == (runs, -1)  # type: ignore[attr-defined]
-    with pytest.raises(ConfigError, match="give --resume latest"):
-        check_history(runs, -1, asked=False)  # what a job of several hosts that starts now is answered
+    with pytest.raises(ConfigError, match="pass --resume latest"):
+        check_history(runs, -1, asked=False)  # the check for a multi-host job that starts now
 
 
-def test_the_first_host_says_what_the_job_starts_from(runs: Path) -> None:
-    """`latest` may have become another one since."""
+def test_the_first_host_decides_which_checkpoint_the_job_resumes_from(runs: Path) -> None:
+    """`latest` may have changed since the first host resolved it."""
     late = ask("--checkpoint-dir", str(runs), "--resume", "latest", hosts=2)
     assert late.told() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
     first = late.as_told(f"10:{runs / 'step-00000010'}")  # type: ignore[attr-defined]
@@ -124,7 +124,7 @@ def test_a_folder_that_another_host_does_not_see_is_refused_in_one_line(
     assert refusal(here, "j", "secret", None) == refusal(here, "j", "secret", first) == ""
     assert refusal(here, "j", "secret", replace(first, checkpoints=None)) == ""
     for folder, token in ((there, "secret"), (here, "another")):
-        assert "is not the folder that host0 has there" in refusal(folder, "j", token, first)
+        assert "is not the same folder as on host0" in refusal(folder, "j", token, first)
     assert "this host without" in refusal(None, "j", "secret", first)
     assert "this host with:" in refusal(here, "j", "secret", replace(first, checkpoints=False))
 
@@ -136,7 +136,7 @@ def test_jobs_without_snapshots_are_refused(tmp_path: Path) -> None:
 
 def test_a_checkpoint_that_training_did_not_write_or_that_is_damaged_is_refused(tmp_path: Path) -> None:
     path = write(tmp_path / "other", 5, trainer=False)
-    with pytest.raises(ConfigError, match="was not written by training"):
+    with pytest.raises(ConfigError, match="was not written by a training run"):
         ask("--resume", str(path))
     manifest = path / "MANIFEST.json"
     manifest.write_bytes(manifest.read_bytes().replace(b"0.w", b"0.x"))
@@ -144,7 +144,7 @@ def test_a_checkpoint_that_training_did_not_write_or_that_is_damaged_is_refused(
         ask("--resume", str(path))
 
 
-def test_the_record_gets_what_the_saver_tells_and_the_terminal_what_failed_first(
+def test_the_event_log_gets_all_saver_reports_and_the_terminal_only_the_first_failure(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saving = ask("--checkpoint-dir", str(tmp_path / "runs"))
@@ -154,35 +154,35 @@ def test_the_record_gets_what_the_saver_tells_and_the_terminal_what_failed_first
         process.on_news({"event": "checkpoint_failed", "step": 5, "reason": "no space left", "first": first})
     process.on_news({"event": "checkpoint_written", "step": 6, "path": ""})
     said = capsys.readouterr().err
-    assert said.count("no checkpoint of step 5: no space left; training goes on") == 1
+    assert said.count("could not save step 5: no space left; training continues") == 1
     assert "step 6" not in said
     assert events.read_text().count("checkpoint_failed") == 2
     assert '"first"' not in events.read_text()
     process.finish()
 
 
-def test_a_run_that_ends_without_its_last_step_on_disk_says_so_though_the_reason_was_told(
+def test_an_unsaved_final_step_is_reported_even_if_the_reason_was_reported_before(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     saving, events = ask("--checkpoint-dir", str(tmp_path / "runs")), tmp_path / "events.jsonl"
     process = SaverProcess(LocalJob("j", "t", tmp_path), saving, smp="s", world_size=1, events=events)  # type: ignore[arg-type]
     process.on_news({"event": "checkpoint_failed", "step": 5, "reason": "no space left", "first": True})
     process._closing_s = 1.0
-    for step in (9, 8):  # which is tried when that of 9 has failed
+    for step in (9, 8):  # step 8 is the fallback after step 9 has failed
         process.on_news({"event": "checkpoint_failed", "step": step, "reason": "no space left", "first": False})
     said = capfd.readouterr().err
-    assert said.count("no checkpoint of the last step 9 either") == said.count("either") == 1
+    assert said.count("could not save the final step 9 either") == said.count("either") == 1
 
 
 class Loop:
-    """One that calls nobody."""
+    """An event loop that never runs its callbacks."""
 
     def watch(self, fd: int, call: object) -> None: ...
     def unwatch(self, fd: int) -> None: ...
     def later(self, delay_s: float, call: object) -> None: ...
 
 
-def test_what_a_saver_cannot_write_at_the_end_of_one_trainer_does_not_keep_the_next_ones_steps_from_disk(
+def test_a_failed_final_save_of_one_trainer_does_not_block_the_next_trainers_checkpoints(
     tmp_path: Path,
 ) -> None:
     started = tmp_path / "started"
@@ -194,18 +194,18 @@ def test_what_a_saver_cannot_write_at_the_end_of_one_trainer_does_not_keep_the_n
     process.child.watch(Loop())  # type: ignore[arg-type]
     process.follow(2)
     process.child._ended()
-    process.child._ended()  # it is to be started again, a moment later: but the job ends now
+    process.child._ended()  # a restart is scheduled, but the job ends first
     assert re.findall(r"--trainer (\d)", started.read_text()) == ["1", "2"]
     process.finish()
     assert re.findall(r"--trainer (\d)", started.read_text()) == ["1", "2", "2"]
 
 
-def test_without_a_folder_only_the_newest_state_is_saved_where_the_run_lies(runs: Path, tmp_path: Path) -> None:
+def test_without_a_folder_only_the_newest_state_is_saved_in_the_run_folder(runs: Path, tmp_path: Path) -> None:
     saving = ask()
     assert saving.rescue  # type: ignore[attr-defined]
     assert saving.into(tmp_path / "run").folder == tmp_path / "run"  # type: ignore[attr-defined]
     assert saving.into(runs).folder == runs / "again-1", "another run's history is there"  # type: ignore[attr-defined]
     resumed = ask("--resume", str(runs / "step-00000020"))
-    assert resumed.into(runs).folder == runs, "it is its own"  # type: ignore[attr-defined]
+    assert resumed.into(runs).folder == runs, "the history is this run's own"  # type: ignore[attr-defined]
     told_not_to = ask("--checkpoint-dir", "none")
     assert (told_not_to.folder, told_not_to.rescue) == (None, False)  # type: ignore[attr-defined]

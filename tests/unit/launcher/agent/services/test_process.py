@@ -1,4 +1,4 @@
-"""Processes beside the ranks: when the next one is started, and how the last one ends."""
+"""Supervision of a daemon: when it is restarted, and how it is stopped."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.agent.event_loop import Loop
-from holdfast.launcher.agent.services import process as child
+from holdfast.launcher.agent.services import process
 from holdfast.launcher.agent.services.process import LocalJob, Service
 from holdfast.proto.errors import ConfigError, JobFailed
 
 DEADLINE_S = 20.0
 UP = 'echo "{\\"pid\\": $$}" > /dev/fd/$5'
-"""Its arguments are --job ID --token-env VARIABLE --news-fd N, of which sh counts from 0."""
+"""The arguments are --job ID --token-env VARIABLE --news-fd N, which sh numbers from 0."""
 
 
 class Helper(Service):
@@ -42,13 +42,13 @@ class Helper(Service):
         return not self.silent
 
     def up(self) -> int:
-        """The next process that says that it is up."""
+        """Return the PID of the next process that reports that it is ready."""
         return int(self.news.get(timeout=DEADLINE_S)["pid"])
 
 
 @contextlib.contextmanager
 def kept(helper: Helper) -> Iterator[int]:
-    """The first process of a helper that is kept running meanwhile."""
+    """Supervise the helper for the duration of the context, and yield its first PID."""
     crashes: list[BaseException] = []
     loop = Loop(crashes.append)
     helper.child.start()
@@ -62,7 +62,7 @@ def kept(helper: Helper) -> Iterator[int]:
     assert crashes == []
 
 
-def test_the_next_one_starts_when_one_dies_and_a_death_that_was_meant_is_not_told(
+def test_a_dead_daemon_is_restarted_and_an_expected_exit_is_not_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     helper = Helper(tmp_path, f"{UP}; cat")
@@ -77,8 +77,8 @@ def test_the_next_one_starts_when_one_dies_and_a_death_that_was_meant_is_not_tol
     assert helper.child.pid == 0
 
 
-def test_one_that_lives_and_does_not_answer_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "ASK_S", 0.01)
+def test_an_unresponsive_daemon_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process, "ASK_S", 0.01)
     helper = Helper(tmp_path, f"{UP}; cat")
     helper.patience_s = 0.05
     with kept(helper) as first:
@@ -88,7 +88,7 @@ def test_one_that_lives_and_does_not_answer_is_replaced(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize(("code", "error"), [(2, ConfigError), (3, JobFailed)])
-def test_what_one_that_does_not_start_had_to_say_is_the_error(
+def test_the_last_log_line_of_a_daemon_that_fails_to_start_becomes_the_error(
     tmp_path: Path, code: int, error: type[Exception]
 ) -> None:
     helper = Helper(tmp_path, f"echo 'holdfast: error: no room' >&2; exit {code}")
@@ -98,7 +98,7 @@ def test_what_one_that_does_not_start_had_to_say_is_the_error(
     helper.child.end(0.0)
 
 
-def test_at_the_end_its_last_work_is_waited_for_as_long_as_there_is_time(tmp_path: Path) -> None:
+def test_a_stopping_daemon_may_finish_its_work_within_the_grace_period(tmp_path: Path) -> None:
     for script, grace_s, code in (("cat; exit 7", DEADLINE_S, 7), ("sleep 100", 0.0, None)):
         helper = Helper(tmp_path, script)
         helper.child.start()

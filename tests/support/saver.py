@@ -1,0 +1,83 @@
+"""A single host's checkpoint saver in a thread, with snapshots of two ranks to save."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from holdfast.ckpt.saver.service import Options, Saver
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.universal.disk import Disk
+
+from .shelf import Shelf, origin
+
+A, B = np.arange(6, dtype=np.float32).reshape(2, 3), np.arange(4, dtype=np.float32) - 2.5
+
+
+def weights(name: str, value: Any, step: int) -> dict[tuple[str, str], Any]:
+    """A parameter with AdamW's states."""
+    return {
+        (name, "weight"): value + step,
+        (name, "exp_avg"): value * 0.5,
+        (name, "exp_avg_sq"): value * value,
+        (name, "step"): np.array(step, dtype=np.float32),
+    }
+
+
+def group(*names: str, **settings: Any) -> dict[str, Any]:
+    return {"lr": 0.1, "betas": (0.9, 0.95), **settings, "names": list(names)}
+
+
+def fill(shelf: Shelf, half: int, step: int, *, generations: tuple[int, int] = (1, 1), **where: Any) -> None:
+    """Both ranks hold `step`."""
+    for slot, (name, value) in enumerate([("0.w", A), ("1.w", B)]):
+        home = origin(hosted=[slot], generation=generations[slot], **where)
+        shelf.fill(slot, half, step, weights(name, value, step), groups=[group(name)], scalars={}, origin=home)
+
+
+@pytest.fixture
+def shelf() -> Iterator[Shelf]:
+    made = Shelf()
+    yield made
+    made.free()
+
+
+@pytest.fixture
+def page(tmp_path: Path) -> Iterator[SaverPage]:
+    SaverPage.create(tmp_path / "page")
+    made = SaverPage(tmp_path / "page")
+    yield made
+    made.close()
+
+
+class Run:
+    """A saver in a thread."""
+
+    def __init__(self, shelf: Shelf, page: SaverPage, folder: Path, disk: Disk | None = None, **options: Any) -> None:
+        folder.mkdir(exist_ok=True)
+        chosen = {"every": 10, "keep": 3, "keep_best": 0, "world_size": 2, "start": -1, "job": "j", **options}
+        self.news: list[dict[str, Any]] = []
+        self.page = page
+        self.saver = Saver(shelf.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
+        self.saved: list[bool] = []
+        self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
+        self.thread.start()
+
+    def await_(self, ready: Any) -> None:
+        limit = time.monotonic() + 20
+        while not ready():
+            assert time.monotonic() < limit, self.news
+            time.sleep(0.005)
+
+    def end(self) -> list[str]:
+        """Stop the saver and return its events as "name step"."""
+        self.saver.stop()
+        self.thread.join(20)
+        assert not self.thread.is_alive()
+        return [f"{event['event']} {event['step']}" for event in self.news]

@@ -1,0 +1,122 @@
+"""The checkpoint savers of several hosts, each in a thread, writing to one folder."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from holdfast.ckpt.saver.multihost import MultiHostSaver
+from holdfast.ckpt.saver.service import Options
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.universal.disk import Disk
+from holdfast.ckpt.universal.open import open_checkpoint
+from holdfast.ckpt.universal.read import Reader
+from holdfast.ckpt.universal.tools.verify import verify
+
+from .shelf import Shelf, origin
+
+RUN = "0123456789abcdef"
+SHAPE = (64, 3)
+
+
+def values(name: str, step: int) -> Any:
+    return np.arange(np.prod(SHAPE), dtype=np.float32).reshape(SHAPE) + step + 1000 * int(name.partition(".")[0])
+
+
+def states(name: str, step: int) -> dict[tuple[str, str], Any]:
+    value = values(name, step)
+    moments = {(name, "exp_avg"): value * 0.5, (name, "exp_avg_sq"): value * value}
+    return {(name, "weight"): value, **moments, (name, "step"): np.array(step, dtype=np.float32)}
+
+
+class HostOf:
+    """One host with its snapshots, its shared page, and a saver in a thread. `disk` injects faults."""
+
+    def __init__(self, root: Path, folder: Path, name: str, world: int, disk: Disk | None = None) -> None:
+        self.shelf, self.news = Shelf(), list[dict[str, Any]]()
+        root.mkdir(parents=True, exist_ok=True)
+        SaverPage.create(root / name)
+        self.page = SaverPage(root / name)
+        options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j")
+        connect: Any = self.shelf.connect
+        self.saver = MultiHostSaver(connect, self.page, options, self.news.append, disk, run=RUN, host=name)
+        self.thread = threading.Thread(target=self.saver.run)
+        self.thread.start()
+
+    def fill(self, slot: int, half: int, step: int, *names: str, generation: int = 1, **meta: Any) -> None:
+        """Store a snapshot of `step` for the rank in `slot`, which hosts the parameters `names`."""
+        tensors = {key: value for name in names for key, value in states(name, step).items()}
+        settings = {"lr": 0.1, "names": list(names)}
+        where = origin(hosted=[slot], generation=generation, **meta)
+        self.shelf.fill(slot, half, step, tensors, groups=[settings], scalars={}, origin=where)
+
+    def end(self) -> list[str]:
+        self.saver.stop()
+        return self.ended()
+
+    def ended(self) -> list[str]:
+        self.thread.join(40)
+        assert not self.thread.is_alive()
+        return [f"{event['event']} {event['step']}" for event in self.news]
+
+
+@pytest.fixture
+def runs(tmp_path: Path) -> Path:
+    """The folder that all hosts share."""
+    (tmp_path / "runs").mkdir()
+    return tmp_path / "runs"
+
+
+@pytest.fixture
+def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A factory of hosts, one per disk, that poll their folder more often than real ones."""
+    monkeypatch.setattr("holdfast.ckpt.saver.attempt.POLL_S", 0.02)
+    monkeypatch.setattr("holdfast.ckpt.saver.multihost.LOOK_S", 0.05)
+    made: list[HostOf] = []
+
+    def make(*disks: Disk | None, world: int = 0) -> list[HostOf]:
+        for number, disk in enumerate(disks):
+            made.append(HostOf(tmp_path / "pages", runs, f"host{number}", world or len(disks), disk))
+        return made
+
+    yield make
+    for name in ("GATHER_S", "FOLLOW_S"):
+        monkeypatch.setattr(f"holdfast.ckpt.saver.multihost.{name}", 0.3)
+    for host in made:
+        host.saver.stop()
+    for host in made:
+        host.thread.join(40)
+        host.page.close()
+        host.shelf.free()
+
+
+def keep(hosts: list[HostOf], half: int, step: int) -> None:
+    """Give every rank a snapshot of `step`, and reserve it for the saver as rank 0 does."""
+    for slot, host in enumerate(hosts):
+        host.fill(slot, half, step, f"{slot}.w")
+    hosts[0].page.reserved = step
+
+
+def await_(ready: Any, what: Any = "") -> None:
+    limit = time.monotonic() + 20
+    while not ready():
+        assert time.monotonic() < limit, what
+        threading.Event().wait(0.005)
+
+
+def check(path: Path, step: int, names: list[str]) -> None:
+    """Assert that the checkpoint is intact and has the bytes of `step`."""
+    assert verify(path) == []
+    found = open_checkpoint(path)
+    assert found.steps == dict.fromkeys(names, step)
+    with Reader(found) as reader:
+        for name in names:
+            for (_, state), value in states(name, step).items():
+                if state != "step":
+                    assert bytes(reader.read(name, state)) == value.tobytes(), (name, state)
