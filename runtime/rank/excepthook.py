@@ -1,6 +1,6 @@
 """Report a rank's uncaught exception to the agent, which prints it once however many ranks raise it.
 
-    uncaught exception ──▶ describe() ──▶ agent (ranks/exit_reason.py) ──▶ terminal or log
+    uncaught exception ──▶ told() ──▶ agent (ranks/exit_reason.py) ──▶ terminal or log
 
 Holdfast and torch frames between the user's frames do not help to fix the script, so they are removed. The innermost
 frame is always kept. An exception raised in Holdfast's own code is shown in full.
@@ -24,7 +24,7 @@ TRACE_LIMIT: Final = 10_000
 """Only the end of a traceback is sent: the agent accepts lines of 64 KiB, and a character may take six bytes."""
 
 
-def describe(error: BaseException) -> dict[str, str]:
+def told(error: BaseException) -> dict[str, str]:
     """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace"."""
     exception = traceback.TracebackException.from_exception(error)
     frames = list(exception.stack)
@@ -76,7 +76,7 @@ def install(
             threading.Event().wait(END_S)
             return
         try:
-            send({"raised": describe(error)})
+            send({"raised": told(error)})
         except Exception as failure:  # describing or sending it failed: show both errors
             sys.__excepthook__(type(failure), failure, failure.__traceback__)
             sys.__excepthook__(kind, error, trace)
