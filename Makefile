@@ -97,7 +97,7 @@ LONG_resumes = $(call WITHIN,4,20) $(CAMPAIGN)resume_matrix \
 LONG_hosts = $(call WITHIN,6,120) $(CAMPAIGN)host_losses $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
 LONG_soak = $(call WITHIN,8,60) $(CAMPAIGN)soak $(call SIZED,--minutes 1 --layouts 2x2)
-LONG_goodput = $(call WITHIN,10,20) $(BIN)/python benchmarks/recovery/goodput.py $(call SIZED,--failures 24 --speedup 16.7)
+LONG_goodput = $(call WITHIN,10,20) $(BIN)/holdfast bench goodput $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
 	-k 'not (test_smoke or other_world or other_ranks or master_copy or tied_models or its_universal or holds_deepspeeds)'
@@ -186,7 +186,7 @@ bench-checkpoints: interop  ## benchmark checkpoint operations against DeepSpeed
 	$(VENV)/interop/bin/holdfast bench checkpoints $(ARGS)
 
 gpu: venv  ## run the tests and measurements that need a GPU
-	$(BIN)/python benchmarks/gpu.py
+	$(BIN)/holdfast bench gpu
 
 clean:  ## remove build outputs; keeps the virtual environment and run folders
 	rm -rf build dist demo-out loss.svg .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -72,7 +72,7 @@ def end_time(environment: Mapping[str, str]) -> float:
     return _number(environment, "SLURM_JOB_END_TIME") or float("inf")
 
 
-def names_come_late(environment: Mapping[str, str]) -> bool:
+def dns_may_lag(environment: Mapping[str, str]) -> bool:
     """Whether to wait for a host name that does not resolve. A Kubernetes pod has its name only once it runs."""
     return "KUBERNETES_SERVICE_HOST" in environment
 

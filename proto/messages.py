@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from .ids import NO_STEP
-from .plan import AT_FIRST, Partition, Stage
+from .plan import INITIAL_PARTITION, Partition, Stage
 
 Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
 
@@ -114,7 +114,7 @@ class Join:
     """Position in the script of the trainer that it is in."""
     inexact_since: int = 0
     """First inexact step in the history of its state; 0 if there is none."""
-    partitions: tuple[Partition, ...] = (AT_FIRST,)
+    partitions: tuple[Partition, ...] = (INITIAL_PARTITION,)
     """The partitions under which its host may hold snapshots. The last is the one that it trained with."""
     held_under: int = 0
     """Number of the partition under which the snapshots in `held` were made."""
@@ -354,9 +354,9 @@ class Form:
     """First inexact step of the run; 0 if there is none."""
     overtaken: bool = False
     """With `solo`: the other ranks have already trained with a later trainer of the script."""
-    partition: Partition = AT_FIRST
+    partition: Partition = INITIAL_PARTITION
     """The partition that the members train with."""
-    kept: Partition = AT_FIRST
+    kept: Partition = INITIAL_PARTITION
     """The partition under which the snapshots that they resume from were made."""
     spans: tuple[int, ...] = ()
     """First and last rank of each run of consecutive members, as sent to ranks. Empty if `members` lists them all."""

@@ -144,7 +144,7 @@ class Partition:
     """Empty for the stages that follow from the script's arguments."""
 
 
-AT_FIRST: Final = Partition()
+INITIAL_PARTITION: Final = Partition()
 """The partition that every job begins with."""
 
 

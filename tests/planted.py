@@ -142,7 +142,7 @@ optimizer: moments come back with other strides than their parameters
     runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
 scripts: what runs before the loop takes effect twice
-    runtime/protect/api.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    runtime/protect/loop.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     if changed := self._state.changed(): ─▶ if changed := []:
 stop notices: a notice that comes after the first look is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost

@@ -28,7 +28,7 @@ _STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 
 
 @contextlib.contextmanager
-def deaf_children() -> Iterator[None]:
+def stop_signals_blocked() -> Iterator[None]:
     """Block the job's stop signals in every process started in this context, from its first instruction.
 
     Schedulers send these signals to all processes, regardless of session. Only the agent should react to them, because

@@ -19,7 +19,7 @@ from typing import IO, Any, Final
 
 from holdfast.proto import env
 
-from .daemon import deaf_children
+from .daemon import stop_signals_blocked
 from .sockets import readable
 
 SNAPSHOT_MANAGER: Final = "holdfast.ckpt.memory.manager"
@@ -119,7 +119,7 @@ def start_daemon(
         common += ["--news-fd", str(news.write_fd)]
         pass_fds = [news.write_fd, *pass_fds]
     try:
-        with deaf_children():
+        with stop_signals_blocked():
             return subprocess.Popen(
                 [*command, *common, *arguments],
                 bufsize=0,

@@ -3,7 +3,8 @@
     frame     | 4 B header length | 4 B payload length | JSON object | payload |    unix sockets: + one descriptor
     request   {"op": …, …} ─▶ operation ─▶ {…} or {"error": {"code", "message", "fields"}}        answered in order
 
-    same host   Client ── hello: job, token, role … ──▶ Server(greet=Doorman(…))     the kernel identifies the user
+    same host   Client ── hello: job, token, role … ──▶ Server(greet=LocalAuthenticator(…))     the kernel identifies
+    the user
     other hosts connect() ◀── nonces, HMAC(token) ────▶ Server(greet=key.welcome)    the token is never sent
 
 The server runs one thread per connection, so a slow request delays only its own caller. Each proof covers its side, the
@@ -289,7 +290,7 @@ def connect(address: str, key: Key, *, patience_s: float) -> Channel:
 
 
 @dataclass(frozen=True, slots=True)
-class Doorman:
+class LocalAuthenticator:
     """Authenticates local callers: they need the same user, the job token, and one of `roles`."""
 
     what: str

@@ -43,7 +43,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ProtocolViolation
 
 from ..ipc import daemon
-from ..ipc.rpc import Call, Channel, Doorman, Operations, Server, integer
+from ..ipc.rpc import Call, Channel, LocalAuthenticator, Operations, Server, integer
 from ..ipc.sockets import readable
 from .arena import SPARES
 from .client import LIMITS
@@ -68,7 +68,7 @@ class Manager:
 
     def __init__(self, listener: socket.socket, *, job: str, token: str, ttl_s: float) -> None:
         self._ttl_s = ttl_s
-        self._doorman = Doorman("snapshot manager", job, token, ROLES)
+        self._doorman = LocalAuthenticator("snapshot manager", job, token, ROLES)
         self._worker = DigestWorker(on_fault=lambda: self._server.wake())
         self._stores = ArenaStores(job, self._worker)
         self._server = Server(listener, self._greet, self._operations(), limits=LIMITS)

@@ -43,7 +43,7 @@ def encode(
     return encoder.encode(value, path, 0), encoder.tensors
 
 
-def is_numpys(value: Any) -> bool:
+def is_numpy_scalar(value: Any) -> bool:
     """Whether the value is a supported numpy scalar (a number or a bool), as opposed to an array."""
     dtype = getattr(value, "dtype", None) if type(value).__module__ == "numpy" else None
     return dtype is not None and type(value) is dtype.type and dtype.str in _NUMPY
@@ -91,7 +91,7 @@ class _Encoder:
         if self._is_tensor(value):
             return ["T", self._tensor(value, path)]
         kind = type(value)
-        if is_numpys(value):
+        if is_numpy_scalar(value):
             number: Any = value
             return ["n", number.dtype.str + number.tobytes().hex()]
         raise ConfigError(

@@ -24,7 +24,7 @@ from typing import Any, Final
 from holdfast.proto.address import split
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
 
-from ..ipc.rpc import WIDE, Call, Doorman, FrameLimits, Key, Operations, Server
+from ..ipc.rpc import WIDE, Call, FrameLimits, Key, LocalAuthenticator, Operations, Server
 from ..memory.client import SmpClient
 from ..memory.digest import from_hex
 from .change_signal import ChangeCounter
@@ -86,7 +86,7 @@ class Protector:
         limits = FrameLimits(WIDE.header_bytes, BLOCK_BYTES)
         patience = {"patience_s": options.serve_s, "idle_s": options.idle_s}
         self._remote = Server(peers, key.welcome, self._peer_service.operations, limits=limits, **patience)
-        doorman = Doorman("protector", job, token, ROLES)
+        doorman = LocalAuthenticator("protector", job, token, ROLES)
         self._control = Server(control, doorman, self._operations(), limits=LIMITS)
 
     def stop(self, reason: str) -> None:

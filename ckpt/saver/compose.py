@@ -290,6 +290,6 @@ def plain(value: Any) -> Any:
         return [plain(item) for item in value]
     if isinstance(value, Extra):
         return f"{value.name}:{value.state}"
-    if blob.is_numpys(value):
+    if blob.is_numpy_scalar(value):
         return value.item()
     return value if value is None or isinstance(value, (bool, int, float, str)) else repr(value)

@@ -281,7 +281,7 @@ def _take_part(arguments: argparse.Namespace, run: LocalRun) -> None:
     if arguments.nnodes not in ("1", "1:1"):
         if arguments.rdzv_file:
             return _meet_by_file(arguments, run)
-        if scheduler_env.names_come_late(os.environ):
+        if scheduler_env.dns_may_lag(os.environ):
             await_name(run.options.endpoint, run.options.host_wait_s)
         place(arguments)
     if not serve_as_spare(arguments, run):

@@ -25,7 +25,7 @@ from typing import Final
 from holdfast.proto.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source, UnitCost
-from holdfast.proto.plan import AT_FIRST, Partition, Stage
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere
 
 from .join_checks import choose
@@ -60,9 +60,9 @@ class Partitioner:
     """
 
     world_size: int
-    now: Partition = AT_FIRST
+    now: Partition = INITIAL_PARTITION
     """The newest partition that any rank has trained with, or was about to."""
-    known: dict[int, Partition] = field(default_factory=lambda: {0: AT_FIRST})
+    known: dict[int, Partition] = field(default_factory=lambda: {0: INITIAL_PARTITION})
     """The partitions under which snapshots may exist, even if the ranks that made them are gone.
 
     The last one is current. It need not have the highest number, because a Form may be abandoned and a later trainer
@@ -126,7 +126,7 @@ class Partitioner:
         Redistributing microbatches moves no state, so layers move only if that is clearly better still.
         """
         stages, members, speeds = self.stages(self.now), self.members(self.now), self.stragglers.speeds()
-        if not speeds and members == self.members(AT_FIRST):
+        if not speeds and members == self.members(INITIAL_PARTITION):
             return self.home if self.now.stages else None
         best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
         for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
@@ -140,7 +140,7 @@ class Partitioner:
         if not self.home or (better is None and members == self.members(now)):
             return now
         stages = better if better is not None and members == _members(better) else None
-        if members == self.members(AT_FIRST) and stages in (None, self.home):
+        if members == self.members(INITIAL_PARTITION) and stages in (None, self.home):
             return Partition(generation)
         if stages is None and members < self.members(now):
             stages = reroute(self.stages(now), members)
@@ -154,7 +154,9 @@ class Partitioner:
     def _repartition(self, members: frozenset[int], speeds: Mapping[int, float] = EQUAL) -> tuple[Stage, ...] | None:
         """Repartition the layers over these ranks. Returns None if they do not fit."""
         costs, stages = self._costs(), self.stages(self.now)
-        usual = max(sum(costs.nbytes[unit] for unit in units) for units in _units(self.stages(AT_FIRST)).values())
+        usual = max(
+            sum(costs.nbytes[unit] for unit in units) for units in _units(self.stages(INITIAL_PARTITION)).values()
+        )
         for more in ROOM:
             found = repartition(stages, members, costs, speeds=speeds, room=dict.fromkeys(members, int(usual * more)))
             if found is not None:
@@ -195,9 +197,9 @@ class Partitioner:
 
     def as_kept(self, joined: Join) -> tuple[Join, Partition]:
         """For a finished trainer, return the report adapted to the partition of its snapshots, and that partition."""
-        kept = self.known.get(joined.held_under, AT_FIRST)
+        kept = self.known.get(joined.held_under, INITIAL_PARTITION)
         if joined.rank not in self.members(kept):
-            return joined, AT_FIRST
+            return joined, INITIAL_PARTITION
         return self._under(kept, {joined.rank: joined})[joined.rank] if kept.stages else joined, kept
 
     def resize(self, joins: Mapping[int, Join], generation: int, reachable: Callable[[int], Reachable]) -> Division:

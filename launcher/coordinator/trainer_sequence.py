@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from holdfast.proto.messages import Form, Join, Participant, StopJob
-from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.resume_step import Impossible
 
 from .actions import Action, Record
@@ -21,7 +21,7 @@ from .ranks import RankRecord
 
 
 def catch_up(
-    generation: int, rank: int, host: int, joined: Join, kept: Partition = AT_FIRST, *, overtaken: bool
+    generation: int, rank: int, host: int, joined: Join, kept: Partition = INITIAL_PARTITION, *, overtaken: bool
 ) -> list[Action]:
     """Give one rank the final state of a finished trainer. `overtaken` means that a later trainer has already run."""
     decision = choose({rank: joined}, {}, solo=True)

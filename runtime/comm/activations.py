@@ -55,10 +55,10 @@ def order_in_memory(tensor: torch.Tensor) -> tuple[int, ...]:
 def laid_out(tensor: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
     """Return the same values, stored densely with the dims in `order`. A kernel's rounding may depend on the layout."""
     straight = tensor.permute(order)
-    return tensor if straight.is_contiguous() else numbered_again(straight.contiguous(), order)
+    return tensor if straight.is_contiguous() else unpermute(straight.contiguous(), order)
 
 
-def handed_on(tensor: torch.Tensor) -> torch.Tensor:
+def as_if_transferred(tensor: torch.Tensor) -> torch.Tensor:
     """Lay out a layer's output and its gradient as a transfer would, so that rounding is the same within a rank."""
     order = order_in_memory(tensor)
     tensor = laid_out(tensor, order)
@@ -71,7 +71,7 @@ def _gradient_laid_out(order: tuple[int, ...], gradient: torch.Tensor | None) ->
     return None if gradient is None else laid_out(gradient, order)
 
 
-def numbered_again(straight: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
+def unpermute(straight: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
     """Undo `permute(order)`."""
     return straight.permute([order.index(dim) for dim in range(len(order))])
 
@@ -221,7 +221,7 @@ class Wire:
         found = []
         for body, rest, (shape, _, _, order) in zip(bodies, rests, spec.tensors, strict=True):
             flat = body[: math.prod(shape)] if not len(rest) else torch.cat([body, rest]) if len(body) else rest
-            found.append(numbered_again(flat.view([shape[dim] for dim in order]), order))
+            found.append(unpermute(flat.view([shape[dim] for dim in order]), order))
         return tuple(found), [grad for _, _, grad, _ in spec.tensors]
 
     def _receive(self, sizes: Sequence[tuple[int, torch.dtype]], incoming: Incoming, direction: int) -> Pending:
@@ -247,7 +247,7 @@ class Wire:
         used = [torch.empty(len(like), dtype=torch.bool)] if like else []
         tag = self._tag(step, microbatch, hop, _BACKWARD)
         works = [self._group.irecv(tensor.view(-1), src, tag) for tensor in (*fresh, *used)]
-        return Pending(works, (*map(numbered_again, fresh, orders), *used))
+        return Pending(works, (*map(unpermute, fresh, orders), *used))
 
     def wait_backward(self, pending: Pending) -> Gradients:
         """Wait for gradients."""

@@ -140,7 +140,7 @@ def living(kind: type) -> list[Any]:
     return [thing for thing in gc.get_referrers(*kinds) if issubclass(type(thing), kind)]
 
 
-def refuse_parts(
+def reject_hidden_ties(
     layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module], before: Collection[int], seed: int
 ) -> None:
     """Raise ConfigError if a hosted layer function returns a weight that a layer on another rank also has.

@@ -19,7 +19,7 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from ..comm.activations import Tensors, handed_on
+from ..comm.activations import Tensors, as_if_transferred
 from .loss import averaged_over
 from .partial_forward import LeaveForward, Recording, checkpoint_region, in_autograd_function
 from .traced_layout import ModelParts, Trace
@@ -142,7 +142,7 @@ class StageForward(Recording):
         self.values = {key: self.values[key] for key in live}
         for key, value in self.values.items():
             if self._laid_out.get(key, self) is not value.grad_fn:
-                self.track(key, self.objects[key], handed_on(value))
+                self.track(key, self.objects[key], as_if_transferred(value))
                 self._laid_out[key] = self.values[key].grad_fn
 
     def call_block(self, path: str, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -40,7 +40,7 @@ def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[f
     return [exact_sum([value * value for value in itertools.islice(values, count)]) for count in counts]
 
 
-def take_turns(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:
+def assign_norm_ranks(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:
     """For each (ranks that have a gradient, its size), choose the rank that computes its norm, balancing the work."""
     seen: Counter[tuple[tuple[int, ...], int]] = Counter()
     found = []

@@ -30,7 +30,7 @@ from ..comm.shares import ShareTransport
 from .grad_buckets import Bucket, Buffer, Values, allocate
 from .grad_exchange import Exchange, Holders
 from .tree_sum import Node, maximal_nodes, tree_total
-from .zero1_ranges import Range, cut_unit
+from .zero1_ranges import Range, shard_layer
 
 BUCKET_BYTES = 8 << 20
 """A bucket is closed when it has this size. Its gradients are then still in the CPU's cache when they are added."""
@@ -245,6 +245,6 @@ def _parts(
     found: dict[Slot, tuple[Range, ...]] = {}
     for unit in (unit for unit in units if apart.get(unit)):
         places = [place for place, parameter in enumerate(parameters[unit]) if parameter.is_contiguous()]
-        cuts = cut_unit([parameters[unit][place].numel() for place in places], holders, unit)
+        cuts = shard_layer([parameters[unit][place].numel() for place in places], holders, unit)
         found |= {(unit, place): cut for place, cut in zip(places, cuts, strict=True) if place in apart[unit]}
     return found

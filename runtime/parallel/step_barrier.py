@@ -1,8 +1,8 @@
 """The values that the barrier of each step all-reduces, with a result that does not depend on the order of addition.
 
-    Brought: | snapshots held | learning rate | data checksums | losses | counts | tokens | squared norm |
+    BarrierValues: | snapshots held | learning rate | data checksums | losses | counts | tokens | squared norm |
 
-    each rank's Brought ──▶ added pairwise in any order ──▶ Gathered: the step's loss, norm and learning rate
+    each rank's BarrierValues ──▶ added pairwise in any order ──▶ BarrierResult: the step's loss, norm and learning rate
 
 Each sum is represented without error as PARTS non-overlapping floats, and is rounded once at the end. It therefore does
 not depend on which rank computed what, and the message does not grow with the number of ranks, microbatches or
@@ -88,7 +88,7 @@ def _mixed(microbatch: int, read: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Brought:
+class BarrierValues:
     """The contribution of one rank to the barrier, or the sum of several contributions."""
 
     held: tuple[Holdings, ...]
@@ -106,11 +106,11 @@ class Brought:
     squares: tuple[float, ...] = exact(())
     """The squared gradient norm."""
 
-    def __add__(self, other: Brought) -> Brought:
+    def __add__(self, other: BarrierValues) -> BarrierValues:
         """Combine two contributions. The operation is exactly associative and commutative."""
         first, second = (self, other) if self.rank < other.rank else (other, self)
         trains = min(self, other, key=lambda one: one.trains)
-        return Brought(
+        return BarrierValues(
             common((*first.held, *second.held)),
             first.rank,
             trains.rate,
@@ -139,7 +139,7 @@ class Brought:
         return torch.tensor([*head, *self.losses, *self.counts, *self.tokens, *self.squares], dtype=torch.float64)
 
     @staticmethod
-    def of(vector: torch.Tensor) -> Brought:
+    def of(vector: torch.Tensor) -> BarrierValues:
         """Decode the output of vector()."""
         values = vector.tolist()
         width = len(Holdings._fields)
@@ -147,7 +147,7 @@ class Brought:
         rank, rate, trains, balance, whole, *edges = values[2 * width : 2 * width + 9]
         data = DataRead(int(balance), int(whole), (edges[0], edges[1]), (edges[2], edges[3]))
         sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 9, len(values), PARTS)]
-        return Brought(held, int(rank), rate, trains, data, *sums)
+        return BarrierValues(held, int(rank), rate, trains, data, *sums)
 
 
 def entered(ledger: int, data: int) -> int:
@@ -157,11 +157,11 @@ def entered(ledger: int, data: int) -> int:
 
 def add(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
     """Add two encoded contributions."""
-    return (Brought.of(one) + Brought.of(other)).vector()
+    return (BarrierValues.of(one) + BarrierValues.of(other)).vector()
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class BarrierResult:
     """The result of the barrier, which is the same in every layout."""
 
     loss: float
@@ -182,10 +182,10 @@ class Gathered:
         return newest_common([rank[:2] for rank in self.holdings])
 
     @staticmethod
-    def of(all_ranks: Brought) -> Gathered:
+    def of(all_ranks: BarrierValues) -> BarrierResult:
         """Compute the result from the sum of all ranks' contributions."""
         count, square = all_ranks.counts[0], all_ranks.squares[0]
-        return Gathered(
+        return BarrierResult(
             all_ranks.losses[0] / count if count else math.nan,
             count,
             int(all_ranks.tokens[0]),

@@ -28,7 +28,7 @@ from holdfast.proto.plan import Plan
 from ..comm.group import Group
 from ..comm.tags import ZERO
 from .zero1_check import prove, stand_in
-from .zero1_ranges import BLOCKED, Range, cut_unit
+from .zero1_ranges import BLOCKED, Range, shard_layer
 
 Key = tuple[int, str]
 
@@ -141,7 +141,7 @@ def make_shards(plan: Plan, rank: int, parameters: Mapping[Key, nn.Parameter]) -
         holders = plan.workers(unit)
         keys = [key for key, parameter in parameters.items() if key[0] == unit and parameter.is_contiguous()]
         if len(holders) > 1 and keys:
-            ranges = cut_unit([parameters[key].numel() for key in keys], len(holders), first=unit)
+            ranges = shard_layer([parameters[key].numel() for key in keys], len(holders), first=unit)
             cuts |= {key: _Cut(holders, parts) for key, parts in zip(keys, ranges, strict=True)}
     return Shards(rank, parameters, cuts) if cuts else None
 

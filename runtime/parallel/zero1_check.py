@@ -23,7 +23,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from .zero1_ranges import Range, cut_unit
+from .zero1_ranges import Range, shard_layer
 
 Shapes = tuple[tuple[int, ...], ...]
 
@@ -88,7 +88,7 @@ def _prove(
         return [torch.randn(shape, generator=generator).to(device, dtype) for shape in shapes]
 
     start = drawn()
-    ranges = cut_unit([tensor.numel() for tensor in start], HOLDERS)
+    ranges = shard_layer([tensor.numel() for tensor in start], HOLDERS)
     wholes = [nn.Parameter(tensor.clone()) for tensor in start]
     whole = _like(optimizer, group, wholes)
     holders: list[tuple[torch.optim.Optimizer, list[nn.Parameter]]] = []

@@ -37,7 +37,7 @@ def grain_of(elements: int) -> int:
     return chunk_bytes_for(elements * _ITEM_BYTES) // _ITEM_BYTES if elements >= BLOCKED else GRAIN
 
 
-def cut_unit(sizes: Sequence[int], holders: int, first: int = 0) -> tuple[tuple[Range, ...], ...]:
+def shard_layer(sizes: Sequence[int], holders: int, first: int = 0) -> tuple[tuple[Range, ...], ...]:
     """Return each holder's element range of each parameter of a layer, given the parameters' sizes.
 
     `first` is the holder that wins ties. Vary it by layer, so that the small parameters do not all land on one holder.

@@ -26,7 +26,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.plan import Plan
 
-from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, handed_on
+from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, as_if_transferred
 from ..comm.group import Group
 from ..data.source import DataSource
 from ..device import rng
@@ -291,7 +291,7 @@ class _Run:
         """Run a hop of a list of layers. Returns its outputs, and the loss if it is the last hop."""
         hops = self.x._plan.paths[action.microbatch].hops
         for unit in hops[action.hop].units:
-            tensors = tuple(map(handed_on, self.unit_forward(unit, tensors, action.microbatch)))
+            tensors = tuple(map(as_if_transferred, self.unit_forward(unit, tensors, action.microbatch)))
         return tensors, self.loss(tensors, action.microbatch) if action.hop == len(hops) - 1 else None
 
     def model_forward(self, action: Action, inputs: Tensors) -> tuple[Tensors, torch.Tensor | None]:

@@ -46,7 +46,7 @@ from holdfast.proto.messages import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, reserved
 
 from ..rank.fault_injection import Injector
-from ..rank.fork_hooks import part_from_children
+from ..rank.fork_hooks import install_fork_hooks
 from ..rank.session import Session
 from ..rank.shutdown import DeferredSignals, die_of
 from .checkpointing import SharedSaver
@@ -122,7 +122,7 @@ class Foreign:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
             )
-        part_from_children()
+        install_fork_hooks()
         # The store of torchrun's agent still has the keys of earlier attempts, so each attempt uses a random prefix.
         attempt = torch.tensor([secrets.randbits(62)], device=device)
         if grouped:

@@ -496,7 +496,7 @@ class ProtectedLoop:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
             self._formed = formed
         self._session.lease.joined(formed.generation, formed.resume_step)
-        self._snapshots.goes_on_from(formed.resume_step, formed.kept.number)
+        self._snapshots.resume_from_step(formed.resume_step, formed.kept.number)
         rungs = {source.rung for source in sources}
         self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")
         note, ranks = "", self._session.identity.world_size

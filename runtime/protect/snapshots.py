@@ -164,7 +164,7 @@ class ScriptSnapshots(Snapshots):
             with self._gate:  # the change may have started during the copy; no rank relies on this step yet
                 self._discard_step(job.step)
 
-    def goes_on_from(self, step: int, before: int) -> None:
+    def resume_from_step(self, step: int, before: int) -> None:
         """Prepare to resume after `step`. Newer snapshots will be recomputed, and older ones are not needed.
 
         If the step was snapshotted under another partition, `before`, it is retained until all ranks hold a step under

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
-from holdfast.ckpt.memory.metadata import is_numpys
+from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
 from ..state.dtensor import is_sharded
 from ..state.tensor_views import DTYPES
@@ -83,7 +83,7 @@ class Packer:
             self._left -= 1
             if self._left < 0:
                 raise _TooLarge
-        if value is None or type(value) in (bool, int, float, str, bytes) or is_numpys(value):
+        if value is None or type(value) in (bool, int, float, str, bytes) or is_numpy_scalar(value):
             return value
         if id(value) in self._references:
             return "reference", self._references[id(value)]

@@ -13,10 +13,11 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-OURS: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+OURS: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 LINE_LIMIT: Final = 300
 END_S: Final = 30.0
 """How long a rank that failed because of another rank waits for the agent to terminate it."""

@@ -22,7 +22,7 @@ from typing import Final
 _PR_SET_PDEATHSIG: Final = 1
 
 
-def part_from_children() -> None:
+def install_fork_hooks() -> None:
     """Install the fork hooks. Call this before the rank opens its connections."""
     # Otherwise gRPC delays each fork until its threads pause, and complains on stderr when they do not.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

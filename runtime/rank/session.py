@@ -51,7 +51,7 @@ from . import excepthook
 from .client import AgentLink, Member
 from .config import Identity
 from .fault_injection import Injector
-from .fork_hooks import part_from_children
+from .fork_hooks import install_fork_hooks
 from .heartbeat import Lease
 from .shutdown import Stopping
 
@@ -127,7 +127,7 @@ class Seat:
     """Per-process resources that all trainers of a script share."""
 
     def __init__(self, identity: Identity, faults: tuple[ScriptedFault, ...]) -> None:
-        part_from_children()
+        install_fork_hooks()
         link = AgentLink(identity)
         self.injector = Injector(identity.rank, faults, link.page)
         self.lease = Lease(link.page, self.injector.ordered)

@@ -511,7 +511,7 @@ class Snapshots:
         self._record(half, step)
         self._under[half] = partition
 
-    def relaid(self) -> None:
+    def invalidate_size(self) -> None:
         """Invalidate the cached snapshot size after repartitioning."""
         self._image_bytes = None
 

@@ -346,7 +346,7 @@ class Trainer:
             yield Step(self, number)
             if self.step < number:
                 self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
-            self._session.guarded(self._worker.engine.adjustments.check_behind)
+            self._session.guarded(self._worker.engine.adjustments.check_after_run)
         self._finish()
         if tracer is not None and self.step == tracer.last_step < wanted:
             tracer.exit()
@@ -461,7 +461,7 @@ class Trainer:
             )
         self._session.stopping.border()
         started = time.monotonic()
-        self._session.guarded(lambda: self._worker.engine.adjustments.made_for(number))
+        self._session.guarded(lambda: self._worker.engine.adjustments.record_for(number))
         self._worker.engine.loop.capture(number)
         recovered = self._session.guarded(lambda: self._worker.survive(lambda: self._worker.advance(number)))
         return self._result(number, started, recovered)

@@ -23,7 +23,7 @@ from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Pace, UnitCost
-from holdfast.proto.plan import AT_FIRST, Partition, Plan, Stage, stages_of
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Plan, Stage, stages_of
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group
@@ -34,10 +34,10 @@ from ..device.backend import choose_device, numerics_identity
 from ..layers.state import check_layers, kind_of
 from ..layers.tied_weights import Tie, agree
 from ..model.split import SplitModel
-from ..parallel.grad_norm import squared_norms, take_turns
+from ..parallel.grad_norm import assign_norm_ranks, squared_norms
 from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import gather_metrics
-from ..parallel.step_barrier import Brought, DataRead, Gathered, add, check_data, entered, exact
+from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
 from ..pipeline.executor import LOSS, Executor, Numerics, Outcome
 from ..pipeline.schedule import make_schedule
 from ..pipeline.shadow_layers import Shadows
@@ -52,7 +52,7 @@ from .layer_builder import LayerBuilder, origin_of
 from .layout import Layout
 from .loop_memory import LoopMemory
 from .loss_scaler import LossScaler
-from .lr_overrides import Adjustments
+from .lr_overrides import OptimizerOverrides
 from .prefetch import Feed
 from .recovery.inexact import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
@@ -108,12 +108,12 @@ class Engine:
         self.device = choose_device(config.device, identity.local_rank)
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
-        self.division = AT_FIRST
+        self.division = INITIAL_PARTITION
         self.plan = self.layout.training()
         self._home = self.plan.digest()
         self.scaler = LossScaler(config.loss_scale)
         self.roll_forward = RollForward()
-        self.adjustments = Adjustments()
+        self.adjustments = OptimizerOverrides()
         self.loop = LoopMemory(self.rank)
         self.numerics = Numerics(config.seed, config.autocast, config.checkpoint_activations)
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
@@ -144,7 +144,7 @@ class Engine:
     def _host(self, *, filled: bool) -> None:
         """Build this rank's layers and optimizer. Unless `filled`, the weights stay uninitialized until load()."""
         config, identity = self.config, self._identity
-        first = not identity.incarnation and self.division is AT_FIRST
+        first = not identity.incarnation and self.division is INITIAL_PARTITION
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
         self.ties, self._filled = self._builder.ties, filled
         self.outside = Outside(self.state.modules if self.model is None else {"the model": self.model.module})
@@ -275,7 +275,8 @@ class Engine:
         """Start training over `group` once all ranks agree on their position. Raises ConfigError if they do not.
 
         The ranks also exchange their parameter names, to find tied weights, and their snapshot holdings. `left` has
-        Adjustments.parting() of the ranks that have left. Returns why the run is inexact from here on (empty if it is
+        OptimizerOverrides.parting() of the ranks that have left. Returns why the run is inexact from here on (empty
+        if it is
         exact), and the holdings of all ranks.
         """
         self._group, self._tied = group, TiedGradients()
@@ -322,12 +323,12 @@ class Engine:
         parts = self.state.shards.apart if self.state.shards is not None else frozenset()
         workers = {unit: self.plan.workers(unit) for unit in self.plan.worked(self.rank)}
         whole = [key for key in self._worked if key not in later and key not in parts]
-        measurers = take_turns([(workers[key[0]], self.state.parameters[key].numel()) for key in whole])
+        measurers = assign_norm_ranks([(workers[key[0]], self.state.parameters[key].numel()) for key in whole])
         return {*parts, *(key for key, rank in zip(whole, measurers, strict=True) if rank == self.rank)}
 
     # ---- a step -------------------------------------------------------------------------------------
 
-    def compute(self, ready: Callable[[], Holdings]) -> tuple[Gathered, Gradients]:
+    def compute(self, ready: Callable[[], Holdings]) -> tuple[BarrierResult, Gradients]:
         """Run the next step through its barrier. Returns the values gathered from all ranks, and the gradients.
 
         `ready` is called before the barrier, after which the state may change, and returns this rank's snapshot
@@ -366,7 +367,9 @@ class Engine:
         self.shadows.hand_on(group, gradients)
         return gradients
 
-    def _gather(self, group: Group, step: int, outcome: Outcome, gradients: Gradients, holdings: Holdings) -> Gathered:
+    def _gather(
+        self, group: Group, step: int, outcome: Outcome, gradients: Gradients, holdings: Holdings
+    ) -> BarrierResult:
         """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
         self._lease.renew(Phase.EXCHANGE)
         losses, digests = outcome.losses, self.feed.source.digests(step)
@@ -376,7 +379,7 @@ class Engine:
         squares = squared_norms([(g, self.state.parameters[key].numel()) for key, g in present])
         self.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
         rate = self.state.learning_rate
-        mine = Brought(
+        mine = BarrierValues(
             (holdings,),
             self.rank,
             rate,
@@ -389,15 +392,15 @@ class Engine:
         )
         self._lease.renew(Phase.WAITING)
         metrics = gather_metrics(group, outcome.metrics) if self.config.metrics is not None else {}
-        total = Brought.of(group.reduce(mine.vector(), add))
+        total = BarrierValues.of(group.reduce(mine.vector(), add))
         if not total.data.same:
             row = torch.full((self.plan.microbatches,), math.nan, dtype=torch.float64)
             for microbatch, read in digests.items():
                 row[microbatch] = read
             check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
-        return replace(Gathered.of(total), metrics=metrics)
+        return replace(BarrierResult.of(total), metrics=metrics)
 
-    def apply(self, gathered: Gathered, gradients: Gradients) -> None:
+    def apply(self, gathered: BarrierResult, gradients: Gradients) -> None:
         """Apply the next step's update. No other rank's failure can interrupt it before the ZeRO-1 all-gather."""
         config, lease, step = self.config, self._lease, self.step + 1
         lease.renew(Phase.OPTIMIZER)
@@ -436,7 +439,7 @@ class Engine:
         self.roll_forward.applied(step, gathered)
         self.lossy.applied(mean, scale)
 
-    def apply_pending(self, gathered: Gathered, born: int) -> None:
+    def apply_pending(self, gathered: BarrierResult, born: int) -> None:
         """Commit the pending step with the barrier result that other ranks got, exactly as if uninterrupted."""
         pending = self.roll_forward.pending
         assert pending is not None, "the coordinator only rolls forward ranks with a pending step"

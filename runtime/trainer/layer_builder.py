@@ -11,7 +11,7 @@ from torch import nn
 from holdfast.proto.plan import Plan
 
 from ..layers.state import LayerSpec, ModelState, build_unit, resting
-from ..layers.tied_weights import Tie, equalise, find_ties, living, refuse_parts, reunite, separate
+from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
 from .config import TrainerConfig
 
@@ -42,7 +42,7 @@ class LayerBuilder:
         before = {id(parameter) for parameter in living(nn.Parameter)} if makes and first else None
         modules = {u: build_unit(kept.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
         if before is not None:
-            refuse_parts(layers, modules, before, config.seed)
+            reject_hidden_ties(layers, modules, before, config.seed)
         self.ties, self._kept = find_ties(layers, modules), {}
         separate(layers, modules)
         self.resting = resting(layers, modules) if self._model is None else []

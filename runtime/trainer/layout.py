@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import AT_FIRST, Partition, Plan, longest_run, staged_plan
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Plan, longest_run, staged_plan
 from holdfast.proto.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
@@ -79,12 +79,12 @@ class Layout:
         blocks = longest_run(kinds_of(layers)) if config.blocks is None else _given(config.blocks, len(layers))
         return Layout(config, len(layers), stages, replicas, True, config.shadows or plus, single, blocks)
 
-    def training(self, division: Partition = AT_FIRST) -> Plan:
+    def training(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan of a training step."""
         plan, size = self.of_groups(division), self.config.accumulate
         return replace(plan, paths=tuple(path for path in plan.paths for _ in range(size))) if size > 1 else plan
 
-    def of_groups(self, division: Partition = AT_FIRST) -> Plan:
+    def of_groups(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan with one path per group of `accumulate` microbatches. The coordinator assigns such groups."""
         if division.stages:
             last = max(rank for stage in division.stages for rank in stage.ranks)
@@ -103,7 +103,7 @@ class Layout:
         )
         return alone(plan) if self.single else plan
 
-    def validation(self, microbatches: int, division: Partition = AT_FIRST) -> Plan:
+    def validation(self, microbatches: int, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return a forward-only plan that visits the layers in order, on the ranks that host them for training.
 
         The plan has at least one microbatch per replica. The executor skips any beyond the requested number.

@@ -43,7 +43,7 @@ class _Record:
     """Step -> the changed settings of each group; empty if nothing changed."""
 
 
-class Adjustments:
+class OptimizerOverrides:
     """Records the script's overrides and reapplies them in repeated steps. Main thread only."""
 
     def __init__(self) -> None:
@@ -132,7 +132,7 @@ class Adjustments:
         for group, values in zip(self._groups, settings, strict=True):
             group.update(values)
 
-    def made_for(self, step: int) -> None:
+    def record_for(self, step: int) -> None:
         """Record the overrides when the script runs `step`. Raises ConfigError if the trainable parameters changed."""
         same = len(self._groups) == len(self._captured) and all(p.requires_grad for p in self._trained)
         if not same or any(p.requires_grad for p in self._frozen):
@@ -149,7 +149,7 @@ class Adjustments:
         """Apply the overrides of `step`, each time that it starts."""
         self._put(self._made.get(step, []) or [{} for _ in self._groups])
 
-    def check_behind(self) -> None:
+    def check_after_run(self) -> None:
         """Check at the end of the loop body that nothing was overridden after `step.run()`. Raises ConfigError."""
         if names := sorted({name for values in self._changed() for name in values}):
             raise ConfigError(

@@ -40,7 +40,7 @@ def elsewhere(engine: Engine) -> dict[int, nn.Module]:
     }
 
 
-def start_alike(engine: Engine, group: Group) -> None:
+def sync_initial_weights(engine: Engine, group: Group) -> None:
     """Copy rank 0's weights and buffers to the ranks whose values differ. Collective. Raises Fenced or PeerLost.
 
     A rank that has already started is never treated as rank 0 here. If it was restored at step 0, its hosted layers

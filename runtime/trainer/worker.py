@@ -18,7 +18,7 @@ from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
-from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group
@@ -35,7 +35,7 @@ from .initial_weights import share_initial_weights
 from .recovery.migration import Live, Migration
 from .recovery.restore import restore_state
 from .step_timing import PaceWindow
-from .weight_sync import recall, spread, start_alike
+from .weight_sync import recall, spread, sync_initial_weights
 
 
 class Worker:
@@ -54,7 +54,7 @@ class Worker:
         self.memory = Memory(engine, self.snapshots, session)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
-        self._divisions: tuple[Partition, ...] = (AT_FIRST,)
+        self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)
         self._migration: Migration | None = None
         """Set until the optimizer state of migrated layers has arrived."""
         self._pace = PaceWindow()
@@ -221,7 +221,7 @@ class Worker:
             self._migration.start()
         if engine.step == 0:
             if engine.model is None:
-                start_alike(engine, group)
+                sync_initial_weights(engine, group)
             else:
                 share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
@@ -243,7 +243,7 @@ class Worker:
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
         own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
         if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
-            self.snapshots.relaid()
+            self.snapshots.invalidate_size()
         if group is None or not moves:
             return None
         self._migration = Migration(engine, self.memory, group, formed, self.session.lease)

@@ -16,9 +16,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-from holdfast.benchmarks.recovery.rank_failure import lines  # noqa: E402
 from holdfast.ckpt.memory.client import SmpClient  # noqa: E402
 from holdfast.launcher import job_registry as registry  # noqa: E402
+from holdfast.runtime.testing.report import lines  # noqa: E402
 
 from long.campaign import LAYOUTS, SCRIPT, Run, plan_faults, run_job, verify  # noqa: E402
 from support import warm  # noqa: E402

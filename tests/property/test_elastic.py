@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import combinations, pairwise, product
+from collections.abc import Mapping
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast.proto.elastic_planner import WORTH_MOVING, Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.plan import Stage, staged_plan, stages_of
-from holdfast.proto.planner import grid_plan, share
+from holdfast.proto.planner import grid_plan
+from holdfast.runtime.testing.oracles import every_plan
 
 Job = tuple[tuple[Stage, ...], frozenset[int], Costs]
 
@@ -27,23 +27,6 @@ def jobs(draw: st.DrawFn, ranks_max: int, layers_max: int, microbatches_max: int
     seconds = draw(st.lists(st.sampled_from((1.0, 1.0, 1.0, 0.0, 0.1, 7.0)), min_size=layers, max_size=layers))
     nbytes = draw(st.lists(st.sampled_from((1, 1, 1, 0, 9)), min_size=layers, max_size=layers))
     return full, frozenset(members), Costs(tuple(seconds), tuple(nbytes))
-
-
-def every_plan(full: tuple[Stage, ...], members: frozenset[int]) -> Iterator[tuple[Stage, ...]]:
-    """All cuts of the layers over all divisions of the ranks, microbatches dealt evenly."""
-    layers, microbatches = sum(stage.units for stage in full), sum(full[0].microbatches)
-    for stages in range(1, min(layers, len(members)) + 1):
-        cuts = [tuple(pairwise((0, *cut, layers))) for cut in combinations(range(1, layers), stages - 1)]
-        for places in product(range(stages), repeat=len(members)):
-            groups = [
-                tuple(rank for rank, at in zip(sorted(members), places, strict=True) if at == stage)[:microbatches]
-                for stage in range(stages)
-            ]
-            if all(groups):
-                dealt = [tuple(len(block) for block in share(microbatches, len(group))) for group in groups]
-                for cut in cuts:
-                    parts = zip(cut, groups, dealt, strict=True)
-                    yield tuple(Stage(end - begin, group, counts) for (begin, end), group, counts in parts)
 
 
 def check(plan: tuple[Stage, ...], full: tuple[Stage, ...], members: frozenset[int]) -> None:

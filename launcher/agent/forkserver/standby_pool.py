@@ -23,7 +23,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 
 from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from ..event_loop import Loop
@@ -81,7 +81,7 @@ class Zygote:
             os.write(descriptors[1], learnt.encode())
             command += ["--learnt", str(descriptors[1])]
         try:
-            with theirs, deaf_children():
+            with theirs, stop_signals_blocked():
                 self.process = self.start(command, descriptors, {**environment, **ZYGOTE_ENVIRONMENT})
         finally:
             for descriptor in descriptors[1:]:

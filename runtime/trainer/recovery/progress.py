@@ -20,13 +20,13 @@ OWN: Final = frozenset({"names", "weight_decay", "eps"})
 """Settings that belong to a group's parameters, and are never taken from the live rank."""
 
 
-def present_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
+def progress_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return the part of a live rank's metadata that a recovering rank uses."""
     taken = ("report", "scaler", "data", "scheduler", "groups", "lossy")
     return {key: metadata[key] for key in taken if key in metadata} | {"born": metadata["origin"]["generation"]}
 
 
-def compose_present(
+def merge_progress(
     own: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], present: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the metadata that brings a rank to the job's current step.
@@ -34,7 +34,7 @@ def compose_present(
     Args:
         own: The rank's own metadata, either initial or from an older step.
         groups: Its parameter groups as the script created them, with parameter names.
-        present: The result of present_of() on a live rank.
+        present: The result of progress_of() on a live rank.
     """
     meta = {**own, **{key: present[key] for key in ("report", "scaler", "data")}}
     meta["origin"] = {**own["origin"], "generation": present["born"]}

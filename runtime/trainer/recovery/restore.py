@@ -31,13 +31,13 @@ from holdfast.proto.recovery.neighbours import Average, Copy, Recipe, UnitLayout
 
 from ...comm.group import Group
 from ...layers.state import LayerSpec, name_in_block
-from ...parallel.step_barrier import Gathered
+from ...parallel.step_barrier import BarrierResult
 from ...rank.heartbeat import Lease
 from ...recovery.disk import Checkpoints
 from ...recovery.memory import Memory
 from ...recovery.peer import Parcel, receive_parcel, send_parcel, transfer_state
 from ..engine import Engine
-from .progress import compose_present, present_of
+from .progress import merge_progress, progress_of
 
 log = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ def restore_state(
 # ---- 1: roll forward ---------------------------------------------------------------------------------
 
 
-def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[Gathered, int]:
+def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[BarrierResult, int]:
     """Return the result of the barrier of `step`, and the generation in which the step was applied. Collective."""
     rolled, mine = engine.roll_forward, None
     if rolled.told is not None and rolled.told_step == engine.step == step:
@@ -97,7 +97,7 @@ def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease)
     rows = [json.loads(row) for row in group.allgather_bytes(json.dumps(mine).encode()).values()]
     row = next(row for row in rows if row is not None)
     holdings = tuple(Holdings(*rank) for rank in row["gathered"]["holdings"])
-    return Gathered(**{**row["gathered"], "holdings": holdings}), row["born"]
+    return BarrierResult(**{**row["gathered"], "holdings": holdings}), row["born"]
 
 
 # ---- 3 to 5: inexact recovery ------------------------------------------------------------------------
@@ -206,7 +206,7 @@ def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]
     ]
     scalars = metadata.get("scalars", {})
     contents = {
-        "present": present_of(metadata) if giver else None,
+        "present": progress_of(metadata) if giver else None,
         "scalars": {name: values for name, values in scalars.items() if _unit(name) in moments},
         "rebuilt": {str(unit): since for unit, since in engine.lossy.boosts.since.items() if unit in moments},
     }
@@ -220,7 +220,7 @@ def _load_stale(engine: Engine, memory: Memory, formed: Form, present: Mapping[s
     def over(own: Mapping[str, Any]) -> dict[str, Any]:
         since = present.get("lossy", {}).get("since", 0)
         rebuilt = own.get("lossy", {}).get("rebuilt", {})
-        return {**compose_present(own, groups, present), "lossy": {"since": since, "rebuilt": rebuilt}}
+        return {**merge_progress(own, groups, present), "lossy": {"since": since, "rebuilt": rebuilt}}
 
     return memory.restore(formed, over)
 
@@ -245,7 +245,7 @@ def _load_combined(
     rebuilt = {unit: since for parcel in parcels.values() for unit, since in parcel.metadata["rebuilt"].items()}
     rebuilt |= {str(r.unit): step for r in recipes if isinstance(r, Average) or not r.exact}
     own = engine.metadata()
-    meta = compose_present(own, own.get("groups", []), present)
+    meta = merge_progress(own, own.get("groups", []), present)
     meta["scalars"] = {name: v for parcel in parcels.values() for name, v in parcel.metadata["scalars"].items()}
     meta["lossy"] = {"since": present.get("lossy", {}).get("since", 0), "rebuilt": rebuilt}
     engine.load(step, tensors, meta)

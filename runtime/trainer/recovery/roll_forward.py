@@ -15,7 +15,7 @@ import torch
 
 from holdfast.proto.ids import NO_STEP
 
-from ...parallel.step_barrier import Gathered
+from ...parallel.step_barrier import BarrierResult
 from ..rollback import Undo
 
 Gradients = dict[tuple[int, str], torch.Tensor | None]
@@ -36,7 +36,7 @@ class RollForward:
 
     def __init__(self) -> None:
         self.pending: PendingStep | None = None
-        self.told: Gathered | None = None
+        self.told: BarrierResult | None = None
         self.told_step = NO_STEP
 
     @property
@@ -44,7 +44,7 @@ class RollForward:
         """The number of the pending step, or NO_STEP."""
         return self.pending.step if self.pending is not None else NO_STEP
 
-    def applied(self, step: int, gathered: Gathered) -> None:
+    def applied(self, step: int, gathered: BarrierResult) -> None:
         """Record that `step` was committed with the barrier result `gathered`."""
         self.pending, self.told, self.told_step = None, gathered, step
 

@@ -96,7 +96,7 @@ def main() -> None:
     told = (arguments.out / f"told{rank}").open("w")
 
     def comes_to(point: str, step: int) -> None:
-        run._session.injector.at(point, step)
+        run._implementation._session.injector.at(point, step)
         if (point, step) == (place, stays):
             print("stays", file=told, flush=True)
             threading.Event().wait(arguments.patience)

@@ -53,7 +53,7 @@ def main() -> None:
         model.eval()
         with torch.no_grad():
             seen += [plain(x).item() + torch.rand(1).item() for (x,) in DataLoader(validation)]
-        run._session.injector.at("applied", run.step)
+        run._implementation._session.injector.at("applied", run.step)
     arguments.out.mkdir(parents=True, exist_ok=True)
     states = {"model": plain.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
     torch.save(states, arguments.out / f"state{dist.get_rank()}.pt")

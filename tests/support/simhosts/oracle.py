@@ -18,7 +18,7 @@ from holdfast.launcher.coordinator.quorum import Election, Try, may_elect
 from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, JobDone
-from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 
 from .process import UNTIL
@@ -72,7 +72,7 @@ class Oracle:
         self.cut_off: dict[Coordinator, set[Machine]] = {}  # unreachable when it decided on its last Form
         self.cut_ns = -2 * SILENT_NS  # when the newest cut began
         self.decided_ns: dict[Coordinator, int] = {}
-        self.partitions: dict[int, Partition] = {0: AT_FIRST}
+        self.partitions: dict[int, Partition] = {0: INITIAL_PARTITION}
         self.kept = Durability()  # the result of the newest barrier
         # machines whose ranks got that result -> (boot count, host number)
         self.keeping: dict[Machine, tuple[int, int]] = {}

@@ -21,7 +21,7 @@ from holdfast.proto.messages import (
     Restored,
     Suspect,
 )
-from holdfast.proto.plan import AT_FIRST, Partition
+from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.runtime.rank.protocol import RankProtocol
 from holdfast.runtime.snapshot.double_buffer import choose, choose_spare, former
@@ -48,7 +48,7 @@ class Process(Client):
         self.joined = 0  # newest generation that it joined
         self.form: Form | None = None  # the Form of its current generation
         self.ready = not self.world.elastic  # it has finished its setup
-        self.partitions: tuple[Partition, ...] = (AT_FIRST,)  # the last is its own
+        self.partitions: tuple[Partition, ...] = (INITIAL_PARTITION,)  # the last is its own
         self.halves, self.under = [NO_STEP, NO_STEP], [0, 0]  # its view of its snapshot buffers
         self.former: int | None = None  # the partition that the job switched from
         self.broken = self.copying = self.leaving = False

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[3]
 
-from holdfast.benchmarks.harness.report import Report  # noqa: E402
 
 from long.host_losses import Clock, Log, combinations  # noqa: E402
 
@@ -44,19 +40,3 @@ def test_a_budget_allows_no_loss_that_would_end_after_it() -> None:
     assert not Clock(time.monotonic() + 9.0, job_s=10.0, losses=[7.0]).has_time(job=False)
     assert Clock(time.monotonic() + 12.0, job_s=10.0, losses=[7.0]).has_time(job=False)
     assert not Clock(time.monotonic() + 12.0, job_s=10.0, losses=[7.0]).has_time(job=True)
-
-
-def test_a_table_names_the_machine_and_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    path = tmp_path / "table.md"
-    monkeypatch.setattr(sys, "argv", ["/somewhere/x.py", "--rounds", "2", "--markdown", str(path)])
-    report = Report(path, "A claim")
-    report.line({"ratio": 0.5})
-    report.table(["ratio"], [[0.5]], "A note.")
-    report.close()
-    text = path.read_text()
-    assert text.startswith("## A claim\n\n`python benchmarks/x.py --rounds 2`\n\n")
-    assert "| ratio |\n| --- |\n| 0.5 |\n\nA note.\n\n```json\n" in text
-    assert str(tmp_path) not in text
-    assert capsys.readouterr().out == '{"ratio": 0.5}\n'

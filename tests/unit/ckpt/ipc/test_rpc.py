@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, Doorman, FrameLimits, Key, Server, connect
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, FrameLimits, Key, LocalAuthenticator, Server, connect
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation, SnapshotCorrupt
 
 SMALL = FrameLimits(1000, 100)
@@ -126,7 +126,7 @@ class Service:
             "block": (everybody, lambda call: {"ended": self.blocked.wait(10.0)}),
             "end": (("agent",), lambda call: {}),
         }
-        doorman = Doorman("test service", "job", "token", everybody)
+        doorman = LocalAuthenticator("test service", "job", "token", everybody)
         self.server = Server(self._listener, doorman, operations, limits=SMALL)
         threading.Thread(target=self.server.run, daemon=True).start()
 

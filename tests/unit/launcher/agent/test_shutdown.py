@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.ckpt.ipc.daemon import deaf_children
+from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.manager import watch_ranks
 from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
@@ -124,7 +124,7 @@ def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_p
 
 
 def test_daemons_do_not_receive_the_signals_that_stop_a_job() -> None:
-    with deaf_children():
+    with stop_signals_blocked():
         helper = subprocess.Popen(["sleep", "100"], start_new_session=True)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
         os.killpg(helper.pid, number)

@@ -13,7 +13,6 @@ import pytest
 import torch
 from safetensors.numpy import save_file
 
-from holdfast.benchmarks.scale.long_report import SyntheticRun
 from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import CheckpointError, UsageError
@@ -23,6 +22,8 @@ from holdfast.launcher.cli.run import build_parser
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.pipeline.executor import _tensors
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
+
+from support.synthetic_run import SyntheticRun
 
 ADVISE = "advise --hosts 8 --state 1G --step 10s"
 JOB = "-- holdfast run train.py"

@@ -94,7 +94,7 @@ def test_torchruns_aliases_and_defaults_are_unchanged_after_the_help_is_shown() 
 
 def test_the_status_of_a_job_without_a_leader_is_one_line() -> None:
     (line,) = describe("j", "", {"job": "j", "standby": True})
-    assert "not in charge" in line
+    assert "no longer the leader" in line
 
 
 @pytest.mark.parametrize(

@@ -137,9 +137,9 @@ def test_each_mode_takes_the_snapshots_that_it_needs() -> None:
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        ({"stale_every": 5}, "--stale-every is for --recovery stale, not for exact"),
+        ({"stale_every": 5}, "--stale-every applies only to --recovery stale, not to exact"),
         ({"recovery": "stale", "stale_every": 0}, "--stale-every must be at least 1, got 0"),
-        ({"recovery": "stale", "snapshots": "off"}, "goes back to snapshots: leave out --snapshots off"),
+        ({"recovery": "stale", "snapshots": "off"}, "needs snapshots: remove --snapshots off"),
     ],
 )
 def test_contradictory_options_are_refused_in_one_line(given: dict[str, object], line: str) -> None:

@@ -32,7 +32,7 @@ from holdfast.proto.messages import (
     RankStarted,
     UnitCost,
 )
-from holdfast.proto.plan import AT_FIRST, Partition, Stage
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
 
 ON_HOST, STEP = 8, 50
 
@@ -177,7 +177,7 @@ def test_parity_is_not_counted_for_stripes_that_lack_nothing() -> None:
 
 
 def test_partitions_and_parity_that_ranks_report_alike_are_read_once() -> None:
-    partitions = AT_FIRST, Partition(3, (Stage(1, (0, 1), (2, 2)),))
+    partitions = INITIAL_PARTITION, Partition(3, (Stage(1, (0, 1), (2, 2)),))
     parity = (HeldParity(1, 0, 0, frozenset({STEP})), HeldParity(1, 1, 0, frozenset({STEP})))
     joins = [Join(rank, STEP, (0, 1), {}, partitions=partitions, parity=parity[: 1 + rank % 2]) for rank in range(3)]
     read = [body_of(RankMessage, envelope(pb.RankMessage, join)) for join in joins]

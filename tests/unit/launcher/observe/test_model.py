@@ -29,7 +29,7 @@ from holdfast.proto.gen import control_pb2 as pb
 
 ROOT = Path(__file__).resolve().parents[4]
 
-from holdfast.benchmarks.scale.long_report import SyntheticRun  # noqa: E402
+from support.synthetic_run import SyntheticRun  # noqa: E402
 
 
 @pytest.fixture

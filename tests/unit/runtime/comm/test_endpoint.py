@@ -221,9 +221,9 @@ def test_a_scripts_default_timeout_does_not_affect_holdfasts_sockets_even_after_
     script = """
         import os, socket, torch
         from support.network import Network
-        from holdfast.runtime.rank.fork_hooks import part_from_children
+        from holdfast.runtime.rank.fork_hooks import install_fork_hooks
         socket.setdefaulttimeout(5.0)
-        part_from_children()
+        install_fork_hooks()
         network = Network(2)
         one, other = network.form()
         one.isend(torch.zeros(1), 1, 0)

@@ -16,7 +16,6 @@ from torch import nn
 
 HELPERS = Path(__file__).resolve().parents[3] / "support"
 
-from holdfast.benchmarks import gpu  # noqa: E402
 from holdfast.runtime.device.backend import CudaDevice, Device  # noqa: E402
 from holdfast.runtime.trainer import engine  # noqa: E402
 
@@ -134,11 +133,3 @@ def test_the_simulated_accelerator_refuses_mixed_devices_like_a_gpu(make: Make) 
                 with pytest.raises(RuntimeError, match="on the same device"):
                     mix(*pair)
         assert (there * torch.tensor(2.0)).tolist() == here.copy_(there + there).tolist() == [2.0] * 3
-
-
-def test_make_gpu_says_in_one_line_that_there_is_none(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert gpu.main() == 0
-    assert capsys.readouterr().out == "no GPU here that torch can use: nothing was run\n"

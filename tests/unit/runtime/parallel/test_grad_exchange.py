@@ -23,7 +23,7 @@ from holdfast.runtime.parallel import grad_reducer as reducing
 from holdfast.runtime.parallel.grad_buckets import Values
 from holdfast.runtime.parallel.grad_norm import squared_norms
 from holdfast.runtime.parallel.grad_reducer import GradientReducer
-from holdfast.runtime.parallel.zero1_ranges import cut_unit
+from holdfast.runtime.parallel.zero1_ranges import shard_layer
 
 from support.crew import Post, PostGroup
 
@@ -163,7 +163,7 @@ def test_with_zero1_a_rank_receives_only_its_shards_and_sends_half_as_much(monke
     found, little = exchanged(plan, apart=apart)
     lying = [p.numel() for p in parameters()[:5]]
     for unit in range(UNITS):
-        cuts = cut_unit(lying, 4, unit)
+        cuts = shard_layer(lying, 4, unit)
         for rank, total in enumerate(found):
             for index in (0, 1, 2):
                 start, stop = cuts[index][rank]
@@ -183,7 +183,7 @@ def test_a_norm_does_not_depend_on_which_rank_measured_which_blocks(threads: int
             gradient = (torch.randn(700, 301) * torch.logspace(-12, 9, 700).unsqueeze(1)).to(dtype)
             (alone,) = squared_norms([(gradient, gradient.numel())])
             for holders in (2, 3, 8):
-                cuts = cut_unit([gradient.numel()], holders)[0]
+                cuts = shard_layer([gradient.numel()], holders)[0]
                 parts = [(gradient.view(-1)[start:stop], gradient.numel()) for start, stop in cuts]
                 assert math.fsum(value for sums in squared_norms(parts) for value in sums) == math.fsum(alone)
         assert squared_norms([(torch.tensor([3.0, 4.0]), 2)]) == [(25.0, 0.0, 0.0)]

@@ -11,11 +11,11 @@ import torch
 
 from holdfast.proto.plan import Hop, Path, Plan
 from holdfast.proto.recovery.durability import STEP_MAX, Durability, Holdings, common
-from holdfast.runtime.parallel.step_barrier import Brought, DataRead, Gathered, exact
+from holdfast.runtime.parallel.step_barrier import BarrierResult, BarrierValues, DataRead, exact
 
 
-def sent(one: Brought, other: Brought) -> Brought:
-    return Brought.of((Brought.of(one.vector()) + Brought.of(other.vector())).vector())
+def sent(one: BarrierValues, other: BarrierValues) -> BarrierValues:
+    return BarrierValues.of((BarrierValues.of(one.vector()) + BarrierValues.of(other.vector())).vector())
 
 
 def test_sums_are_rounded_once_for_any_distribution_over_ranks_and_any_order() -> None:
@@ -28,25 +28,25 @@ def test_sums_are_rounded_once_for_any_distribution_over_ranks_and_any_order() -
             draw.shuffle(values)
             cuts = sorted(draw.sample(range(40), 6))
             parts = [values[a:b] for a, b in itertools.pairwise([0, *cuts, 40])]
-            ranks = [Brought((Holdings(),), rank, squares=exact(part)) for rank, part in enumerate(parts)]
+            ranks = [BarrierValues((Holdings(),), rank, squares=exact(part)) for rank, part in enumerate(parts)]
             draw.shuffle(ranks)
-            assert Gathered.of(functools.reduce(sent, ranks)).norm == whole
+            assert BarrierResult.of(functools.reduce(sent, ranks)).norm == whole
 
 
 def test_non_finite_sums_stay_non_finite() -> None:
-    bad = Brought((Holdings(),), 0, losses=exact([math.inf, 1.0]), counts=exact([1.0]), squares=exact([math.nan]))
-    good = Brought((Holdings(),), 1, losses=exact([1.0]), counts=exact([1.0]), squares=exact([1.0]))
-    told = Gathered.of(sent(good, bad))
+    bad = BarrierValues((Holdings(),), 0, losses=exact([math.inf, 1.0]), counts=exact([1.0]), squares=exact([math.nan]))
+    good = BarrierValues((Holdings(),), 1, losses=exact([1.0]), counts=exact([1.0]), squares=exact([1.0]))
+    told = BarrierResult.of(sent(good, bad))
     assert (told.loss, told.norm) == (math.inf, math.inf)
 
 
 def test_the_learning_rate_comes_from_the_first_rank_that_trains() -> None:
     ranks = [
-        Brought((Holdings(),), 0),
-        *(Brought((Holdings(),), rank, rate / 8, rank) for rank, rate in ((1, 3), (2, 5))),
+        BarrierValues((Holdings(),), 0),
+        *(BarrierValues((Holdings(),), rank, rate / 8, rank) for rank, rate in ((1, 3), (2, 5))),
     ]
     for order in itertools.permutations(ranks):
-        assert Gathered.of(functools.reduce(sent, order)).lr == 3 / 8
+        assert BarrierResult.of(functools.reduce(sent, order)).lr == 3 / 8
 
 
 def test_two_holdings_summarise_all_ranks() -> None:

@@ -27,7 +27,7 @@ from holdfast.proto.planner import grid_plan
 from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.layers.state import ModelState, build_unit
 from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
-from holdfast.runtime.parallel.zero1_ranges import GRAIN, cut_unit, grain_of
+from holdfast.runtime.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.state.tensor_views import arena_entry
 from holdfast.runtime.trainer.config import TrainerConfig
@@ -49,7 +49,7 @@ def test_parts_cover_each_parameter_once_in_the_order_of_holders_at_multiples_of
     rng = random.Random(holders)
     sizes = [0, 1, 63, 64, 65, *(rng.randrange(300_000) for _ in range(30))]
     for first in range(holders):
-        for elements, parts in zip(sizes, cut_unit(sizes, holders, first), strict=True):
+        for elements, parts in zip(sizes, shard_layer(sizes, holders, first), strict=True):
             assert [parts[0][0], *(stop for _, stop in parts)] == [*(start for start, _ in parts), elements]
             assert all(start <= stop for start, stop in parts)
             assert all(stop % grain_of(elements) == 0 or stop == elements for _, stop in parts)
@@ -58,17 +58,17 @@ def test_parts_cover_each_parameter_once_in_the_order_of_holders_at_multiples_of
 @pytest.mark.parametrize("holders", [2, 3, 8])
 def test_holders_of_a_layer_have_nearly_equal_shares(holders: int) -> None:
     sizes = [1024 * 1024, 1024, 4 * 1024 * 1024, 4096, 1024, 1024, 3 * 1024 * 1024 + 17]
-    parts = cut_unit(sizes, holders)
+    parts = shard_layer(sizes, holders)
     loads = [sum(each[holder][1] - each[holder][0] for each in parts) for holder in range(holders)]
     assert max(loads) - min(loads) <= max(grain_of(size) for size in sizes)
-    firsts = [cut_unit([GRAIN], holders, unit)[0] for unit in range(holders)]
+    firsts = [shard_layer([GRAIN], holders, unit)[0] for unit in range(holders)]
     assert len(set(firsts)) == holders, "a small parameter of each layer lies on another holder"
 
 
 def test_large_parameters_are_cut_between_the_chunks_of_a_checkpoint() -> None:
     for elements in (65_536, 1_000_003, 50_000_000, 600_000_000):
         chunk = chunk_bytes_for(4 * elements)
-        for parts in (cut_unit([elements], holders)[0] for holders in (2, 3, 8)):
+        for parts in (shard_layer([elements], holders)[0] for holders in (2, 3, 8)):
             assert all(4 * stop % chunk == 0 or stop == elements for _, stop in parts)
 
 
@@ -78,7 +78,7 @@ def test_a_resumed_holder_reads_its_own_bytes_and_hardly_any_others(tmp_path: Pa
     arrays = {(name, "exp_avg"): np.random.default_rng(1).random(shape, np.float32) for name, shape in shapes.items()}
     checkpoint = save(tmp_path / "saved", arrays)
     for holders in (2, 3, 4):
-        cuts = cut_unit([array.size for array in arrays.values()], holders)
+        cuts = shard_layer([array.size for array in arrays.values()], holders)
         for holder in range(holders):
             with Reader(checkpoint) as reader:
                 for (name, state), parts in zip(arrays, cuts, strict=True):
@@ -90,7 +90,7 @@ def test_a_resumed_holder_reads_its_own_bytes_and_hardly_any_others(tmp_path: Pa
 
 
 def test_the_trial_includes_a_boundary_at_an_odd_multiple_of_the_grain() -> None:
-    small = cut_unit([math.prod(SHAPES[1])], HOLDERS)[0]
+    small = shard_layer([math.prod(SHAPES[1])], HOLDERS)[0]
     assert [stop // GRAIN % 2 for _, stop in small[:-1]] == [1, 0]
     assert math.prod(SHAPES[0]) > 2 * 32_768, "torch splits it over threads"
 

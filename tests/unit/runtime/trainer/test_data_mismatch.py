@@ -201,9 +201,9 @@ def test_the_data_digest_distinguishes_values_types_shapes_and_positions() -> No
 
 FORKS = """
 import os, socket, sys, time
-from holdfast.runtime.rank.fork_hooks import part_from_children
+from holdfast.runtime.rank.fork_hooks import install_fork_hooks
 own = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
-part_from_children()
+install_fork_hooks()
 ours = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
 pair = socket.socketpair()
 if os.fork() == 0:

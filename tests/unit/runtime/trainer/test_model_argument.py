@@ -12,7 +12,7 @@ from torch.utils.data import default_collate
 
 from holdfast import ConfigError, Trainer
 from holdfast.proto.messages import Form, Participant, Source
-from holdfast.proto.plan import AT_FIRST, Partition, Stage
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.runtime.model.weight_residency import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
 
@@ -53,7 +53,7 @@ def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host,
     crew = Crew(3, "exact", smp=host.smp, **arguments(name, split=[2, 2, 2]))
     crew.train(2)
     two = Partition(2, (Stage(1, (2,), (4,)), Stage(5, (0,), (4,))))
-    repartition(crew, two, AT_FIRST, {0: "snapshot", 2: "snapshot"}, 2)
+    repartition(crew, two, INITIAL_PARTITION, {0: "snapshot", 2: "snapshot"}, 2)
     crew.train(4)
     assert_holds_own_weights_only(crew)
     repartition(crew, Partition(3, (Stage(6, (0,), (4,)),)), two, {0: "snapshot"}, 4)
@@ -125,7 +125,7 @@ def test_layers_move_when_the_data_is_a_stream(host):
     alone, crew = Crew(1, "exact", **options), Crew(2, "exact", smp=host.smp, **options)
     alone.train(4)
     crew.train(2)
-    repartition(crew, Partition(2, (Stage(6, (0,), (4,)),)), AT_FIRST, {0: "snapshot"}, 2)
+    repartition(crew, Partition(2, (Stage(6, (0,), (4,)),)), INITIAL_PARTITION, {0: "snapshot"}, 2)
     crew.train(4)
     assert_equal(crew, alone)
 
@@ -154,7 +154,11 @@ def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0()
 
     crew = Unseeded(3, "exact", **arguments(split=[2, 2, 2]))
     repartition(
-        crew, Partition(2, (Stage(2, (2,), (4,)), Stage(4, (1,), (4,)))), AT_FIRST, {0: "live", 1: "live", 2: "live"}, 0
+        crew,
+        Partition(2, (Stage(2, (2,), (4,)), Stage(4, (1,), (4,)))),
+        INITIAL_PARTITION,
+        {0: "live", 1: "live", 2: "live"},
+        0,
     )
     crew.train(2)
     assert_equal(crew, alone)
@@ -213,7 +217,9 @@ def test_a_repartition_assigns_complete_groups_of_accumulated_microbatches(host)
     alone.train(2)
     crew.train(1)
     assert crew.engines[0].stages() == (Stage(6, (0, 1, 2, 3), (1, 1, 1, 1)),)
-    repartition(crew, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), AT_FIRST, dict.fromkeys(range(3), "live"), 1)
+    repartition(
+        crew, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), INITIAL_PARTITION, dict.fromkeys(range(3), "live"), 1
+    )
     crew.train(2)
     assert_equal(crew, alone)
 

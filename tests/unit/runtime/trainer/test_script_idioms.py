@@ -240,7 +240,7 @@ def test_a_learning_rate_override_is_reapplied_when_its_step_is_repeated() -> No
     captured: Any = None
     for step in (1, 2, 3):
         group["lr"] = step / 10
-        engine.adjustments.made_for(step)
+        engine.adjustments.record_for(step)
         assert group["lr"] == [0.05, 0.1, 0.2][step - 1], "as captured, until the step begins"
         worker.train_step()
         assert group["lr"] == step / 10

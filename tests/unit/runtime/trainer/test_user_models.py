@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, refuse_parts, separate
+from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, reject_hidden_ties, separate
 
 from support.crew import Crew
 
@@ -385,7 +385,7 @@ def test_a_layer_function_that_returns_a_weight_shared_with_another_rank_is_reje
     for layers in tied:
         before = {id(parameter) for parameter in living(nn.Parameter)}
         with pytest.raises(ConfigError, match="layer 2 shares weights with layer 0, and the function of la"):
-            refuse_parts(layers, {2: layers[2]()}, before, 0)
+            reject_hidden_ties(layers, {2: layers[2]()}, before, 0)
     made: list[nn.Module] = []
 
     def kept() -> nn.Module:
@@ -395,7 +395,7 @@ def test_a_layer_function_that_returns_a_weight_shared_with_another_rank_is_reje
     fine: list[Any] = [lambda: model["words"], kept, lambda: model["block"], nn.Tanh]
     for unit in range(len(fine)):
         before = {id(parameter) for parameter in living(nn.Parameter)}
-        refuse_parts(fine, {unit: fine[unit]()}, before, 0)
+        reject_hidden_ties(fine, {unit: fine[unit]()}, before, 0)
     assert len(made) == 3, "made for its own rank, and for two that have parts of a model; never twice for one"
 
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.runtime.trainer.recovery.inexact import Boosts, Lossy
-from holdfast.runtime.trainer.recovery.progress import compose_present, match_groups
+from holdfast.runtime.trainer.recovery.progress import match_groups, merge_progress
 
 SCHEDULERS: list[Callable[[torch.optim.Optimizer], Any]] = [
     lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 1 / (step + 1)),
@@ -131,7 +131,7 @@ def test_progress_comes_from_the_live_rank_and_local_state_is_preserved() -> Non
         "groups": [{"lr": 7.0, "weight_decay": 1, "names": ["1.b"]}, {"lr": 0.5, "weight_decay": 0, "names": ["1.w"]}],
         "scheduler": {"last_epoch": 5, "base_lrs": [7.0, 1.0]},
     }  # fmt: skip
-    assert compose_present(own, own["groups"], present) == {
+    assert merge_progress(own, own["groups"], present) == {
         "user": {"mine": 1}, "rng": "mine", "report": {"step": 5}, "scaler": {"scale": 2.0}, "data": 5,
         "origin": {"generation": 3, "hosted": [2]}, "groups": [{"lr": 0.5, "weight_decay": 0, "names": ["2.w"]}],
         "scheduler": {"last_epoch": 5, "base_lrs": [1.0]},
@@ -142,7 +142,7 @@ def test_a_rebuilt_layer_keeps_its_weight_decay_and_takes_the_optimizers_group_c
     own = {"origin": {}, "groups": [{"weight_decay": 0.0, "eps": 1e-6, "k": 0, "names": ["embedding"]}]}
     theirs = [{"weight_decay": 0.1, "eps": 1e-8, "k": 7, "names": ["block"]}]
     present = {"report": {}, "scaler": {}, "data": 7, "born": 3, "groups": theirs}
-    assert compose_present(own, own["groups"], present)["groups"] == [{**own["groups"][0], "k": 7}]
+    assert merge_progress(own, own["groups"], present)["groups"] == [{**own["groups"][0], "k": 7}]
 
 
 def test_a_rebuilt_layer_keeps_its_own_rate_scaled_to_the_jobs_position_in_the_schedule() -> None:
@@ -154,8 +154,8 @@ def test_a_rebuilt_layer_keeps_its_own_rate_scaled_to_the_jobs_position_in_the_s
     other["groups"][0]["lr"] = 0.2
     other["scheduler"]["last_epoch"] = 7
     present = {"report": {}, "scaler": {}, "data": 7, "born": 3, **other}
-    found = compose_present(own, own["groups"], present)
+    found = merge_progress(own, own["groups"], present)
     assert found["groups"] == [{"lr": pytest.approx(0.05), "initial_lr": 0.1, "names": ["0.1"]}]
     assert found["scheduler"] == {"last_epoch": 7, "base_lrs": [0.1]}
     del own["scheduler"], present["scheduler"]
-    assert compose_present(own, own["groups"], present)["groups"][0]["lr"] == 0.1
+    assert merge_progress(own, own["groups"], present)["groups"][0]["lr"] == 0.1

@@ -21,7 +21,7 @@ HELPERS = Path(__file__).resolve().parents[4] / "support"
 from holdfast.proto.errors import ConfigError, PeerLost  # noqa: E402
 from holdfast.proto.ids import NO_STEP  # noqa: E402
 from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
-from holdfast.proto.plan import AT_FIRST, Partition, Stage  # noqa: E402
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage  # noqa: E402
 from holdfast.proto.planner import grid_plan, share  # noqa: E402
 from holdfast.runtime.comm.tags import MOVES  # noqa: E402
 from holdfast.runtime.trainer.config import TrainerConfig  # noqa: E402
@@ -71,7 +71,7 @@ def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(h
     # Rank 3 is lost: the other replica of its stage takes its microbatches, and nothing moves.
     first = Partition(2, (Stage(3, (0, 2), (4, 4)), Stage(3, (1,), (8,))))
     stay = "snapshot" if zero else "live"
-    go_over(crew, first, AT_FIRST, {0: stay, 1: stay, 2: stay})
+    go_over(crew, first, INITIAL_PARTITION, {0: stay, 1: stay, 2: stay})
     crew.train(6)
     # Then three ranks share the layers.
     second = Partition(3, (Stage(2, (0,), (8,)), Stage(2, (1,), (8,)), Stage(2, (2,), (8,))))
@@ -141,7 +141,7 @@ def any_partition(number: int, draw: random.Random) -> Partition:
 def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
     host: Host, model: str, seed: int
 ) -> None:
-    draw, now = random.Random(f"{model} {seed}"), AT_FIRST
+    draw, now = random.Random(f"{model} {seed}"), INITIAL_PARTITION
     alone = Crew(1, "exact", **arguments(**MODELS[model]()))
     alone.train(12)
     crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, **MODELS[model]()))
@@ -181,7 +181,7 @@ def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(tw
         }
 
     before, moving = memory(), [entry.tensor.nbytes for entry in two.engines[1].entries() if entry.name[0] == "3"]
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     assert {one.rung: one.nbytes for one in two.restored[0].sources}["peer"] == sum(moving)
     assert [one.rung for one in two.restored[1].sources] == ["live"]
     assert_ends_as_one_rank(two)
@@ -196,7 +196,7 @@ def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) 
 def test_the_next_step_computes_while_optimizer_state_is_in_transit(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
     computed, waited = threading.Event(), list[bool]()
     delay_moments(monkeypatch, lambda: waited.append(computed.wait(30)))
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     two.engines[0].injector.at = lambda point, *where: computed.set() if point == "exchange" else None  # type: ignore[method-assign]
     assert_ends_as_one_rank(two)
     assert waited == [True] * 4
@@ -211,12 +211,12 @@ def test_a_rank_whose_optimizer_state_never_arrived_is_restored_from_snapshots(
 
     with monkeypatch.context() as patched:
         delay_moments(patched, giver_is_dead)
-        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
         two.groups[1].isend = lambda *message: lambda: None  # type: ignore[method-assign]
         two.post.shut()
         assert two.workers[0].report().live_step == NO_STEP
     two.workers[1] = two._worker(1, 1)
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"}, 3)
     assert [one.rung for one in two.restored[0].sources] == ["snapshot"]
     assert_ends_as_one_rank(two)
 
@@ -226,7 +226,7 @@ def test_a_sender_keeps_its_state_when_the_receiver_dies(two: Crew, monkeypatch:
         raise PeerLost("the taker is dead")
 
     delay_moments(monkeypatch, lambda: monkeypatch.setattr(two.groups[1], "wait", refused))
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     with pytest.raises(PeerLost):
         two.workers[1].settle()
     assert two.workers[1].report().live_step == 3
@@ -242,16 +242,16 @@ def test_buffers_follow_the_replica_index(host: Host, back: int) -> None:
     )
     crew.train(3 + back)
     plain.train(3)
-    go_over(crew, Partition(2, (Stage(6, (2, 3), (4, 4)),)), AT_FIRST, {2: "snapshot", 3: "snapshot"}, 3)
+    go_over(crew, Partition(2, (Stage(6, (2, 3), (4, 4)),)), INITIAL_PARTITION, {2: "snapshot", 3: "snapshot"}, 3)
     for now, before in ((2, 0), (3, 2)):
         found, expected = (one.workers[rank].engine.state.buffers(1) for one, rank in ((crew, now), (plain, before)))
         assert all(map(torch.equal, found, expected))
 
 
 def test_a_rank_whose_optimizer_state_arrived_before_a_failure_has_valid_state(two: Crew) -> None:
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     assert [worker.report().live_step for worker in two.workers] == [3, 3]
-    go_over(two, UNEVEN, AT_FIRST, {0: "live", 1: "live"})
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "live", 1: "live"})
     assert_ends_as_one_rank(two)
 
 
@@ -267,12 +267,12 @@ def test_a_bit_flipped_in_transit_is_detected_before_training(
 
     with monkeypatch.context() as patched:
         patched.setattr(PostGroup, "isend", flipping)
-        go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
         if thread != "Thread":
             two.train(4)
     taker, _ = (worker.report() for worker in two.workers)
     assert taker.live_step == NO_STEP
-    go_over(two, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"}, 3)
+    go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"}, 3)
     assert_ends_as_one_rank(two)
 
 
@@ -284,7 +284,7 @@ def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host
 
     crew, alone = (Crew(n, "exact", smp=smp, **arguments(optimizer=halving)) for n, smp in ((2, host.smp), (1, "")))
     crew.train(3)
-    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     for one in (crew, alone):
         one.train(5)
     assert_equal(crew, alone)
@@ -295,7 +295,7 @@ def test_an_optimizer_that_leaves_out_a_parameter_after_a_move_is_refused(host: 
     crew = Crew(2, "exact", smp=host.smp, **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])))
     crew.train(3)
     with pytest.raises(ConfigError, match=r"3\..* was trained before the repartition"):
-        go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+        go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
 
 
 def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_a_move(host: Host) -> None:
@@ -311,12 +311,12 @@ def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_
                 layers=layers, optimizer=lambda ps, own=own: torch.optim.AdamW([p for p in ps if p in own])
             )
             crew.workers[rank] = Worker(TrainerConfig(**given), FakeSession(replace(crew.identity, rank=rank)))  # type: ignore[arg-type]
-        go_over(crew, AT_FIRST, AT_FIRST, dict.fromkeys(crew.present, "live"))
+        go_over(crew, INITIAL_PARTITION, INITIAL_PARTITION, dict.fromkeys(crew.present, "live"))
         crew.train(3)
         return crew
 
     crew, alone = made(2, host.smp), made(1, "")
-    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     for one in (crew, alone):
         one.train(5)
     assert_equal(crew, alone)
@@ -331,9 +331,9 @@ def test_layers_whose_functions_return_existing_modules_can_leave_and_return(hos
     for rank in crew.present:
         crew.arguments["layers"] = handing_out()
         crew.workers[rank] = crew._worker(rank, 0)
-    go_over(crew, AT_FIRST, AT_FIRST, {0: "live", 1: "live"})
+    go_over(crew, INITIAL_PARTITION, INITIAL_PARTITION, {0: "live", 1: "live"})
     crew.train(2)
-    go_over(crew, UNEVEN, AT_FIRST, {0: "snapshot", 1: "snapshot"})
+    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     crew.train(4)
     go_over(crew, Partition(3), UNEVEN, {0: "snapshot", 1: "snapshot"})
     for one in (crew, alone):
@@ -353,7 +353,7 @@ def set_by_hand(crew: Crew, step: int) -> None:
     for engine in crew.engines:
         for group in engine.state.optimizer.param_groups:  # type: ignore[union-attr]
             group["lr"], group["betas"] = group["base"] / step, (0.9 - group["base"] / step, 0.99)
-        engine.adjustments.made_for(step)
+        engine.adjustments.record_for(step)
 
 
 @pytest.mark.parametrize(
@@ -375,7 +375,9 @@ def test_optimizer_overrides_move_with_their_layers_or_the_step_is_reported_as_n
         for one in (crew, alone):
             set_by_hand(one, step)
         if step == 4:
-            go_over(crew, Partition(2, stages), AT_FIRST, {r: "snapshot" for stage in stages for r in stage.ranks})
+            go_over(
+                crew, Partition(2, stages), INITIAL_PARTITION, {r: "snapshot" for stage in stages for r in stage.ranks}
+            )
         for one in (crew, alone):
             one.train(step)
     notes = [crew.restored[rank].note for rank in crew.present]
