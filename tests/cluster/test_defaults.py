@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import time
@@ -40,7 +41,7 @@ def test_hosts_share_one_run_folder_and_an_idle_spare_joins_and_leaves_with_75(t
         (tmp_path / "hurry").touch()
         assert [agent.wait(DEADLINE_S) for agent in agents] == [0, 0], agents[0].tail()
     assert max(committed_steps(tmp_path / "saved")) == 200
-    assert not any("go on with" in agent.tail() for agent in agents), "it has finished"
+    assert not any(re.search("(continue|resume) with", agent.tail()) for agent in agents), "it has finished"
     (folder,) = (tmp_path / "holdfast-runs").iterdir()
     model = open_run(str(folder)).model
     summary = summarize(model, time.time())

@@ -53,7 +53,7 @@ def test_scancel_saves_the_last_reported_step_and_the_next_array_resumes(slurm: 
     job = slurm.submit("--array=0-3%3", ARRAY, *training.program)
     finish(slurm, training)
     assert slurm.ends(job) == ["COMPLETED 0"] * 4
-    assert "has ended already" in training.output(), "the task that was still queued"
+    assert "has already ended" in training.output(), "the task that was still queued"
     assert training.output().count("rank 0 step 1\n") <= 1
 
 

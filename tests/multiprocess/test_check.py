@@ -149,13 +149,15 @@ def test_epochs_with_accumulation_and_a_loader_process_pass_when_cut_short_betwe
     (tmp_path / "train.py").write_text(EPOCHS)
     checked = check("--json", "--steps", 23, "--", "train.py")
     assert (checked.code, checked.result["steps"]) == (0, 23), checked.out
-    assert "not in memory" not in (tmp_path / "kept/killed/log.txt").read_text()
+    assert not re.search(
+        "is not complete on every rank|has no complete snapshot", (tmp_path / "kept/killed/log.txt").read_text()
+    )
 
 
 def test_an_unseeded_script_is_not_deterministic(check):
     checked = check(*SHORT, "--", FORGETFUL, "--kind", "unseeded")
     assert checked.code == 1
-    assert "deterministic: NO\n  Two unbroken runs differ from step 1 on rank 0: 0.weight" in checked.out
+    assert "deterministic: NO\n  Two uninterrupted runs differ from step 1 on rank 0: 0.weight" in checked.out
     assert "torch's" in checked.out
     assert "not checked" in checked.out
 
@@ -195,7 +197,7 @@ def test_a_script_that_protects_nothing_is_an_error_even_if_it_never_ends(check,
         ((), "no script given"),
         (("--", "--nnodes", 2, FORGETFUL), "one host"),
         (("--", "--nnodes=1:4", FORGETFUL), "one host"),
-        (("--", "--faults", "rank=0,step=2", FORGETFUL), "leave out --faults"),
+        (("--", "--faults", "rank=0,step=2", FORGETFUL), "remove --faults"),
         (("--", "--nproc-per-node", 0, FORGETFUL), "--nproc-per-node"),
         (("--", "--no-such-option", FORGETFUL), "unknown option"),
         (("--", "missing.py"), "missing.py"),

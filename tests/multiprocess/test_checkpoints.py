@@ -384,9 +384,9 @@ def descendants(agent: int) -> dict[int, list[str]]:
     [
         ("{saved}/step-00000099", (), "no such folder"),
         ("{saved}", (), "not a committed checkpoint"),
-        ("{saved}/step-00000010", ("--layers", "9"), "of a model of 8 layers, the script has 9"),
-        ("{saved}/step-00000010", ("--width", "24"), "the script as F32["),
-        ("{saved}/step-00000010", ("--sgd",), "has the state of torch.optim.adamw.AdamW, the script uses"),
+        ("{saved}/step-00000010", ("--layers", "9"), "has 8 layers, but the script's model has 9"),
+        ("{saved}/step-00000010", ("--width", "24"), "but the script has it as F32["),
+        ("{saved}/step-00000010", ("--sgd",), "has the state of torch.optim.adamw.AdamW, but the script uses"),
         ("{broken}", (), "a digest differs"),
     ],
     ids=["no folder", "no checkpoint", "other model", "other shape", "other optimizer", "damaged"],
@@ -411,6 +411,6 @@ def test_resuming_the_latest_of_nothing_starts_afresh_and_says_so(tmp_path: Path
     options = ("--resume", "latest", "--checkpoint-dir", str(tmp_path / "none"), "--checkpoint-every", "2")
     run = job(tmp_path, 1, SAVEJOB, "--steps", "3", "--out", str(tmp_path / "out"), options=options)
     assert run.code == 0, run.err
-    assert run.err.count("no checkpoint there yet, the run starts from step 0") == 1
+    assert run.err.count("no checkpoint found; starting from step 0") == 1
     assert [row["step"] for row in run.told()] == [1, 2, 3]
     assert committed(tmp_path / "none")[-1] == "step-00000003", "the last step is always saved"

@@ -210,7 +210,7 @@ def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits
     (four.folder / "hurry").touch()
     ended = job.wait(DEADLINE_S, only={1, 2, 3})
     assert ended.code == 0, ended.err
-    assert "4 ranks go on" in ended.err
+    assert "4 ranks continue" in ended.err
     assert count(job, "coordinator_took_over") == 1
     assert [(one["exact"], "disk" in one["sources"]) for one in events(job, "recovery")] == [(True, False)]
     assert sorted(open_run(str(job.folder)).model.ranks) == [0, 1, 2, 3], "what top and the report show"

@@ -103,7 +103,7 @@ def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
         run.send_signal(signal.SIGINT)
         assert run.wait(DEADLINE_S) == 75
     err = (tmp_path / "err").read_text()
-    told = re.search(r"step (\d+) saved in .* go on with --resume (\S+)", err)
+    told = re.search(r"step (\d+) saved in .* resume with --resume (\S+)", err)
     assert told is not None, err
     assert int(told[1]) >= max(steps(tmp_path))
     assert load(tmp_path / "holdfast-runs/ends").keys() == load(tmp_path / told[2]).keys()
@@ -163,5 +163,5 @@ def test_a_rank_whose_agent_ends_says_at_most_one_line(kind: str, tmp_path: Path
         assert rank.communicate(timeout=DEADLINE_S)[0] == b""
         assert rank.returncode == 1
         err.seek(0)
-        gone = "[holdfast] rank 3 ends: the agent that started it is gone, or has replaced it\n"
+        gone = "[holdfast] rank 3 is exiting: its agent is gone or has replaced it\n"
         assert err.read() == ("" if kind == "mid" else gone)

@@ -121,7 +121,7 @@ def test_a_job_for_whose_lost_host_none_comes_exits_with_75_and_resumes(job: Job
     wait_for(lambda: bool(committed_steps(job.folder / "ck")), "a checkpoint", DEADLINE_S)
     job.agent_of(1).kill()
     assert sorted(job.codes()) == [-signal.SIGKILL, 75], job.output
-    assert "no host came" in job.output
+    assert "no host became available" in job.output
     saved = max(committed_steps(job.folder / "ck"))
     job.start(2, f"trainer --steps {saved + 3}")
     assert job.codes() == [0, 0], job.output

@@ -133,6 +133,6 @@ def test_hosts_that_do_not_share_the_folder_are_told_so_at_the_start(run: Any) -
     assert all(ended.codes.values())
     lines = [line for line in ended.errs[1].splitlines() if "holdfast: error:" in line]
     assert len(lines) == 1, ended.errs[1]
-    assert "is not the folder that" in lines[0]
-    assert "file system that all of them share" in lines[0]
+    assert "is not the same folder as on" in lines[0]
+    assert "must be on a shared file system" in lines[0]
     assert "Traceback" not in ended.err

@@ -117,7 +117,7 @@ def test_a_host_that_is_cut_off_stops_within_its_lease_and_serves_as_a_spare_whe
     job = run("2+1", 3)
     job.hosts[2].cut()
     cut = time.monotonic()
-    wait_for(lambda: "the ranks of this host end" in (job.folder / "host2" / "run.err").read_text(), 30.0, "the fence")
+    wait_for(lambda: "killing this host's ranks" in (job.folder / "host2" / "run.err").read_text(), 30.0, "the fence")
     stopped_s = time.monotonic() - cut
     assert stopped_s < 5.0 + 2.0, f"its ranks went on for {stopped_s:.1f} s, the lease is 5 s"
     wait_for(lambda: count(job, "recovery") == 1, 30.0, "the others going on")
@@ -135,7 +135,7 @@ def test_a_majority_that_loses_the_coordinator_in_a_partition_goes_on_without_it
     job = run("2+1", 3)
     job.hosts.partition({0}, {1, 2})
     wait_for(lambda: count(job, "recovery") == 1, 60.0, "the majority going on")
-    assert "the ranks of this host end" in (job.folder / "host0" / "run.err").read_text()
+    assert "killing this host's ranks" in (job.folder / "host0" / "run.err").read_text()
     ended = job.wait(END_S, only={1, 2})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []

@@ -238,7 +238,7 @@ def test_stopped_and_hung_ranks_are_killed_and_replaced_but_not_slow_ones(job: J
     stopped, hung = sorted((e for e in job.events() if e["event"] == "rank_lost"), key=lambda event: event["rank"])
     assert re.fullmatch(r"stopped for 0\.[5-9] s", stopped["reason"])
     assert re.fullmatch(r"hung in forward for 0\.[5-9] s", hung["reason"])
-    assert f"{hung['reason']}: {hung['proof']} (--lease-min waits longer)" in job.err, "with a proof"
+    assert f"{hung['reason']}: {hung['proof']} (raise --lease-min to wait longer)" in job.err, "with a proof"
 
 
 def test_two_ranks_killed_at_once_are_both_replaced_with_one_standby(job: Job) -> None:
@@ -365,16 +365,16 @@ def test_a_forged_hello_is_refused(job: Job) -> None:
         (["absent.py"], "no such script: absent.py"),
         ([], "no script given"),
         (["-m", "absent.module"], "no module named absent.module"),
-        (["--faults", "rank=1,at=nowhere", PLAIN], "--faults: fault 'rank=1,at=nowhere': no point 'nowhere'"),
+        (["--faults", "rank=1,at=nowhere", PLAIN], "--faults: fault 'rank=1,at=nowhere': unknown point 'nowhere'"),
         (["--nproc-per-node", "0", PLAIN], "--nproc-per-node must be at least 1, got 0"),
         (["--nproc-per-node", "2", "--min-ranks", "3", PLAIN], "--min-ranks 3 is more than the job's 2 ranks"),
         (["--nproc-per-node", "many", PLAIN], "--nproc-per-node: Unsupported nproc_per_node value: many"),
-        (["--nnodes", "2:1", PLAIN], "--nnodes must be at least 1 and rising, got '2:1'"),
-        (["--tee", "7", PLAIN], "--tee is 0..3 or RANK:0..3,..., got '7'"),
+        (["--nnodes", "2:1", PLAIN], "--nnodes must be at least 1, with MIN not above MAX, got '2:1'"),
+        (["--tee", "7", PLAIN], "--tee must be 0..3 or RANK:0..3,..., got '7'"),
         (["--lease-min", "0", PLAIN], "--lease-min must be above 0 seconds, got 0.0"),
         (["--max-restarts", "-1", PLAIN], "--max-restarts must be 0 or more, got -1"),
-        (["--coordinator-bind", "127.0.0.1:99999", PLAIN], "--coordinator-bind is HOST:PORT"),
-        (["--job-id", "a/b", PLAIN], "--job-id has letters"),
+        (["--coordinator-bind", "127.0.0.1:99999", PLAIN], "--coordinator-bind must be HOST:PORT"),
+        (["--job-id", "a/b", PLAIN], "--job-id must be at most 40 letters"),
     ],
 )
 def test_what_is_wrong_is_one_line_and_exit_code_2(

@@ -91,7 +91,7 @@ def assert_said(ended: Ended, found: list[dict[str, Any]], since: int, last: str
     lines = [line for line in ended.err.splitlines() + ended.out.splitlines() if line.startswith("[holdfast] ")]
     assert sum("NOT exact: stage" in line for line in lines) == len(lossy)
     assert lines[-1] == (
-        f"[holdfast] done, NOT exact since step {since}; {len(lossy)} recoveries were not, the last: {last}"
+        f"[holdfast] done, NOT exact since step {since}; inexact recoveries: {len(lossy)}, the last: {last}"
     )
     exact = {f"generation {event['generation']}": event["exact"] for event in found}
     texts = [text for one in told(ended) for text in one["recovered"] if text.partition(":")[0] in exact]
@@ -168,7 +168,7 @@ def test_the_embedding_without_another_holder_ends_the_job_with_a_line_that_name
     assert (
         "state after step 2 is lost. stage 0 (rank 0): no live rank has layer 0, nor a layer of the same kind." in line
     )
-    assert "What helps: " in line
+    assert "To survive such a loss, use " in line
     assert "Traceback" not in ended.err
 
 

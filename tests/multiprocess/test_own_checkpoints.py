@@ -54,7 +54,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
 def test_a_killed_rank_costs_what_was_since_the_newest_whole_checkpoint(unbroken: Any, tmp_path: Path) -> None:
     output = ended(start(tmp_path, "--max-restarts", "1", hurt=HURT_AT))
     assert output.count(f"begins at step {HURT_AT - 1}") == 2, output
-    (memory,) = re.findall(rf"step-{HURT_AT:04}.pt may not be whole: removed from (\S+)", output)
+    (memory,) = re.findall(rf"step-{HURT_AT:04}.pt may be incomplete: removed from (\S+)", output)
     assert not Path(memory).exists(), "it ends with the job"
     assert same(torch.load(tmp_path / "out.pt"), unbroken)
 
@@ -89,6 +89,8 @@ def test_a_host_that_replaces_the_one_that_wrote_gets_its_checkpoint_from_the_mi
         done = job.wait(DEADLINE_S, only={0, 2})
         assert done.code == 0, done.err
         assert done.out.count(f"begins at step {HURT_AT - 1}") == 2, done.out
-        assert "goes on here" not in done.err, "torchrun starts the ranks of such a script, and nobody else"
+        assert "was reassigned to this host" not in done.err, (
+            "torchrun starts the ranks of such a script, and nobody else"
+        )
         assert same(torch.load(hosts.folder / "out.pt"), unbroken)
         assert not list(hosts[0].memory.glob("holdfast-*"))

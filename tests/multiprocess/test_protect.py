@@ -112,7 +112,7 @@ def test_a_loop_over_epochs_redoes_what_follows_one_and_what_is_drawn_before_it(
 
 def test_a_wrapper_that_comes_after_protect_is_refused_in_one_line(tmp_path: Path) -> None:
     with pytest.raises(
-        AssertionError, match=r"holdfast: error: protect\(\) comes after DistributedDataParallel"
+        AssertionError, match=r"holdfast: error: call protect\(\) after DistributedDataParallel"
     ) as told:
         run(tmp_path, script="epochs.py", ranks=2, arguments=("--late",))
     assert "Traceback" not in str(told.value)
@@ -135,4 +135,4 @@ def test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
     assert different(unbroken.states, idioms("resumed", *disk).states) == []
     unkept = idioms("unkept", *faults, arguments=("--unkept",))
     assert [event["exact"] for event in unkept.of("recovery")] == [False, False]
-    assert "kept by no snapshot: StepLR; plain: calls (Sequential)" in unkept.output
+    assert "not included in any snapshot: StepLR; plain: calls (Sequential)" in unkept.output

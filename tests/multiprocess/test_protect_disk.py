@@ -105,7 +105,7 @@ def test_sharded_state_goes_on_from_disk_with_the_same_ranks_and_is_the_same_on_
     assert resumed.seen == whole.seen
     fewer = sharded("fewer", "--resume", str(tmp_path / "kept" / "step-00000060"), ranks=RANKS - 1)
     assert different(whole.states[:1], fewer.states[:1]) == []
-    assert fewer.output.count(f"{RANKS - 1} ranks go on where {RANKS} were") == 1, fewer.output
+    assert fewer.output.count(f"world size changed from {RANKS} to {RANKS - 1}") == 1, fewer.output
 
 
 @pytest.mark.slow("five jobs, one after the other")
@@ -118,9 +118,15 @@ def test_checkpoints_of_other_scripts_are_refused_in_one_line(tmp_path: Path) ->
     assert ended("trainer", "savejob.py", "--checkpoint-dir", str(kept["trainer"])).code == 0
     assert ended("loop", "ddpjob.py", "--checkpoint-dir", str(kept["loop"])).code == 0
     for name, script, checkpoint, arguments, says in (
-        ("one", "ddpjob.py", "trainer", (), "is of a script with a Trainer, this one has a loop of its own"),
-        ("two", "savejob.py", "loop", (), "is of a script with a loop of its own, this one has a Trainer"),
-        ("three", "ddpjob.py", "loop", ("--width", "32"), "has 0.weight as F32[64, 64], the script as F32[32, 32]"),
+        ("one", "ddpjob.py", "trainer", (), "a script that uses a Trainer, but this one uses protect()"),
+        ("two", "savejob.py", "loop", (), "a script that uses protect(), but this one uses a Trainer"),
+        (
+            "three",
+            "ddpjob.py",
+            "loop",
+            ("--width", "32"),
+            "has 0.weight as F32[64, 64], but the script has it as F32[32, 32]",
+        ),
     ):
         refused = ended(name, script, "--resume", str(kept[checkpoint] / "step-00000002"), arguments=arguments)
         assert (refused.code, len(refused.errors)) == (2, 1), refused.err

@@ -69,7 +69,9 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Any], list[
     folder = tmp_path_factory.mktemp("unbroken")
     with started(folder, [*TORCHRUN, *script(folder)]) as process:
         assert process.wait(DEADLINE_S) == 0, (folder / "output").read_text()
-    assert "nothing keeps the state" in (folder / "output").read_text()  # for nobody would start them anew
+    assert (
+        "the state of this process is not protected" in (folder / "output").read_text()
+    )  # for nobody would start them anew
     return ended(folder)
 
 
@@ -87,7 +89,7 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
     states, seen = ended(tmp_path)
     assert different(unbroken[0], states) == [], output
     assert seen == unbroken[1]
-    resumed = [int(line.rpartition(" ")[2]) for line in output.splitlines() if "all ranks go on after step" in line]
+    resumed = [int(line.rpartition(" ")[2]) for line in output.splitlines() if "all ranks resume after step" in line]
     assert len(resumed) == len(faults)
     steps = [int(fault.split(",")[1].removeprefix("step=")) for fault in faults]
     assert all(step - after <= 3 for step, after in zip(steps, resumed, strict=True)), (faults, resumed)
@@ -124,7 +126,7 @@ def test_tasks_of_srun_that_start_themselves_anew_go_on(unbroken: tuple[list[Any
     states, seen = ended(tmp_path)
     assert different(unbroken[0], states) == []
     assert seen == unbroken[1]
-    assert "all ranks go on after step" in (tmp_path / "output").read_text()
+    assert "all ranks resume after step" in (tmp_path / "output").read_text()
 
 
 def saved(folder: Path) -> list[int]:

@@ -422,7 +422,7 @@ def test_an_image_larger_than_planned_is_said_and_not_protected() -> None:
         made.sizes = dict.fromkeys(made.sizes, 500_000)
         made.tell(placement)
         made.write(1)
-        wait_for(lambda: "larger than was planned" in made.hosts[0].status()["error"], "no word of it")
+        wait_for(lambda: "larger than planned" in made.hosts[0].status()["error"], "no word of it")
 
 
 def test_a_newer_topology_wins_and_the_same_one_changes_nothing() -> None:
@@ -502,7 +502,7 @@ def ends(sock: socket.socket) -> bool:
 
 def test_a_peer_without_the_key_or_of_another_job_is_refused(lone: Cluster) -> None:
     for key in (Key(JOB, "other"), Key("other", TOKEN)):
-        with pytest.raises(PeerLost, match="without the job key"):
+        with pytest.raises(PeerLost, match="does not have the job key"):
             connect(lone.hosts[0].address, key, patience_s=5.0)
     assert lives(lone)
 

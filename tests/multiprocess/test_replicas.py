@@ -188,11 +188,13 @@ def test_the_next_update_waits_for_the_block_that_is_read_and_the_network_brings
         assert not stopping.done()
         go_on.set()
         stopping.result(DEADLINE_S)
-        with pytest.raises(SnapshotError, match="has changed since"):
+        with pytest.raises(SnapshotError, match="changed during parity delivery"):
             delivering.result(DEADLINE_S)
     assert len(reads) == 1
     row = works[1].rows[0]
-    with pytest.raises(SnapshotIncomplete, match="not awaited"):  # the protector knows that no more will come
+    with pytest.raises(
+        SnapshotIncomplete, match="unexpected parity delivery"
+    ):  # the protector knows that no more will come
         made.clients[1].deliver(1, works[1].order, (row.stripe, row.index), 0, [""], memoryview(b""))
     made.wait_protected(1)
     assert made.hosts[1].status()["counters"]["not_delivered"] > 0

@@ -263,7 +263,7 @@ def test_a_byte_flipped_after_the_seal_is_found_and_never_offered_again(smp: Smp
         check(client, 0, 0, 4)
         entry = mapped.half.read(4).entries[1]
         mapped.half.view(entry)[17] ^= 1
-        with client.open(0, 0) as reader, pytest.raises(SnapshotCorrupt, match="not what was sealed"):
+        with client.open(0, 0) as reader, pytest.raises(SnapshotCorrupt, match="data does not match its sealed digest"):
             reader.half.verify()
         assert client.corrupt(0, 0, 4)
         assert states(client)[0, 0] == ("CORRUPT", 4)
@@ -285,14 +285,14 @@ def test_a_reader_that_is_wrong_about_corruption_destroys_nothing(smp: Smp) -> N
 
 def test_a_copy_that_the_manager_does_not_hold_is_refused(smp: Smp) -> None:
     with smp.client() as client, store(client, 0, 0, 4) as mapped:
-        with pytest.raises(SnapshotIncomplete, match="no such half"):
+        with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.copied(0, 1, 4)
-        with pytest.raises(SnapshotIncomplete, match="not copied into this arena"):
+        with pytest.raises(SnapshotIncomplete, match="does not hold the reported step"):
             client.copied(0, 0, 5)
         mapped.half.begin(5, PLAN, 0, ENTRIES, META)
         with pytest.raises(SnapshotIncomplete, match="state=FILLING"):
             client.copied(0, 0, 5)
-        with pytest.raises(SnapshotIncomplete, match="no such half"):
+        with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.open(9, 0)
 
 
@@ -315,7 +315,7 @@ def test_a_half_is_sealed_with_the_digest_that_a_protector_found_and_only_on_a_p
         assert not protector.seal(0, 0, memory, fill + 1, digest)
         write(mapped, 5)
         assert protector.seal(0, 0, memory, fill + 2, digest)  # of other bytes: whoever reads finds it
-        with client.open(0, 0) as opened, pytest.raises(SnapshotCorrupt, match="not what was sealed"):
+        with client.open(0, 0) as opened, pytest.raises(SnapshotCorrupt, match="data does not match its sealed digest"):
             opened.half.verify()
         write(mapped, 6)
         with pytest.raises(PeerLost):
@@ -421,17 +421,17 @@ def test_what_is_no_arena_of_ours_is_not_adopted(smp: Smp, tmp_path: Path) -> No
     os.ftruncate(loose, 8192)
     with smp.client() as client:
         for fd in (os.open(path, os.O_RDWR), loose):
-            with _offer(fd) as mapped, pytest.raises(SnapshotCorrupt, match="could shrink"):
+            with _offer(fd) as mapped, pytest.raises(SnapshotCorrupt, match="not sealed against shrinking"):
                 client.adopt(0, 0, mapped)
         with MappedHalf(create(8192), JOB, slot=0, index=0) as mapped:
-            with pytest.raises(SnapshotCorrupt, match="not an arena"):
+            with pytest.raises(SnapshotCorrupt, match="not a snapshot buffer"):
                 client.adopt(0, 0, mapped)
             Half(memoryview(mapped.half._bytes), "another job").format()
             with pytest.raises(SnapshotCorrupt, match="another job"):
                 client.adopt(0, 0, mapped)
         closed = _offer(create(8192))
         closed.close()
-        with pytest.raises(SnapshotError, match="closed arena"):
+        with pytest.raises(SnapshotError, match="closed snapshot buffer"):
             client.adopt(0, 0, closed)
         assert client.list() == ()
 
@@ -449,7 +449,7 @@ def test_hostile_lengths_are_refused_by_the_manager_and_by_the_reader(smp: Smp, 
         with _offer(create(NBYTES)) as offered:
             write(offered, 9)
             offered.half._bytes[offset : offset + 8] = hostile
-            with pytest.raises(SnapshotCorrupt, match="does not lie in the arena"):
+            with pytest.raises(SnapshotCorrupt, match="is outside the snapshot buffer"):
                 client.adopt(0, 0, offered)
         store(client, 0, 0, 5).close()
         check(client, 0, 0, 5)
@@ -530,7 +530,7 @@ def test_a_second_manager_exits_with_3_and_touches_nothing(tmp_path: Path, short
     second = smp.spawn(stderr=subprocess.PIPE)
     _, errors = second.communicate(timeout=DEADLINE_S)
     assert second.returncode == 3
-    assert errors.decode() == f"holdfast: error: another snapshot manager has the socket {smp.name}\n"
+    assert errors.decode() == f"holdfast: error: another snapshot manager is already using the socket {smp.name}\n"
     assert left(tmp_path) == ["keep", "registry.json", "run"]
     smp.client("agent").bye()
     assert smp.process.wait(DEADLINE_S) == 0
@@ -742,7 +742,7 @@ def test_a_call_that_takes_work_may_take_longer_than_one_that_does_not(
         stop(smp)
         timer = threading.Timer(0.5, smp.process.send_signal, [signal.SIGCONT])
         timer.start()
-        with pytest.raises(SnapshotIncomplete, match="no such half"):
+        with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.open(0, 0)
         timer.join(DEADLINE_S)
 

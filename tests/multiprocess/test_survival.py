@@ -167,7 +167,7 @@ def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
     assert [event["generation"] for event in live.events("formed")] == [1]
     command = [sys.executable, "-m", "holdfast.launcher.cli", "status", "--job", live.name]
     status = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-    assert status.stdout.count("trains") == 4, "the new one knows everybody"
+    assert status.stdout.count("training") == 4, "the new one knows everybody"
     before = live.last_step()
     os.kill(live.pid_of(1), signal.SIGKILL)
     live.await_(lambda: live.events("recovery"), "recovery after the restart")
