@@ -91,8 +91,8 @@ agent: what it promises is forgotten at once
     launcher/agent/control/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
     self.promised = max(self.promised, term) ─▶ pass
 coordinator: a rank that comes from an old generation is taken for a member of this one
-    launcher/coordinator/membership.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
-     or generation != self.generation: ─▶ :
+    launcher/coordinator/job.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
+     or not is_current: ─▶ :
 saver: a step that one rank holds is taken for whole
     ckpt/saver/step_selection.py ─▶ unit/ckpt/saver/test_service.py
     set.intersection( ─▶ set.union(

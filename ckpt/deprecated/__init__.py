@@ -40,6 +40,7 @@ ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
         **_moved("ckpt.universal.write.writer", "Details", "WriteOptions", "Writer"),
         **_moved(_REMOVED, "StatePlan"),
     },
+    "accelerate": {"ProtectedAccelerator": "runtime.protect.api.Protected"},
     "runtime.script.batches": _moved("runtime.protect.data.loader", "END", "Batches"),
 }
 """Old module -> old name -> current location. All paths are relative to `holdfast`."""

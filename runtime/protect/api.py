@@ -48,6 +48,10 @@ class Protected(DeprecatedMembers):
         """Where this process got its state: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         return self._implementation.source
 
+    @source.setter
+    def source(self, value: str) -> None:
+        self._implementation.source = value
+
     @property
     def memory(self) -> dict[str, Any]:
         """A dictionary for values that the loop carries from step to step. It is snapshotted with the model.

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate.data_loader import DataLoaderShard
 
+from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.data.stream import CPU
 from holdfast.runtime.device import rng
@@ -185,3 +186,7 @@ class _Counter:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._accelerator.step, self.iteration = state["step"], state.get("iteration")
+
+
+__all__ = ["follow", "protect"]
+install_aliases(globals())

@@ -255,6 +255,8 @@ def path_edits(module: Module) -> list[str]:
 def crossed_imports(module: Module) -> list[str]:
     """Imports between tests and benchmarks, and imports of a test file."""
     others = ("holdfast.benchmarks.",) if module.path.startswith("tests/") else ("support.", "long.", "tests.")
+    if module.path.startswith("benchmarks/tests/"):  # tests of the benchmarks, which are not installed with them
+        others = ("long.", "tests.")
     return [
         module.at(node, f"imports {name}")
         for name, node in imported(module)
