@@ -139,16 +139,16 @@ migration: a layer that is made without its weights draws other tables
     runtime/layers/skip_init.py ─▶ unit/runtime/layers/test_skip_init.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: moments come back with other strides than their parameters
-    runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
 scripts: what runs before the loop takes effect twice
-    runtime/protect/loop.py ─▶ multiprocess/test_protect.py::test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact
+    runtime/protect/loop.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     if changed := self._state.changed(): ─▶ if changed := []:
 stop notices: a notice that comes after the first look is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost
     self.start(loop) ─▶ pass
 growth: a host that comes late to a rendezvous file does not join the running job
-    launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank
+    launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
 growth: a new rank of a script draws the numbers of the rank whose state it takes
     runtime/protect/state.py ─▶ unit/runtime/protect/test_state.py

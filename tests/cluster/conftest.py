@@ -1,5 +1,4 @@
-"""The recipes of docs/guides/clusters.md, on the engines themselves. They run only when asked for: make
-test-cluster."""
+"""Runs the recipes of docs/guides/clusters.md on the real schedulers, only on request: make test-cluster."""
 
 import os
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ collect_ignore_glob = [] if os.environ.get("HOLDFAST_CLUSTER") else ["test_*.py"
 
 @pytest.fixture(scope="session")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The same training as one process that nothing happens to."""
+    """The reference: the same training as one process without faults."""
     from support.jobs import reference
     from support.training import SCRIPT, STEPS
 

@@ -50,7 +50,7 @@ def test_hosts_share_one_run_folder_and_an_idle_spare_joins_and_leaves_with_75(t
 
 
 @pytest.mark.parametrize("trouble", ["the reader of its output is gone", "SIGTERM comes again while it exits"])
-def test_a_stopped_job_exits_with_75_although(tmp_path: Path, trouble: str) -> None:
+def test_a_stopped_job_exits_with_75_despite_trouble_during_shutdown(tmp_path: Path, trouble: str) -> None:
     command = [
         sys.executable, "-m", "holdfast.launcher.cli", "run",
         str(SCRIPT.with_name("ddpjob.py")), "--steps=1000", "--until=never", "--out=out", "--saves=saved",

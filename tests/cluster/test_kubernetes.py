@@ -66,7 +66,7 @@ def test_the_job_inside_fits_the_schema_of_kubernetes_and_its_grace_covers_ours(
 
 
 class Pod:
-    """Number `index` of a manifest's Job, at the address of host `on`."""
+    """Pod number `index` of a manifest's Job, at the address of host `on`."""
 
     def __init__(self, hosts: Hosts, training: Training, kind: str, index: int, on: int, *, bare: bool = False) -> None:
         """`bare`: without --rdzv-file and --local-addr, as under Kubeflow's own runtime."""
@@ -98,7 +98,7 @@ class Pod:
         (self.init,) = training.wait(self._inits, "PID 1")
 
     def _inits(self) -> list[psutil.Process]:
-        """Not any child: before the process becomes `unshare` it has others, which set up its host."""
+        """Not every child qualifies: before the process becomes `unshare`, other children set up its host."""
         found = []
         for child in psutil.Process(self.process.pid).children():
             with contextlib.suppress(OSError):
@@ -107,13 +107,13 @@ class Pod:
         return found
 
     def end(self) -> tuple[int, str]:
-        """Within the grace: its exit code, and what the failure policy makes of that."""
+        """Wait at most the grace period, and return the exit code and the failure policy's action for it."""
         code = self.process.wait(self._spec["terminationGracePeriodSeconds"])
         rules = self._job["podFailurePolicy"]["rules"]
         return code, next((r["action"] for r in rules if code in r.get("onExitCodes", {}).get("values", ())), "Count")
 
     def get(self, path: str = "") -> str:
-        """By default the liveness probe."""
+        """Request a path, by default that of the liveness probe."""
         probe = self._container["livenessProbe"]["httpGet"]
         (port,) = (one["containerPort"] for one in self._container["ports"] if one["name"] == probe["port"])
         return self.host.run(self.host.python(GET, f"{self.host.address}:{port}", path or probe["path"]))
@@ -151,7 +151,7 @@ def test_a_jobset_outlives_a_deleted_pod_and_a_killed_one_both_in_charge(hosts: 
             assert first.end() == (75, "Ignore"), training.log()
             assert training.saved() >= step
         first.process.wait(DEADLINE_S)
-        first.host.power_off()  # its address goes with it
+        first.host.power_off()  # its address disappears too
         assert all(pod.get() for pod in pods if pod is not first), "alive during the recovery"
         pods[first.index] = Pod(hosts, training, "jobset", first.index, 4 + turn)
         training.goes_on(recoveries=turn + 1)
@@ -171,7 +171,7 @@ def test_a_trainjob_that_is_suspended_resumes_at_new_addresses(hosts: Hosts, tra
     finish([Pod(hosts, training, "trainjob", index, 3 + index) for index in range(3)], training)
 
 
-def test_a_job_whose_pods_are_all_replaced_at_once_goes_on_in_those_that_came_early(
+def test_a_job_whose_pods_are_all_replaced_at_once_continues_in_those_that_started_early(
     hosts: Hosts, training: Training
 ) -> None:
     old = [Pod(hosts, training, "trainjob", index, index) for index in range(3)]
@@ -205,7 +205,7 @@ def test_with_pet_variables_alone_pods_wait_for_a_name_and_one_is_replaced(hosts
     finish(pods, training)
 
 
-def test_pid_1_hears_sigterm_while_it_still_imports(hosts: Hosts, training: Training) -> None:
+def test_pid_1_handles_sigterm_while_it_is_still_importing(hosts: Hosts, training: Training) -> None:
     pod = Pod(hosts, training, "jobset", 0, 0)
     training.wait(pod.init.children, "the zygote, which starts before torch is imported")
     pod.init.terminate()

@@ -99,7 +99,7 @@ def test_a_script_that_is_not_there_is_exit_code_2(cluster: Cluster, training: T
         assert process.wait(DEADLINE_S) == 2, training.log()
 
 
-def test_an_agent_that_leaves_at_once_is_restarted_ever_later_until_one_has_run_for_long(
+def test_an_agent_that_exits_at_once_is_restarted_with_backoff_until_one_runs_for_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives = iter([*[(1, 75)] * 8, (600, 75), (1, 75), (1, 0)])  # seconds, exit code

@@ -67,7 +67,7 @@ def test_a_queued_task_replaces_the_coordinators_node_that_is_set_down(slurm: Sl
     assert "switch=s1" in status
     slurm("scontrol", "update", f"nodename=host{lost}", "state=down", "reason=test")
     training.goes_on(recoveries=1)
-    # Both by the clock since boot: the time of the boot is known in whole seconds only.
+    # Both times use the clock since boot, because the boot time is only known in whole seconds.
     started_s = agent_on(slurm, free).parent().create_time() - psutil.boot_time()
     recovery = training.events("recovery")[0]
     committed_s = recovery["monotonic_ns"] / 1e9 - started_s
@@ -91,7 +91,7 @@ def test_a_running_spare_replaces_the_coordinators_node_that_dies_silently(slurm
     assert slurm.ends(job) == ["COMPLETED 0"] * 4
 
 
-def test_at_the_time_limit_tasks_save_requeue_themselves_and_go_on(slurm: Slurm, training: Training) -> None:
+def test_at_the_time_limit_tasks_save_requeue_themselves_and_resume(slurm: Slurm, training: Training) -> None:
     minutes = 1 + round(os.getloadavg()[0] / psutil.cpu_count() / 8)  # the job must have started by then
     job = slurm.submit("--array=0-2", f"--time={minutes}", ARRAY, *training.program)
     training.wait(lambda: len(training.codes()) == 3, "the stop")
@@ -119,7 +119,7 @@ def test_two_of_three_tasks_preempted_lose_no_step_though_parity_covers_one(slur
 def test_a_protected_loop_goes_on_when_only_the_shell_of_one_task_gets_sigterm(
     slurm: Slurm, training: Training, tmp_path: Path
 ) -> None:
-    """That is how proctrack/cgroup delivers it."""
+    """That is how proctrack/cgroup delivers the signal."""
     program = [SCRIPT.with_name("ddpjob.py"), "--steps=150", f"--until={tmp_path}/hurry"]
     job = slurm.submit("--array=0-2", ARRAY, *program, "--out=out")
     training.wait(lambda: training.events("protected"), "parity")

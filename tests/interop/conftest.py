@@ -1,10 +1,9 @@
-"""Runs jobs of the real frameworks, each rank a process of its own, and gives back what they report.
+"""Runs jobs of the real frameworks, with one process per rank, and returns what they report.
 
     lab.deepspeed(2, model="plain", stage=2, steps=6, save={"3": FOLDER})  ──▶  {"losses": {...}, "dump": {...}}
 
-These are minutes of real training, so they run only when asked for (make test-interop), and a framework that is
-not installed skips its tests, with the reason. Checkpoints that several tests use are made once a session.
-Nothing here converts anything.
+These tests train for minutes, so they run only on request (make test-interop). The tests of a framework that is not
+installed are skipped with a reason. Checkpoints that several tests use are created once per session.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ RUN_S = 400
 
 
 class Lab:
-    """A folder to work in, and the frameworks."""
+    """A working folder, and methods that run the frameworks in it."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -35,7 +34,7 @@ class Lab:
         self.made: dict[str, Any] = {}
 
     def once(self, name: str, make: Callable[[Path], Any]) -> tuple[Path, Any]:
-        """What `make` leaves in a folder of this name, made at the first call."""
+        """Run `make` in a folder of this name on the first call, and reuse the result on later calls."""
         folder = self.root / name
         if name not in self.made:
             self.made[name] = make(folder)
@@ -48,7 +47,7 @@ class Lab:
         return self._run("autotp_run.py", world, {"tp": 2, "steps": 6, **options})
 
     def to_universal(self, folder: Path, to: Path) -> None:
-        """DeepSpeed's own converter; a strict one takes the patterns of frozen parameters for mistakes."""
+        """Run DeepSpeed's own converter. In strict mode it treats the patterns of frozen parameters as errors."""
         tag = (folder / "latest").read_text().strip()
         command = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", "--input_folder", str(folder / tag)]
         command += ["--output_folder", str(to / tag), "--num_extract_workers", "1", "--num_merge_workers", "1"]
@@ -109,6 +108,6 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Lab:
 
 @pytest.fixture
 def deepspeed() -> None:
-    """A test that asks for this needs DeepSpeed."""
+    """Skip the requesting test unless DeepSpeed is installed."""
     if importlib.util.find_spec("deepspeed") is None:
         pytest.skip("deepspeed is not installed: make test-interop")

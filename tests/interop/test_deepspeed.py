@@ -1,9 +1,9 @@
-"""DeepSpeed itself trains, saves and loads: what we read is what it holds, and it goes on from what we write.
+"""Real DeepSpeed trains, saves and loads. Holdfast reads what it holds, and it resumes from what Holdfast writes.
 
-"Goes on" means: bit-equal master copies and moments inside of DeepSpeed's optimizer right after loading, the right
-step and hyper-parameters in each group, and then the losses of its own resume, digit for digit, where the world
-is the same. In another world sums are taken in another order; there DeepSpeed's own universal path, or float32
-and a tolerance of a few units in the last place, is what we compare with.
+A correct resume has bit-equal master weights and optimizer state right after loading, and the right step and
+hyperparameters in each group. With the same world size, the losses then equal those of DeepSpeed's own resume
+exactly. Another world size changes the order of summation, so those tests compare with DeepSpeed's own universal
+checkpoint path, or use float32 and a tolerance of a few units in the last place.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ SOURCES: dict[str, tuple[int, dict[str, Any]]] = {
 
 
 def made(lab: Any, name: str) -> tuple[Path, dict[str, Any]]:
-    """A checkpoint at step 3 of a run that went on to step 6, and what the run reported."""
+    """A checkpoint at step 3 of a six-step run, and that run's report."""
     world, options = SOURCES[name]
     folder, report = lab.once(name.replace(" ", "-"), lambda at: lab.deepspeed(world, **options, save={"3": at}))
     return folder, report
 
 
 def settings(name: str) -> dict[str, Any]:
-    """The options of a source that a job resuming from it has as well."""
+    """The options that a resuming job shares with its source."""
     return {k: v for k, v in SOURCES[name][1].items() if k in ("model", "dtype", "pp", "ep", "dump")}
 
 
@@ -72,7 +72,7 @@ def converted(lab: Any, source: str, target: str) -> Path:
 
 
 def check_dump(expected: dict[str, Any], found: dict[str, Any]) -> None:
-    """What DeepSpeed holds after loading our files is what it held when it saved its own."""
+    """Assert that DeepSpeed holds the same state after loading Holdfast's files as when it saved its own."""
     for name, states in expected["states"].items():
         for state, value in states.items():
             assert torch.equal(value, found["states"][name][state]), (name, state)
@@ -99,8 +99,8 @@ def test_what_we_read_is_what_deepspeed_holds(lab: Any, name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in SOURCES if "z3" not in name])
 def test_a_weight_is_its_master_copy_rounded(lab: Any, name: str) -> None:
-    # Catches any state that is given to the wrong parameter, where DeepSpeed shows no tensors by name, or, with
-    # round_robin_gradients, shows the wrong ones itself.
+    # This catches state that is assigned to the wrong parameter, even where DeepSpeed exposes no tensors by name or,
+    # with round_robin_gradients, exposes the wrong ones.
     reader = Reader(open_any(made(lab, name)[0]))
     pairs = [
         n for n, state in reader.checkpoint.states if state == "fp32" and (n, "weight") in reader.checkpoint.states
@@ -136,7 +136,7 @@ SAME_WORLD = [
 
 
 @pytest.mark.parametrize(("source", "target", "stage", "more"), SAME_WORLD)
-def test_it_goes_on_from_our_files_with_the_losses_of_its_own_resume(
+def test_deepspeed_resumes_from_our_files_with_the_losses_of_its_own_resume(
     lab: Any, source: str, target: str, stage: int, more: dict[str, Any]
 ) -> None:
     _, report = made(lab, source)
@@ -156,14 +156,14 @@ OTHER_WORLD = [
     ("z3 frozen", "deepspeed:zero1,dp=3", 3, 1, {}, 1e-6),
     ("pipeline", "deepspeed:zero1,dp=1", 2, 1, {}, 1e-6),
     ("moe", "deepspeed:zero1,dp=4,ep=4", 4, 1, {"ep": 4}, 1e-6),
-    # As many ranks, but DeepSpeed adds up in another order than the source: on some processors the last bit differs.
+    # The same number of ranks, but DeepSpeed sums in another order than the source: on some CPUs the last bit differs.
     ("z3 tied", "deepspeed:zero2,dp=2", 2, 2, {}, 1e-6),
     ("moe", "deepspeed:zero2,dp=2,ep=1", 2, 2, {"ep": 1}, 1e-6),
 ]
 
 
 @pytest.mark.parametrize(("source", "target", "world", "stage", "more", "within"), OTHER_WORLD)
-def test_it_goes_on_in_another_world_from_the_same_bits(
+def test_deepspeed_resumes_with_another_world_size_from_identical_state(
     lab: Any, source: str, target: str, world: int, stage: int, more: dict[str, Any], within: float
 ) -> None:
     _, report = made(lab, source)
@@ -175,11 +175,11 @@ def test_it_goes_on_in_another_world_from_the_same_bits(
         assert found["losses"][step] == pytest.approx(report["losses"][step], rel=within)
 
 
-# ---- its universal folders --------------------------------------------------------------------------------------
+# ---- DeepSpeed's universal checkpoints --------------------------------------------------------------------------
 
 
 def universal(lab: Any, source: str) -> Path:
-    """What ds_to_universal makes of a checkpoint."""
+    """The output of ds_to_universal for a checkpoint."""
     folder, _ = made(lab, source)
 
     def make(at: Path) -> None:

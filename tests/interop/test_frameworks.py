@@ -1,4 +1,4 @@
-"""Trainers of transformers and Lightning, a loop with Accelerate: a rank is killed twice, every loss is as without."""
+"""transformers, Lightning and Accelerate: killing a rank twice changes no loss."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Told = dict[int | str, list[Any]]
 
 
 def told(file: Path) -> Told:
-    """What a rank computed in each step; what it did again after a failure must be the same."""
+    """What a rank computed in each step. A step that is repeated after a failure must give the same values."""
     found: Told = {}
     for line in file.read_text().splitlines():
         step, *values = json.loads(line)
@@ -76,7 +76,7 @@ def test_a_rank_killed_twice_leaves_every_loss_and_the_last_state_as_they_were(
 
 
 @pytest.mark.slow("two jobs that import Lightning")
-def test_lightnings_callbacks_that_thaw_accumulate_and_average_go_on_as_they_would_have(tmp_path: Path) -> None:
+def test_lightning_callbacks_that_unfreeze_accumulate_and_average_are_unaffected_by_a_kill(tmp_path: Path) -> None:
     if importlib.util.find_spec("lightning") is None:
         pytest.skip("lightning is not installed: make test-interop")
     script = str(FIXTURE.with_name("lightning_callbacks.py"))

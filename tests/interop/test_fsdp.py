@@ -1,4 +1,4 @@
-"""FSDP2 and torch.distributed.checkpoint themselves save and load; and DeepSpeed goes on where FSDP2 stopped."""
+"""Real FSDP2 and torch.distributed.checkpoint save and load, and DeepSpeed resumes where FSDP2 stopped."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_what_we_read_is_what_fsdp_holds(lab: Any, flat: bool) -> None:
         ("fsdp2:dp=3", 1, {}),
     ],
 )
-def test_fsdp_goes_on_from_our_files(lab: Any, target: str, world: int, options: dict[str, Any]) -> None:
+def test_fsdp_resumes_from_our_files(lab: Any, target: str, world: int, options: dict[str, Any]) -> None:
     folder, report = made(lab)
     found = lab.fsdp(world, load=written(lab, folder, target, f"as-{target}".replace(":", "-")), **options)
     check(report["dump"]["states"], found["dump"]["states"])
@@ -74,7 +74,7 @@ def test_fsdp_goes_on_from_our_files(lab: Any, target: str, world: int, options:
 
 @pytest.mark.usefixtures("deepspeed")
 @pytest.mark.parametrize(("target", "stage"), [("deepspeed:zero1,dp=2", 1), ("deepspeed:zero3,dp=2", 3)])
-def test_deepspeed_goes_on_where_fsdp_stopped_with_fsdps_losses(lab: Any, target: str, stage: int) -> None:
+def test_deepspeed_resumes_where_fsdp_stopped_with_fsdps_losses(lab: Any, target: str, stage: int) -> None:
     folder, report = made(lab)
     ours = written(lab, folder, target, f"fsdp-as-zero{stage}")
     # The FSDP job has no scheduler and no clipping, and calls its step by another name.
@@ -86,7 +86,7 @@ def test_deepspeed_goes_on_where_fsdp_stopped_with_fsdps_losses(lab: Any, target
 
 @pytest.mark.usefixtures("deepspeed")
 @pytest.mark.parametrize(("stage", "dtype"), [(2, "bf16"), (3, "fp32")])
-def test_fsdp_holds_deepspeeds_bits_and_goes_on(lab: Any, stage: int, dtype: str) -> None:
+def test_fsdp_loads_deepspeeds_state_exactly_and_resumes(lab: Any, stage: int, dtype: str) -> None:
     name = f"for-fsdp-{stage}"
     folder, report = lab.once(name, lambda at: lab.deepspeed(2, stage=stage, dtype=dtype, dump=True, save={"3": at}))
     found = lab.fsdp(3, load=written(lab, folder, "fsdp2:dp=3", f"{name}-as-fsdp2"), next=3)

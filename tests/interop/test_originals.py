@@ -1,4 +1,4 @@
-"""A protected script ends with the weights of the script without Holdfast, also if it is killed on the way."""
+"""A protected script ends with the same weights as the script without Holdfast, even if it is killed during the run."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""The short half of the interoperability tests, for every change: out of each framework, into our format, and back.
+"""The short interoperability tests, run for every change: from each framework to Holdfast's format and back.
 
     DeepSpeed ZeRO-1, 2, 3 ─┐                                       ┌─▶ the framework loads it: the same bits, steps
-    AutoTP on two ranks ────┼─▶ our format on disk, verified ───────┼─▶ and groups, and trains on with the same losses
+    AutoTP on two ranks ────┼─▶ our format on disk, verified ───────┼─▶ and groups, and resumes with the same losses
     FSDP2 with DCP ─────────┘                                       └─▶ every other layout: the same bits
 
-make interop-smoke; the long half (make test-interop) has other worlds, models and layouts. Names say what is compared
-with what: the losses of the run that was never interrupted, digit for digit.
+Run them with `make interop-smoke`. The long tests (`make test-interop`) cover other world sizes, models and layouts.
+Losses are compared exactly with those of the uninterrupted run.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def saved(lab: Any, stage: int) -> tuple[Path, dict[str, Any]]:
 
 
 def there_and_back(lab: Any, name: str, source: Path, target: str) -> Path:
-    """`source` in our format, and that as `target`; the folder of the latter."""
+    """Convert `source` to Holdfast's format and then to `target`, and return the final folder."""
 
     def make(at: Path) -> None:
         at.mkdir()
@@ -46,7 +46,7 @@ def there_and_back(lab: Any, name: str, source: Path, target: str) -> Path:
 
 
 def check(expected: dict[str, Any], found: dict[str, Any]) -> None:
-    """What the framework holds after loading our files is what it held when it saved its own."""
+    """Assert that the framework holds the same state after loading Holdfast's files as when it saved its own."""
     for name, states in expected["states"].items():
         for state, value in states.items():
             assert torch.equal(value, found["states"][name][state]), (name, state)
@@ -56,7 +56,7 @@ def check(expected: dict[str, Any], found: dict[str, Any]) -> None:
 @pytest.mark.usefixtures("deepspeed")
 @pytest.mark.parametrize("stage", [1, 2, 3])
 @pytest.mark.slow("DeepSpeed starts for each run")
-def test_deepspeed_goes_on_from_what_went_through_our_format(lab: Any, stage: int) -> None:
+def test_deepspeed_resumes_after_a_round_trip_through_our_format(lab: Any, stage: int) -> None:
     folder, report = saved(lab, stage)
     ours = there_and_back(lab, f"smoke-zero{stage}-back", folder, f"deepspeed:zero{stage},dp=2")
     found = lab.deepspeed(2, stage=stage, dump=True, load=ours)
@@ -73,7 +73,8 @@ def test_every_layout_holds_the_bits_that_deepspeed_held(lab: Any, stage: int, t
     assert ckpt(["convert", str(folder), str(tmp_path / "ours")]) == 0
     for number, target in enumerate(LAYOUTS):
         there = tmp_path / str(number)
-        lossy = ["--allow-lossy"] if source.metadata["source"]["stage"] < 3 else []  # rounded weights, made again
+        # the rounded weights are recomputed
+        lossy = ["--allow-lossy"] if source.metadata["source"]["stage"] < 3 else []
         assert ckpt(["reshard", str(tmp_path / "ours"), str(there), "--to", target, *lossy]) == 0
         for state in ("fp32", "exp_avg", "exp_avg_sq"):
             plain = state == "fp32" and target.startswith(("dcp", "fsdp2"))
@@ -121,7 +122,7 @@ def test_parts_of_tensor_parallel_ranks_are_put_together_as_deepspeeds_own_conve
         (1, "deepspeed-universal", {"universal": True}),
     ],
 )
-def test_tensor_parallel_ranks_go_on_from_what_went_through_our_format(
+def test_tensor_parallel_ranks_resume_after_a_round_trip_through_our_format(
     lab: Any, stage: int, target: str, options: dict[str, Any]
 ) -> None:
     folder, report = tensor_parallel(lab, stage)
@@ -130,7 +131,7 @@ def test_tensor_parallel_ranks_go_on_from_what_went_through_our_format(
     assert found["losses"] == {step: report["losses"][step] for step in (3, 4, 5)}
 
 
-def test_fsdp2_goes_on_from_what_went_through_our_format(lab: Any) -> None:
+def test_fsdp2_resumes_after_a_round_trip_through_our_format(lab: Any) -> None:
     folder, report = lab.once("smoke-fsdp2", lambda at: lab.fsdp(2, flat=False, save={"3": at}))
     found = lab.fsdp(2, load=there_and_back(lab, "smoke-fsdp2-back", folder, "fsdp2:dp=2"))
     check(report["dump"], found["dump"])

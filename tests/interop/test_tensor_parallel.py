@@ -1,7 +1,7 @@
-"""DeepSpeed's AutoTP on two and four ranks: what we read of its parts, and that it goes on from what we write.
+"""DeepSpeed's AutoTP on two and four ranks: Holdfast reads its shards, and it resumes from what Holdfast writes.
 
-"Its own" is what ds_to_universal makes of the same checkpoint, and the losses of DeepSpeed's own resume from that.
-The short half of this is in test_smoke.py.
+The references are the output of ds_to_universal for the same checkpoint, and the losses of DeepSpeed's own resume
+from that output. The short versions of these tests are in test_smoke.py.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def made(lab: Any, name: str) -> tuple[Path, dict[str, Any]]:
 
 
 def there(lab: Any, name: str, target: str, to: Path) -> Path:
-    """Through our format on disk, verified, to `target`."""
+    """Convert to Holdfast's format on disk, verify it, and convert it to `target`."""
     folder, _ = made(lab, name)
     assert ckpt(["convert", str(folder), str(to / "ours")]) == 0
     assert verify(to / "ours") == []
@@ -47,7 +47,7 @@ def there(lab: Any, name: str, target: str, to: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_the_wholes_are_those_of_its_own_converter(lab: Any, name: str, tmp_path: Path) -> None:
+def test_merged_tensors_equal_those_of_deepspeeds_own_converter(lab: Any, name: str, tmp_path: Path) -> None:
     folder, _ = made(lab, name)
     assert verify(open_any(folder)) == [], "its ranks hold equal copies"
     lab.to_universal(folder, tmp_path)
@@ -58,7 +58,7 @@ def test_the_wholes_are_those_of_its_own_converter(lab: Any, name: str, tmp_path
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_it_goes_on_from_our_files_with_the_losses_of_the_uninterrupted_run(
+def test_autotp_resumes_from_our_files_with_the_losses_of_the_uninterrupted_run(
     lab: Any, name: str, tmp_path: Path
 ) -> None:
     world, options = SOURCES[name]
@@ -70,7 +70,7 @@ def test_it_goes_on_from_our_files_with_the_losses_of_the_uninterrupted_run(
 
 
 @pytest.mark.parametrize(("world", "tp"), [(2, 1), (4, 4)])
-def test_other_ranks_go_on_with_the_losses_of_its_own_universal_path(
+def test_another_world_size_resumes_with_the_losses_of_deepspeeds_universal_path(
     lab: Any, world: int, tp: int, tmp_path: Path
 ) -> None:
     folder, _ = made(lab, "z1")

@@ -1,6 +1,6 @@
-"""T5, BART and ALBERT as transformers makes them: the losses of a plain loop over 1, 2 and 3 stages, through a kill.
+"""T5, BART and ALBERT from transformers match a plain loop's losses on 1, 2 and 3 stages, and through a kill.
 
-T5 and BART have their words in three and in two stacks, and in the head; ALBERT is one block again and again.
+T5 shares its embedding among three stacks and the head, and BART among two and the head. ALBERT repeats one block.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a user gets wrong is one line with what is wrong, and exit code 2, within seconds: no traceback, no retry.
+"""A user's mistake produces a one-line error and exit code 2 within seconds, with no traceback and no retry.
 
-Mistakes in a script are in support/scripts/bad.py, by name. Most are shown in this process, where the trainer
-raises ConfigError itself; those that a real job could tell differently (several ranks, an error in the middle of
-a step, other ranks waiting) are shown as jobs.
+support/scripts/bad.py defines the script mistakes by name. Most are tested in this process, where the trainer
+raises ConfigError directly. Mistakes that a real job could report differently (several ranks, an error in the
+middle of a step, other ranks waiting) are tested as jobs.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def load(path: Path) -> ModuleType:
 
 
 def refused(run: jobs.Ended, *words: str) -> None:
-    """One line on stderr that has all words, exit code 2, nobody replaced."""
+    """Assert one line on stderr that contains all of `words`, exit code 2, and that no rank was replaced."""
     assert run.code == 2, run.err
-    # torch's own agent logs, at level W, that it ends the processes.
+    # torch's own agent logs a warning when it terminates the processes.
     lines = [line for line in run.err.strip().splitlines() if "torch/distributed/elastic" not in line]
     if memory := [line for line in lines if line.startswith("holdfast: protection needs ")]:
         lines.remove(memory[0])  # printed once by every job that starts
@@ -96,7 +96,7 @@ def refused(run: jobs.Ended, *words: str) -> None:
         ("scale", "loss_scale must be a number above 0 or 'dynamic', got 'auto'"),
     ],
 )
-def test_a_mistake_is_said_before_or_in_the_first_step(
+def test_a_mistake_is_reported_before_or_in_the_first_step(
     mistake: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("WORLD_SIZE", "RANK", "HOLDFAST_AGENT"):
@@ -125,7 +125,7 @@ def test_several_ranks_without_an_agent_are_told_to_use_holdfast_run(monkeypatch
 
 @pytest.fixture(scope="module", autouse=True)
 def imported(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The first job of a test process waits until torch is imported, which is no part of the times asked here."""
+    """Import torch in advance, so that the first job's wait for it does not count towards the time limits."""
     jobs.execute(tmp_path_factory.mktemp("help"), [sys.executable, "-m", "holdfast.launcher.cli", "--help"])
 
 
@@ -151,7 +151,7 @@ def test_the_example_is_refused_with_one_line_too(tmp_path: Path) -> None:
     refused(run, "18 stages need at least 18 layers")
 
 
-def test_what_is_wrong_with_the_command_is_one_line(tmp_path: Path) -> None:
+def test_a_mistake_in_the_command_is_reported_in_one_line(tmp_path: Path) -> None:
     refused(jobs.job(tmp_path / "script", 2, tmp_path / "absent.py"), "no such script")
     refused(jobs.job(tmp_path / "option", 2, BAD, "none", options=("--standbies", "3")), "did you mean --standbys?")
     refused(jobs.job(tmp_path / "fault", 2, BAD, "none", faults=["rank=0,at=lunch"]), "--faults", "'lunch'")
@@ -191,8 +191,8 @@ def test_a_fault_for_a_rank_that_does_not_exist_is_refused(tmp_path: Path) -> No
     refused(jobs.job(tmp_path, 2, BAD, "none", faults=["rank=7,step=1,at=user,kind=kill"]), "rank 7", "2 ranks")
 
 
-def test_nothing_of_this_leaves_a_process_behind() -> None:
-    """The jobs above were children in sessions of their own: none of their scripts runs any more."""
+def test_refused_jobs_leave_no_process_behind() -> None:
+    """The jobs above ran in their own sessions, and none of their scripts is still running."""
     mine = []
     for path in Path("/proc").glob("[0-9]*"):
         try:

@@ -1,7 +1,8 @@
-"""A flipped bit in kept state is found by whoever reads it, counts as missing, and is made up for from elsewhere.
+"""The reader of a snapshot detects a flipped bit, treats the data as missing, and recovers it from elsewhere.
 
-Flips are made through a mapping of the memory itself, as a fault of the memory would be, behind the back of the
-manager and of the protector. The other readers: ranks (test_survival.py), the saver (unit/test_saver.py).
+The tests flip bits through a mapping of the memory, as a hardware fault would, without notifying the snapshot
+manager or the protector. The other readers, ranks and the checkpoint saver, are tested in test_survival.py and in
+the saver's unit tests.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def made() -> Iterator[Cluster]:
 
 @pytest.fixture
 def step(made: Cluster) -> int:
-    """A step of its own for each test, protected."""
+    """A new protected step for each test."""
     number = next(STEPS)
     made.write(number)
     made.wait_protected(number)
@@ -38,12 +39,12 @@ def step(made: Cluster) -> int:
 
 
 def half_of(made: Cluster, slot: int) -> int:
-    """Where the last step of a slot is."""
+    """Find the buffer that holds a slot's last step."""
     return 1 - made.turn[slot]
 
 
 def flip(host: Host, slot: int, half: int, *places: int) -> None:
-    """Change a bit at each of these bytes of the image."""
+    """Flip one bit at each of these byte offsets in the image."""
     assert host.writer is not None
     with host.writer.arena(slot, half, 1) as mapped:
         for at in places:
@@ -61,7 +62,7 @@ def test_a_host_that_restores_its_own_slot_takes_it_from_parity_if_a_bit_of_it_f
     made.check(host, 1, rebuilt.half, step)
 
 
-def test_a_peer_that_asks_for_a_flipped_block_decodes_it_and_its_owner_condemns_the_half(
+def test_a_peer_decodes_a_flipped_block_from_parity_and_its_owner_marks_the_buffer_corrupt(
     made: Cluster, step: int
 ) -> None:
     owner, half = made.hosts[1], half_of(made, 1)
@@ -87,7 +88,7 @@ def test_a_flipped_block_is_never_encoded_and_the_next_step_is(made: Cluster, st
     made.wait_protected(bad + 1)
 
 
-def test_parity_that_is_condemned_is_encoded_anew(made: Cluster, step: int) -> None:
+def test_parity_that_is_marked_corrupt_is_encoded_again(made: Cluster, step: int) -> None:
     keeper, half = next(
         (host, half)
         for host in made.hosts
@@ -101,7 +102,7 @@ def test_parity_that_is_condemned_is_encoded_anew(made: Cluster, step: int) -> N
     made.wait_protected(step)
 
 
-def test_more_bad_shards_than_parity_covers_are_never_given_out(made: Cluster, step: int) -> None:
+def test_no_data_is_returned_when_more_shards_are_corrupt_than_parity_covers(made: Cluster, step: int) -> None:
     for slot in (0, 1):
         flip(made.hosts[slot], slot, half_of(made, slot), *range(0, image_bytes(slot, SIZES[slot]), 65536))
     assert made.hosts[0].writer is not None

@@ -1,4 +1,4 @@
-"""`holdfast check` on whole jobs: it flags every kind of unprotected state, and raises no false alarm."""
+"""`holdfast check` on real jobs: it flags every kind of unprotected state and raises no false alarms."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Checked:
 
 @pytest.fixture
 def check(tmp_path, monkeypatch, capsys):
-    """Runs the command in this process, and its jobs as forks of a warm one."""
+    """Run the command in this process, and its jobs as forks of a warm process."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setattr("holdfast.launcher.check.runs.Popen", warm.Popen)

@@ -1,4 +1,4 @@
-"""Whole jobs that write checkpoints and go on from them: in any layout with the bits of the run that was not broken."""
+"""Jobs write checkpoints and resume from them in any layout, bit-identical to the uninterrupted run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DEADLINE_S = 240.0
 
 @dataclass(frozen=True)
 class Saved:
-    """A run that was not broken, and the checkpoints that it left."""
+    """An uninterrupted run and the checkpoints that it wrote."""
 
     unbroken: Ended
     folder: Path
@@ -40,7 +40,7 @@ class Saved:
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
-    """PP=4, 30 steps, a checkpoint at every tenth."""
+    """PP=4 for 30 steps, with a checkpoint every ten steps."""
     folder = tmp_path_factory.mktemp("saved")
     alone = reference(folder / "reference", SAVEJOB)
     options = ("--checkpoint-dir", str(folder / "checkpoints"), "--checkpoint-every", "10")
@@ -53,7 +53,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
 
 @pytest.fixture(scope="module")
 def sharded(saved: Saved, tmp_path_factory: pytest.TempPathFactory) -> Saved:
-    """DP=2 x PP=2 with ZeRO-1, in which ranks die where moments are lost, and where weights are of two steps."""
+    """DP=2 x PP=2 with ZeRO-1. Ranks die where optimizer state is lost, and where weights come from two steps."""
     folder = tmp_path_factory.mktemp("sharded")
     faults = ["rank=1,step=4,at=backward:1,kind=kill", "rank=3,step=12,at=applied,kind=kill"]
     faults += ["rank=2,step=22,at=gather,kind=kill"]
@@ -66,7 +66,7 @@ def sharded(saved: Saved, tmp_path_factory: pytest.TempPathFactory) -> Saved:
 
 
 def assert_same(run: Ended, unbroken: Ended, *, since: int) -> None:
-    """The steps after `since` gave the same figures, and all ended with the same bits."""
+    """Assert that the steps after `since` reported the same values, and that the final state is bit-identical."""
     assert run.code == 0, run.err
     told = unbroken.told()
     assert run.told() == [row for row in told if row["step"] > since]
@@ -76,7 +76,7 @@ def assert_same(run: Ended, unbroken: Ended, *, since: int) -> None:
 
 
 def verified(path: Path) -> bool:
-    """Whether the stand-alone verifier finds nothing wrong with any byte."""
+    """Whether the standalone verifier accepts every byte."""
     command = [sys.executable, "-m", "holdfast.launcher.cli", "ckpt", "verify", "--full", str(path)]
     environment = {**os.environ, "PYTHONSAFEPATH": "1"}
     return subprocess.run(command, capture_output=True, env=environment, cwd=path.parent, check=False).returncode == 0
@@ -86,10 +86,10 @@ def committed(folder: Path) -> list[str]:
     return sorted(path.parent.name for path in folder.glob("step-*/COMMIT"))
 
 
-# ---- save here, go on there ---------------------------------------------------------------------------------
+# ---- saving and resuming ------------------------------------------------------------------------------------
 
 
-def test_training_leaves_whole_checkpoints_and_says_so(saved: Saved) -> None:
+def test_training_writes_complete_checkpoints_and_reports_them(saved: Saved) -> None:
     assert committed(saved.folder) == ["step-00000010", "step-00000020", "step-00000030"]
     assert (saved.folder / "latest").read_text() == "step-00000030\n"
     assert all(verified(saved.folder / name) for name in committed(saved.folder))
@@ -102,7 +102,7 @@ def test_training_leaves_whole_checkpoints_and_says_so(saved: Saved) -> None:
 
 @pytest.mark.smoke
 def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sharded: Saved) -> None:
-    """What is equal is checked by the fixture; this, that something was sharded and that ranks were replaced."""
+    """The fixture checks equality. This test checks that state was sharded and that ranks were replaced."""
     run = sharded.unbroken
     assert run.started() == {0: 1, 1: 2, 2: 2, 3: 2}
     resumed = [event["resume_step"] for event in run.events if event["event"] == "formed" and event["generation"] > 1]
@@ -131,7 +131,7 @@ def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sh
     ],
     ids=["PP=1", "PP=2", "PP=3 uneven", "PP=2 interleaved", "DP=2 x PP=2", "DP=2 x PP=2 ZeRO-1"],
 )
-def test_a_checkpoint_of_four_stages_goes_on_in_any_layout_with_the_bits_of_the_unbroken_run(
+def test_a_four_stage_checkpoint_resumes_bit_identically_in_any_layout(
     ranks: int, layout: tuple[str, ...], zero: str, saved: Saved, tmp_path: Path
 ) -> None:
     options = ("--resume", saved.at(10), "--zero", zero)
@@ -141,7 +141,7 @@ def test_a_checkpoint_of_four_stages_goes_on_in_any_layout_with_the_bits_of_the_
     assert (formed["resume_step"], formed["fresh"]) == (10, False)
 
 
-def test_a_checkpoint_of_a_sharded_optimizer_goes_on_in_another_layout_without(
+def test_a_checkpoint_of_a_sharded_optimizer_resumes_in_another_layout_without_sharding(
     sharded: Saved, saved: Saved, tmp_path: Path
 ) -> None:
     options = ("--resume", sharded.at(10))
@@ -150,8 +150,8 @@ def test_a_checkpoint_of_a_sharded_optimizer_goes_on_in_another_layout_without(
 
 
 @pytest.mark.smoke
-def test_a_run_that_was_resumed_survives_failures_and_goes_on_saving(saved: Saved, tmp_path: Path) -> None:
-    """The first death comes when there may be no snapshot yet: the state is then in the checkpoint alone."""
+def test_a_resumed_run_survives_failures_and_keeps_saving(saved: Saved, tmp_path: Path) -> None:
+    """The first failure may come before any snapshot exists, when only the checkpoint holds the state."""
     faults = ["rank=1,step=11,at=forward:0,kind=kill", "rank=1,step=17,at=applied,kind=kill"]
     folder = tmp_path / "checkpoints"
     shutil.copytree(saved.at(10), folder / "step-00000010")
@@ -165,7 +165,7 @@ def test_a_run_that_was_resumed_survives_failures_and_goes_on_saving(saved: Save
 
 
 @pytest.mark.parametrize(("case", "ranks"), [("odd", 1), ("odd", 2), ("half", 2)])
-def test_streams_buffers_users_objects_and_loss_scales_come_along(case: str, ranks: int, tmp_path: Path) -> None:
+def test_streams_buffers_user_objects_and_loss_scales_are_restored(case: str, ranks: int, tmp_path: Path) -> None:
     alone = reference(tmp_path / "alone", FEATURES, case, "--steps", "24")
     options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "8", "--checkpoint-keep", "9")
     run = job(tmp_path / "run", 3, FEATURES, case, "--steps", "24", options=options)
@@ -178,8 +178,8 @@ def test_streams_buffers_users_objects_and_loss_scales_come_along(case: str, ran
     assert_same(resumed, alone, since=step)
 
 
-def test_buffers_of_replicas_that_differ_come_back_to_their_own_replica(tmp_path: Path) -> None:
-    """Batch statistics see their own replica's microbatches: the reference is the unbroken run of this layout."""
+def test_buffers_that_differ_between_replicas_are_restored_per_replica(tmp_path: Path) -> None:
+    """Batch statistics depend on the replica's microbatches, so the reference run uses the same layout."""
     grid = ("--replicas", "2", "--stages", "2", "--steps", "24")
     options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "8", "--checkpoint-keep", "9")
     whole = job(tmp_path / "run", 4, FEATURES, "odd", *grid, "--out", str(tmp_path / "run/out"), options=options)
@@ -196,11 +196,11 @@ def test_buffers_of_replicas_that_differ_come_back_to_their_own_replica(tmp_path
     assert all(torch.equal(one[name], other[name]) for name in one)
 
 
-# ---- what can go wrong while it is written ------------------------------------------------------------------
+# ---- failures while a checkpoint is written -----------------------------------------------------------------
 
 
 class Live:
-    """A job that is watched and hurt while it runs: two ranks with a state of some megabytes."""
+    """A running job to observe and inject faults into: two ranks with a few megabytes of state."""
 
     def __init__(self, root: Path, *arguments: str, every: int = 10, folder: Path | None = None) -> None:
         self.root = root
@@ -255,7 +255,7 @@ class Live:
 
 @pytest.fixture(scope="module")
 def wide(tmp_path_factory: pytest.TempPathFactory) -> Ended:
-    """What every run of WIDE must end with."""
+    """The expected final result of every run of WIDE."""
     return reference(tmp_path_factory.mktemp("wide"), SAVEJOB, *WIDE[:2], *WIDE[4:])
 
 
@@ -305,7 +305,9 @@ def test_a_rank_killed_while_a_checkpoint_is_written_changes_neither(live: Calla
     assert all(verified(run.folder / name) for name in committed(run.folder))
 
 
-def test_a_full_disk_is_told_once_and_training_goes_on(live: Callable[..., Live], wide: Ended, tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_once_and_training_continues(
+    live: Callable[..., Live], wide: Ended, tmp_path: Path
+) -> None:
     small = tmp_path / "small"
     small.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "none", str(small)], capture_output=True)
@@ -327,13 +329,13 @@ def test_a_full_disk_is_told_once_and_training_goes_on(live: Callable[..., Live]
         subprocess.run(["umount", "-l", str(small)], check=True)
 
 
-# ---- the end of a run, and the start of the next ------------------------------------------------------------
+# ---- stopping and resuming ----------------------------------------------------------------------------------
 
 
-def test_sigterm_leaves_a_last_checkpoint_from_which_the_run_goes_on(
+def test_sigterm_writes_a_final_checkpoint_from_which_the_run_resumes(
     live: Callable[..., Live], saved: Saved, tmp_path: Path
 ) -> None:
-    """Sent to every process of the job, as schedulers do."""
+    """The signal is sent to every process of the job, as schedulers do."""
     run = live("--step-seconds", "0.1", every=1000)
     run.await_(lambda: run.step() >= 7, "step 7")
     for pid in [*descendants(run.process.pid), run.process.pid]:
@@ -353,8 +355,8 @@ def test_sigterm_leaves_a_last_checkpoint_from_which_the_run_goes_on(
     assert committed(run.folder)[-1] == "step-00000030"
 
 
-def test_what_no_memory_holds_any_more_comes_back_from_disk(live: Callable[..., Live], wide: Ended) -> None:
-    """A rank and the snapshot manager die together: its state is nowhere but in the checkpoint."""
+def test_state_that_is_lost_from_memory_is_restored_from_disk(live: Callable[..., Live], wide: Ended) -> None:
+    """A rank and the snapshot manager die together, so only the checkpoint holds the rank's state."""
     run = live(*WIDE)
     run.await_(lambda: run.events("checkpoint_written") and run.step() >= 14, "a checkpoint, and steps after it")
     manager = manager_of(run.process.pid)
@@ -373,7 +375,7 @@ def manager_of(agent: int) -> int:
 
 
 def descendants(agent: int) -> dict[int, list[str]]:
-    """Its processes, whatever their session: pid -> command."""
+    """Map the pid of each descendant, in any session, to its command."""
     import psutil
 
     return {child.pid: " ".join(child.cmdline()).split() for child in psutil.Process(agent).children(recursive=True)}
@@ -391,7 +393,7 @@ def descendants(agent: int) -> dict[int, list[str]]:
     ],
     ids=["no folder", "no checkpoint", "other model", "other shape", "other optimizer", "damaged"],
 )
-def test_what_cannot_be_resumed_is_one_line_and_exit_2(
+def test_an_unusable_checkpoint_gives_one_line_and_exit_code_2(
     resume: str, arguments: tuple[str, ...], says: str, saved: Saved, tmp_path: Path
 ) -> None:
     broken = tmp_path / "broken"
@@ -407,7 +409,7 @@ def test_what_cannot_be_resumed_is_one_line_and_exit_2(
     assert says in line
 
 
-def test_resuming_the_latest_of_nothing_starts_afresh_and_says_so(tmp_path: Path) -> None:
+def test_resume_latest_without_a_checkpoint_starts_from_step_0_and_logs_it(tmp_path: Path) -> None:
     options = ("--resume", "latest", "--checkpoint-dir", str(tmp_path / "none"), "--checkpoint-every", "2")
     run = job(tmp_path, 1, SAVEJOB, "--steps", "3", "--out", str(tmp_path / "out"), options=options)
     assert run.code == 0, run.err

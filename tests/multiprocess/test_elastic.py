@@ -1,4 +1,4 @@
-"""Ranks are lost for good, leave and come back: the job goes on with those that there are, with the bits of one."""
+"""Ranks are lost permanently, leave and return. The job continues and ends bit-identical to a single process."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ LONG = int(os.environ.get("HOLDFAST_LONG", "0"))
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> jobs.Ended:
-    """One process that nothing happens to."""
+    """The reference: one process without faults."""
     return jobs.reference(tmp_path_factory.mktemp("alone"), FEATURES, "epochs", "--steps", "16")
 
 
 def same(run: jobs.Ended, alone: jobs.Ended) -> None:
-    """The same state, and the same was told of each step."""
+    """Compare the state and the results reported for each step."""
     assert run.code == 0, run.err
     found, expected = run.state(), alone.state()
     assert found.keys() == expected.keys(), run.err
@@ -37,7 +37,7 @@ def same(run: jobs.Ended, alone: jobs.Ended) -> None:
 
 
 def formed(run: jobs.Ended) -> list[list[Any]]:
-    """The ranks of each partition that the job went over to."""
+    """The ranks of each layer partition that the job switched to."""
     found = [event["stages"] for event in run.events if event["event"] == "formed" and "stages" in event]
     return [stages for at, stages in enumerate(found) if not at or stages != found[at - 1]]
 
@@ -46,7 +46,7 @@ def formed(run: jobs.Ended) -> list[list[Any]]:
 def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_layers(
     tmp_path: Path, alone: jobs.Ended, lost: int
 ) -> None:
-    """One of them dies after the last step, and its replacement gets the layers that it had then."""
+    """One rank dies after the last step, and its replacement gets the layers that it had at that point."""
     faults = [f"rank={lost},step=4,at=backward:{lost},kind=gone"]
     out = ("--out", str(tmp_path / "out"), "--steps", "16", "--stages", "2", "--replicas", "2")
     out += ("--die-after-the-loop", "1")
@@ -60,7 +60,7 @@ def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_la
 
 @pytest.mark.smoke
 def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> None:
-    """Its checkpoints go on, too; and it hands on what its loop has set for the step that is redone."""
+    """Checkpoints continue, and the leaving rank hands over what its loop set for the step that is repeated."""
     alone = jobs.reference(tmp_path / "alone", ELASTIC, "--by-hand")
     out = ("--out", str(tmp_path / "out"), "--stages", "4", "--by-hand")
     out += ("--orders", "5:saved 4,drain 3;9:saved 8,back 3,await 3")
@@ -78,7 +78,7 @@ def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(("dies", "stages"), [(0, 4), (1, 1)], ids=["a pipeline", "replicas with ZeRO-1"])
 def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, stages: int) -> None:
-    """Whether from live ranks or from snapshots depends on where the fence falls: unit/test_partition.py pins both."""
+    """Layers come from live ranks or from snapshots, depending on when the generation ends. Unit tests cover both."""
     out = ("--out", str(tmp_path / "out"), "--stages", str(stages), "--orders", "3:drain 3;7:back 3,await 3")
     options = ("--min-ranks", "2", "--zero", str(int(stages == 1)))
     run = jobs.job(tmp_path, 4, ELASTIC, *out, faults=[f"rank={dies},at=move,kind=kill"], options=options)
@@ -88,7 +88,7 @@ def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, 
 
 @dataclass
 class History:
-    """What happens to a job."""
+    """The sequence of events in a job."""
 
     stages: int
     replicas: int
@@ -98,7 +98,7 @@ class History:
 
 
 def history(seed: int, steps: int) -> History:
-    """Ranks are lost for good or replaced, leave, come back and straggle; some of it while the job goes over."""
+    """Ranks are lost, are replaced, leave, return and straggle, sometimes while the job repartitions."""
     draw = random.Random(seed)
     stages, replicas = draw.choice([(4, 1), (2, 2), (3, 2), (1, 4), (2, 3), (4, 2), (8, 1)])
     ranks = range(stages * replicas)
@@ -111,15 +111,15 @@ def history(seed: int, steps: int) -> History:
             present = {*ranks}
             orders.append(f"{number}:back {draw.choice(sorted(ranks))}," + ",".join(f"await {one}" for one in away))
         elif what in ("gone", "drain") and len(present) > 2:
-            present.remove(rank or max(present))  # there is always a rank 0: another one makes room for it
+            present.remove(rank or max(present))  # rank 0 always exists, so another rank gives up its place
             orders.append(f"{number}:{what} {rank}")
-        elif what == "twice" and len(present) > 1:  # another one dies while they join, connect or restore
+        elif what == "twice" and len(present) > 1:  # a second rank dies during join, connect or restore
             other = draw.choice(sorted(present - {rank}))
             faults.append(f"rank={other},step={number - 1},at={draw.choice(['join', 'build', 'restore'])},kind=kill")
             orders.append(f"{number}:kill {rank}")
         else:
             orders.append(f"{number}:kill {rank}")
-    if seed % 2 == 0:  # one dies while the moments of layers that have moved are on their way
+    if seed % 2 == 0:  # a rank dies while the optimizer state of moved layers is in transit
         faults.append(f"rank={draw.choice(ranks)},at=move,kind=kill")
     if seed % 4 == 1:
         orders.append(f"2:slow {draw.choice(ranks)}")
@@ -128,13 +128,13 @@ def history(seed: int, steps: int) -> History:
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> jobs.Ended:
-    """One process that nothing happens to."""
+    """The reference: one process without faults."""
     return jobs.reference(tmp_path_factory.mktemp("undisturbed"), ELASTIC)
 
 
 @pytest.mark.slow("three losses or more each, with every process anew")
 @pytest.mark.parametrize("seed", range(4 * LONG or 2))
-def test_whatever_happens_to_the_ranks_the_end_is_that_of_one(
+def test_any_history_of_rank_changes_ends_like_a_single_process(
     tmp_path: Path, undisturbed: jobs.Ended, seed: int
 ) -> None:
     told = history(seed, 20)
@@ -151,7 +151,9 @@ def test_whatever_happens_to_the_ranks_the_end_is_that_of_one(
 @pytest.mark.slow("three hosts start")
 @pytest.mark.skipif(not LONG or Hosts.available() is not None, reason="needs HOLDFAST_LONG, and network namespaces")
 @pytest.mark.parametrize("seed", range(LONG))
-def test_a_host_of_three_is_lost_after_a_rank_and_the_end_is_that_of_one(undisturbed: jobs.Ended, seed: int) -> None:
+def test_losing_a_rank_and_then_one_of_three_hosts_ends_like_a_single_process(
+    undisturbed: jobs.Ended, seed: int
+) -> None:
     draw = random.Random(seed)
     stages, replicas = draw.choice([(3, 1), (1, 3), (3, 2), (2, 3), (6, 1)])
     each, lost = stages * replicas // 3, draw.randrange(3)
@@ -171,7 +173,7 @@ def test_a_host_of_three_is_lost_after_a_rank_and_the_end_is_that_of_one(undistu
 
 @pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")
 @pytest.mark.parametrize(("stages", "replicas"), [(1, 3), (3, 1)])
-def test_a_slow_rank_is_named_and_given_less(
+def test_a_slow_rank_is_reported_and_given_less_work(
     tmp_path: Path, undisturbed: jobs.Ended, stages: int, replicas: int
 ) -> None:
     grid = ("--stages", str(stages), "--replicas", str(replicas), "--orders", "4:slow 1")

@@ -77,7 +77,7 @@ def events(job: HostJob, kind: str) -> list[dict[str, Any]]:
 def test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost(
     hosts: Hosts, alone: jobs.Ended
 ) -> None:
-    """First SIGTERM to the coordinator's host, then a file on another host."""
+    """Send SIGTERM to the coordinator's host first, then create a notice file on another host."""
     job = begin(hosts, "--preemption-file", "preempted")
     job.processes[0].send_signal(signal.SIGTERM)
     ended = job.wait(GRACE_S, only={0})
@@ -114,7 +114,7 @@ def test_sigterm_to_all_hosts_saves_the_last_step_within_the_grace(hosts: Hosts,
 def test_a_protected_script_shrinks_and_grows_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool, gone: int, notice: bool
 ) -> None:
-    """Three ranks, two, three. The reference is three jobs of these sizes, each resumed from the disk of the last."""
+    """Three ranks, two, then three. The reference is three such jobs, each resumed from the previous checkpoint."""
     script = ("--steps", "300", *(["--sharded"] if sharded else []))
     slow = [*script, "--until", str(hosts.folder / "hurry")]
     options = [*OPTIONS, "--checkpoint-dir", str(hosts.folder / "saved"), "--checkpoint-every", "10"]
@@ -144,7 +144,7 @@ def test_a_protected_script_shrinks_and_grows_as_it_would_through_checkpoints(
     assert found.seen == expected.seen
 
 
-def test_a_protected_script_goes_on_without_a_device_and_survives_a_kill_afterwards(tmp_path: Path) -> None:
+def test_a_protected_script_continues_without_a_device_and_survives_a_kill_afterwards(tmp_path: Path) -> None:
     faults = ["rank=2,step=10,at=backward,kind=gone", "rank=0,step=30,at=backward,kind=kill"]
     ended = jobs.job(tmp_path, 3, SCRIPTS / "ddpjob.py", "--out", "out", faults=faults, options=("--min-ranks", "2"))
     assert ended.code == 0, ended.err
@@ -157,7 +157,7 @@ def test_a_protected_script_goes_on_without_a_device_and_survives_a_kill_afterwa
 
 
 def on_one(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> HostJob:
-    """A job that may have all of the hosts, and trains on the first."""
+    """A job that may grow to all hosts and starts training on the first."""
     given = [*OPTIONS, "--rdzv-conf", "last_call_timeout=1", *options]
     job = start_job(hosts, script, arguments, nnodes=f"1:{len(hosts)}", options=given, on=(0,))
     wait_for(lambda: count(job, "formed"), DEADLINE_S, "the first generation")
@@ -165,7 +165,7 @@ def on_one(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> H
 
 
 def on_two(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> HostJob:
-    """A job that may have all of the hosts, and trains on the first two."""
+    """A job that may grow to all hosts and starts training on the first two."""
     given = [*OPTIONS, "--rdzv-conf", "last_call_timeout=1", *saving(hosts), *options]
     job = start_job(
         hosts, script, arguments, nnodes=f"2:{len(hosts)}", options=given, on=(0, 1), env={"HOLDFAST_TOKEN": "test"}
@@ -175,7 +175,7 @@ def on_two(hosts: Hosts, script: Path, arguments: list[str], *options: str) -> H
 
 
 def settles(job: HostJob, ranks: int) -> int:
-    """Wait until so many ranks train under parity. The step that their generation began at."""
+    """Wait until `ranks` ranks train under parity, and return the step at which their generation began."""
 
     def stands() -> bool:
         assert not {1, 2} & {process.poll() for process in job.processes.values()}, job.tails()
@@ -187,14 +187,14 @@ def settles(job: HostJob, ranks: int) -> int:
 
 
 def saved_after(job: HostJob, step: int) -> int:
-    """Wait for a checkpoint of a later step; its step."""
+    """Wait for a checkpoint of a later step, and return that step."""
     wait_for(lambda: max(committed_steps(job.hosts.folder / "saved"), default=0) > step, DEADLINE_S, "a checkpoint")
     return max(committed_steps(job.hosts.folder / "saved"))
 
 
 @long
 @pytest.mark.parametrize("by_file", [False, True], ids=["c10d, pipeline", "file, replicas with ZeRO-1"])
-def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits_of_one_rank(
+def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_matches_one_rank(
     four: Hosts, tmp_path: Path, by_file: bool
 ) -> None:
     steps = ("--steps", "300")
@@ -223,7 +223,7 @@ def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_has_the_bits
 
 
 def restart_coordinator(job: HostJob) -> None:
-    """Kill the first host's, and wait until one is in charge again."""
+    """Kill the first host's coordinator, and wait until there is a leader again."""
     before = count(job, "coordinator_took_over")
     pid = (events(job, "coordinator_started") + events(job, "coordinator_restarted"))[-1]["pid"]
     assert pid in job.hosts[0].pids()
@@ -232,7 +232,7 @@ def restart_coordinator(job: HostJob) -> None:
 
 
 @pytest.mark.parametrize("by_file", [pytest.param(False, marks=long), True], ids=["c10d", "file, coordinators killed"])
-def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_has_the_bits_of_one_rank(
+def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank(
     hosts: Hosts, tmp_path: Path, by_file: bool
 ) -> None:
     steps = ("--steps", "300")
@@ -279,7 +279,7 @@ def test_a_plain_script_on_one_host_starts_again_with_a_second_as_under_torchrun
 
 
 @long
-def test_a_new_rank_goes_on_to_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
+def test_a_new_rank_continues_with_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
     script, first = SCRIPTS / "twice.py", ("--first", "200")
     fault = ("--faults", "rank=2,step=2,at=applied,kind=kill")
     # If it becomes a replica, part of its first state is on another host: its replacement needs the checkpoint.
@@ -321,7 +321,7 @@ def test_a_protected_script_grows_from_one_host_as_it_would_through_a_checkpoint
 def test_a_protected_script_outgrows_its_start_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool
 ) -> None:
-    """Two ranks, three, and two again without the first host."""
+    """Two ranks, then three, then two again without the first host."""
     script = ("--steps", "300", *(["--sharded"] if sharded else []))
     slow = [*script, "--until", str(hosts.folder / "hurry")]
     job = on_two(hosts, SCRIPTS / "ddpjob.py", slow, "--checkpoint-every", "10")

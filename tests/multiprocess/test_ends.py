@@ -1,4 +1,4 @@
-"""Jobs without --checkpoint-dir that end before their time: what is left on disk, and what the operator reads."""
+"""Jobs without --checkpoint-dir that end early: what they leave on disk and what they print."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def started(
     try:
         yield run
     finally:
-        run.kill()  # nothing of a job outlives its agent
+        run.kill()  # no process of a job outlives its agent
         run.wait()
 
 
@@ -70,7 +70,7 @@ def test_a_stopped_job_that_cannot_be_saved_does_not_ask_to_be_run_again(tmp_pat
 
 
 def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_path: Path) -> None:
-    """Within a month somebody tidies up, /tmp is cleaned, and the user logs out."""
+    """During a long job, users delete folders, /tmp is cleaned, and the user logs out."""
     swept = [tmp_path / name for name in ("logs", "checkpoints", "tmp", "runtime", "work")]
     for folder in swept:
         folder.mkdir()
@@ -82,11 +82,11 @@ def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_
         events = [json.loads(line) for line in (logs / "events.jsonl").read_text().splitlines()]
         pids = {event["event"]: event["pid"] for event in events if "pid" in event}
         for folder in (logs, checkpoints, runtime, *temporary.glob("holdfast-*")):
-            shutil.rmtree(folder.rename(tmp_path / "swept"))  # at once: the job goes on writing
+            shutil.rmtree(folder.rename(tmp_path / "swept"))  # rename first, because the job keeps writing
         shutil.rmtree(next(Path("/dev/shm").glob(f"holdfast-swept{os.getpid()}-*")))
         wait_for(lambda: any(temporary.glob("holdfast-*/saver.page")), "no page")
         for process in ("coordinator", "saver", "rank"):
-            with contextlib.suppress(ProcessLookupError):  # a saver that was still starting has found no page
+            with contextlib.suppress(ProcessLookupError):  # a saver that was still starting found no page and exited
                 os.kill(pids[f"{process}_started"], signal.SIGKILL)
         await_step(run, tmp_path, max(steps(tmp_path)) + 50)
         work.rmdir()
@@ -97,7 +97,7 @@ def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_
     assert load(checkpoints)
 
 
-def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
+def test_ctrl_c_saves_the_newest_state_and_prints_its_location(tmp_path: Path) -> None:
     with started(tmp_path, "wait", HOLDFAST_REPORT="1") as run:
         await_step(run, tmp_path, 3)
         run.send_signal(signal.SIGINT)
@@ -111,7 +111,7 @@ def test_ctrl_c_saves_the_newest_state_and_says_where(tmp_path: Path) -> None:
     assert ">stopped<" in (tmp_path / "holdfast-runs/ends/report.html").read_text()
 
 
-def test_an_error_of_the_script_is_one_traceback_and_ends_the_job_when_it_comes_again(tmp_path: Path) -> None:
+def test_a_script_error_prints_one_traceback_and_ends_the_job_when_it_repeats(tmp_path: Path) -> None:
     with started(tmp_path, "error") as run:
         assert run.wait(DEADLINE_S) == 1
     err = (tmp_path / "err").read_text()
@@ -140,8 +140,8 @@ print("goes on")
 
 
 @pytest.mark.parametrize("kind", ["gone", "ending", "mid"])
-def test_a_rank_whose_agent_ends_says_at_most_one_line(kind: str, tmp_path: Path) -> None:
-    """Before the rank says hello, while it does, and afterwards."""
+def test_a_rank_whose_agent_exits_prints_at_most_one_line(kind: str, tmp_path: Path) -> None:
+    """The agent exits before, during and after the rank's hello."""
     name = f"holdfast-test-{os.getpid()}-{kind}"
     script = tmp_path / "orphan.py"
     script.write_text(ORPHAN)

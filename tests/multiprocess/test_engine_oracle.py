@@ -1,4 +1,4 @@
-"""The engine against torch.distributed.pipelining and against one process: same bits."""
+"""The engine's results are bit-identical to torch.distributed.pipelining and to a single process."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def digest(parameters: Any) -> list[str]:
 
 
 def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bool = False) -> dict[str, str]:
-    """Name -> digest of the gradient of each parameter hosted here, after exchange."""
+    """Map each local parameter's name to the digest of its gradient after the gradient exchange."""
     import mmap
 
     import torch
@@ -95,7 +95,7 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     parameters = {u: list(m.parameters()) for u, m in modules.items()}
     reducer = GradientReducer(plan, rank.rank, parameters, exact=exact)
     found: dict[str, str] = {}
-    for number in (1, 2):  # twice: a step leaves nothing behind that changes the next
+    for number in (1, 2):  # twice, to show that a step leaves no state that changes the next
         reducer.begin(SocketShares(group, eager_bytes=0))
         executor.run(number, Fixed(), reducer)
         totals = reducer.finish()
@@ -112,7 +112,7 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
 
 
 def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
-    """The same stage under torch's own schedule."""
+    """Run the same stage under torch's own schedule."""
     import torch
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
@@ -134,7 +134,7 @@ def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
 
 
 def merged(results: list[dict[str, str]]) -> dict[str, str]:
-    """All ranks' parameters; replicas must agree."""
+    """Merge the parameters of all ranks. Replicas must agree."""
     whole: dict[str, str] = {}
     for result in results:
         for name, value in result.items():
@@ -168,6 +168,6 @@ def test_every_layout_gives_the_bits_of_one_process() -> None:
 
 
 def test_plain_sums_do_depend_on_the_layout() -> None:
-    """What the tree is for: without it the same layouts differ, so the test above can fail."""
+    """Without the reduction tree the same layouts differ, which shows that the test above can fail."""
     one = run_ours(1, exact=False, stages=1, replicas=1, microbatches=6)
     assert run_ours(4, exact=False, stages=1, replicas=4, microbatches=6) != one

@@ -1,4 +1,4 @@
-"""Real jobs on one host and on two: 0 means that the result is on disk, 75 that a new start can help."""
+"""Exit codes of real jobs on one and two hosts: 0 means that the result is on disk, 75 that a restart can help."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def job(tmp_path: Path) -> Iterator[Job]:
     made = Job(tmp_path)
     yield made
     for agent in made.agents:
-        agent.kill()  # nothing of a job outlives its agent
+        agent.kill()  # no process of a job outlives its agent
         agent.wait()
     assert "Traceback" not in made.output, made.output
 
@@ -116,7 +116,7 @@ def descriptors(pid: int) -> Iterator[str]:
 
 
 @pytest.mark.slow("two starts of two hosts, and a checkpoint that waits for a lost one")
-def test_a_job_for_whose_lost_host_none_comes_exits_with_75_and_resumes(job: Job) -> None:
+def test_a_job_without_a_replacement_for_a_lost_host_exits_with_75_and_resumes(job: Job) -> None:
     job.start(2, "trainer --steps 1000000", "--lost-host wait --host-wait 20 --checkpoint-every 50")
     wait_for(lambda: bool(committed_steps(job.folder / "ck")), "a checkpoint", DEADLINE_S)
     job.agent_of(1).kill()
@@ -143,7 +143,7 @@ def test_an_agent_that_is_stalled_when_the_job_ends_still_learns_that_it_succeed
     job.release(0)
     wait_for(lambda: len(job.events("rank_finished")) == 2, "the end of rank 0")
     with contextlib.suppress(subprocess.TimeoutExpired):
-        leader.wait(3.0)  # longer than the silence after which an agent hangs up
+        leader.wait(3.0)  # longer than the silence after which an agent disconnects
     stalled.send_signal(signal.SIGCONT)
     assert job.codes() == [0, 0], job.output
     assert job.events("coordinator_took_over") == [], "it took the host that had finished for lost"

@@ -1,9 +1,9 @@
-"""Every feature of the trainer under kills: the job ends with the bits of one process that nothing happened to.
+"""Every trainer feature under kills: the job ends bit-identical to a single process without faults.
 
     reference: one process, no agent ──┐
     job: other layout, scripted kills ─┴─▶ parameters, buffers, optimizer state, losses, norms: all equal
 
-So each test shows two things at once: that the layout does not show, and that the failures do not.
+Each test therefore shows that neither the layout nor the failures affect the result.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ def assert_equal(run: jobs.Ended, reference: jobs.Ended) -> None:
 
 
 def assert_survived(run: jobs.Ended, faults: list[str]) -> None:
-    """Ended well; each fault fired once, and nobody else was replaced."""
+    """Assert that the job succeeded, each fault fired once, and no other rank was replaced."""
     assert run.code == 0, run.err
     hit = Counter(int(fault.partition(",")[0].removeprefix("rank=")) for fault in faults)
     assert run.started() == {rank: 1 + hit[rank] for rank in run.started()}, run.err
 
 
 def check(folder: Path, ranks: int, case: str, faults: list[str], *layout: str, steps: int = 12) -> jobs.Ended:
-    """The case in one process and as a job with faults: same state, and rank 0 is told the same of each step."""
+    """Run the case in one process and as a job with faults. The state and rank 0's step results must be equal."""
     common = (case, "--steps", str(steps))
     reference = jobs.reference(folder / "reference", FEATURES, *common)
     out = folder / "job"
@@ -81,8 +81,8 @@ def test_epochs_augmentation_counted_losses_clipping_and_validation_are_the_same
     check(tmp_path, 4, "epochs", faults, "--stages", "2")
 
 
-def test_batch_statistics_and_user_objects_of_each_replica_come_back_as_its_own(tmp_path: Path) -> None:
-    """They see only their replica's microbatches, so the other replica's memory is no source for them."""
+def test_batch_statistics_and_user_objects_are_restored_per_replica(tmp_path: Path) -> None:
+    """They depend only on their own replica's microbatches, so they cannot be restored from the other replica."""
     faults = [
         "rank=1,step=3,at=applied,kind=kill",
         "rank=0,step=5,at=backward:1,kind=kill",
@@ -134,9 +134,10 @@ def test_tied_bf16_checkpointed_interleaved_chunks_end_as_one_process_does(tmp_p
 
 
 def test_swapped_stages_and_their_shadows_end_as_one_process_in_the_same_order_does(tmp_path: Path) -> None:
-    """Tied edges, dropout, clipping, a buffer, a parameter without gradient; kills of workers and of shadows.
+    """Covers tied edge layers, dropout, clipping, a buffer, a parameter without gradient, and killed workers and
+    shadows.
 
-    Ended.state() compares what several ranks hold: here the edges' weights, moments and buffer.
+    Ended.state() compares state that several ranks hold: here the edge layers' weights, optimizer state and buffer.
     """
     faults = [
         "rank=1,step=2,at=backward:1,kind=kill",
@@ -151,7 +152,7 @@ def test_swapped_stages_and_their_shadows_end_as_one_process_in_the_same_order_d
 
 
 def test_kills_at_the_edges_and_of_many_ranks_at_once(tmp_path: Path) -> None:
-    """First step, between steps, two, three and four ranks at once, and the last step after its update."""
+    """Kills in the first step, between steps, of two to four ranks at once, and after the last step's update."""
     faults = ["rank=0,step=1,at=forward:0,kind=kill"]
     faults += [f"rank={rank},step=3,at=user,kind=kill" for rank in (1, 2)]
     faults += [f"rank={rank},step=5,at=applied,kind=kill" for rank in (0, 2, 3)]
@@ -176,7 +177,7 @@ def test_a_rank_that_dies_after_the_last_step_is_replaced_and_ends_with_the_same
 # ---- large messages in flight ---------------------------------------------------------------------------
 
 
-def test_multi_megabyte_activations_in_flight_to_and_from_a_dying_rank_do_not_hold_anybody(tmp_path: Path) -> None:
+def test_multi_megabyte_activations_in_flight_to_and_from_a_dying_rank_block_no_other_rank(tmp_path: Path) -> None:
     faults = [
         "rank=0,step=2,at=forward:1,kind=kill",  # its send of microbatch 0 is under way
         "rank=1,step=3,at=forward:0,kind=stop",  # microbatch 1 is being sent to it
@@ -186,13 +187,13 @@ def test_multi_megabyte_activations_in_flight_to_and_from_a_dying_rank_do_not_ho
 
 
 def stopped_in_the_middle(rank: Rank) -> dict[str, Any]:
-    """Rank 1 stops itself while 0 sends to it and it sends to 2. They are ordered out, then all build anew."""
+    """Rank 1 stops while it receives from 0 and sends to 2. The transfers are aborted, then all build a new group."""
     from holdfast.proto.errors import Fenced
 
     group = rank.group(1)
     rank.store.set(f"pid/{rank.rank}", str(os.getpid()))
     stopped = int(rank.store.get("pid/1"))
-    tensor = torch.zeros(32 << 20)  # 128 MB: no buffer takes that
+    tensor = torch.zeros(32 << 20)  # 128 MB, more than any buffer holds
     freed_s, why = 0.0, ""
     if rank.rank == 1:
         other = torch.ones(32 << 20)

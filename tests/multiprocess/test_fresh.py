@@ -1,7 +1,7 @@
-"""A script under `holdfast run` sees what it sees under torchrun, although its process was forked with torch loaded.
+"""A script sees the same under `holdfast run` as under torchrun, although it was forked with torch already loaded.
 
-`observe.py` writes down all that it can observe; whatever is equal on both sides is held by its mere presence there.
-How programs end is compared in tests/unit/launcher/agent/forkserver/test_run_script.py.
+`observe.py` records everything that it can observe, and each recorded value is compared without being listed here.
+Exit behaviour is compared in tests/unit/launcher/agent/forkserver/test_run_script.py.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PER_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
 
 
 def observed(folder: Path, launcher: list[str]) -> list[dict[str, Any]]:
-    """What two ranks see. Their arguments look like the launcher's own."""
+    """What two ranks observe. Their arguments resemble the launcher's own options."""
     command = [*launcher, "--nproc-per-node", "2", str(SCRIPTS / "observe.py")]
     command += ["--checkpoint", "model.pt", "--standbys", "0", "-h"]
     under = ["/bin/sh", "-c", 'trap "" INT QUIT USR1; umask 027; ulimit -S -n 500; exec "$@"', "sh"]
@@ -72,8 +72,8 @@ def test_an_agent_has_the_exit_code_of_its_job_although_the_teardown_of_the_inte
     assert (ended.returncode, ended.stdout) == (75, "tidied up\n"), ended.stderr
 
 
-def test_a_job_under_nohup_outlives_its_terminal_and_still_hears_an_interrupt(tmp_path: Path) -> None:
-    """As it is started in the background of a shell, which has it ignore SIGINT."""
+def test_a_job_under_nohup_outlives_its_terminal_and_still_handles_an_interrupt(tmp_path: Path) -> None:
+    """The job starts as it would in the background of a shell, with SIGINT ignored."""
     (tmp_path / "wait.py").write_text(
         "import time\ntry: print('ready', flush=True); time.sleep(60)\n"
         "except KeyboardInterrupt: open('saved', 'w').write('x')"

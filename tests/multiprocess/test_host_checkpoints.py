@@ -1,4 +1,4 @@
-"""Checkpoints that several hosts write together: what was saved there goes on anywhere, with the same bits."""
+"""Checkpoints that several hosts write together resume bit-identically in any layout."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The same job as one process that nothing happens to."""
+    """The reference: the same job as one process without faults."""
     return reference(tmp_path_factory.mktemp("unbroken"), SCRIPT, "--steps", str(STEPS), *WIDTH)
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[Any]:
-    """Starts a job over hosts; ends whatever is left of it."""
+    """Start a job on several hosts, and kill its remaining processes afterwards."""
     opened: list[tuple[Hosts, HostJob]] = []
 
     def begin(size: int, *options: str, nproc: int = 1, step_s: float = 0.05, layout: tuple[str, ...] = ()) -> HostJob:
@@ -57,8 +57,10 @@ def saving(folder: Path, every: int, keep: int = 9) -> tuple[str, ...]:
 
 
 @pytest.mark.slow("a job of two hosts, its resumption, and the unbroken run")
-def test_what_two_hosts_save_together_goes_on_on_one_in_another_layout(run: Any, unbroken: Any, tmp_path: Path) -> None:
-    """Replicas over hosts: half of each stage's state is snapshotted on either."""
+def test_a_checkpoint_of_two_hosts_resumes_on_one_host_in_another_layout(
+    run: Any, unbroken: Any, tmp_path: Path
+) -> None:
+    """The replicas are on different hosts, so each host snapshots half of each stage's state."""
     folder = tmp_path / "runs"
     layout = ("--stages", "2", "--replicas", "2")
     ended = run(2, *saving(folder, 12), "--redundancy", "none", nproc=2, layout=layout).wait(END_S)
@@ -91,7 +93,7 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
     wait_for(lambda: count(job, "recovery") == 1 and is_protected(job), END_S, "recovery")
     lost_at = steps_of(job)
     wait_for(lambda: max(committed_steps(folder), default=0) > lost_at, END_S, "one by the hosts that are left")
-    # The last host that is left leads: rank 0 was on the one that goes now.
+    # The last surviving host becomes the leader. Rank 0 was on the host that is killed here.
     job.hosts[0].kill()
     wait_for(lambda: count(job, "recovery") == 2, END_S, "the second recovery")
     step = steps_of(job)
@@ -111,7 +113,7 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
 
 @pytest.mark.slow("two hosts on a slow link")
 def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: Path) -> None:
-    """Also while snapshots are left out, because parity lags behind on a slow link."""
+    """This also holds while snapshots are skipped because parity lags behind on a slow link."""
     folder = tmp_path / "runs"
     job = run(2, *saving(folder, 1000), "--redundancy", "mirror", "--host-lease", "30", step_s=0.2)
     if Hosts.can_shape() is None:
@@ -127,7 +129,7 @@ def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: 
     assert {path.name for path in folder.iterdir()} == {".savers", "latest", path.name}
 
 
-def test_hosts_that_do_not_share_the_folder_are_told_so_at_the_start(run: Any) -> None:
+def test_hosts_that_do_not_share_the_folder_are_refused_at_the_start(run: Any) -> None:
     job = run(2, *saving(Path("each-its-own"), 4), "--redundancy", "none")
     ended = job.wait(END_S)
     assert all(ended.codes.values())

@@ -1,4 +1,4 @@
-"""Jobs over hosts of our own, which are killed, cut off and come back: each ends with the bits of the unbroken run."""
+"""Emulated hosts are killed, cut off and brought back. Each job ends bit-identical to the uninterrupted run."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The same job as one process that nothing happens to."""
+    """The reference: the same job as one process without faults."""
     return reference(tmp_path_factory.mktemp("unbroken"), SCRIPT, "--steps", str(STEPS))
 
 
 @pytest.fixture
 def run() -> Iterator[Any]:
-    """Starts a job of one rank a host and waits until its parity is complete; ends whatever is left of it."""
+    """Start a job with one rank per host and wait for complete parity. Kill its remaining processes afterwards."""
     opened: list[tuple[Hosts, HostJob]] = []
 
     def begin(
@@ -56,7 +56,7 @@ def lose(job: HostJob, *indices: int) -> None:
 
 
 @pytest.mark.smoke
-def test_a_lost_host_is_made_up_for_by_parity_and_its_rank_goes_on_elsewhere(run: Any, unbroken: Any) -> None:
+def test_a_lost_host_is_rebuilt_from_parity_and_its_rank_resumes_elsewhere(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     lose(job, 1)
     ended = job.wait(END_S, only={0, 2})
@@ -97,7 +97,7 @@ def test_a_host_lost_during_the_recovery_from_another(run: Any, unbroken: Any) -
     assert compare(ended, unbroken) == []
 
 
-def test_more_losses_than_parity_makes_up_for_end_in_one_clear_line(run: Any) -> None:
+def test_more_losses_than_parity_tolerates_end_in_one_clear_line(run: Any) -> None:
     job = run("2+1", 3)
     lose(job, 1, 2)
     began = time.monotonic()
@@ -131,7 +131,7 @@ def test_a_host_that_is_cut_off_stops_within_its_lease_and_serves_as_a_spare_whe
 
 
 @pytest.mark.slow("waits for a host's lease")
-def test_a_majority_that_loses_the_coordinator_in_a_partition_goes_on_without_it(run: Any, unbroken: Any) -> None:
+def test_a_majority_that_loses_the_coordinator_in_a_partition_continues_without_it(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     job.hosts.partition({0}, {1, 2})
     wait_for(lambda: count(job, "recovery") == 1, 60.0, "the majority going on")
@@ -144,7 +144,7 @@ def test_a_majority_that_loses_the_coordinator_in_a_partition_goes_on_without_it
 
 
 @pytest.mark.slow("waits for a host's lease")
-def test_a_host_that_loses_power_says_nothing_and_is_given_up_after_its_lease(run: Any, unbroken: Any) -> None:
+def test_a_host_that_loses_power_is_declared_lost_after_its_lease(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     job.hosts[1].power_off()
     ended = job.wait(END_S, only={0, 2})

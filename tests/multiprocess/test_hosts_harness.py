@@ -1,7 +1,7 @@
-"""The hosts of the tests are like hosts: reachable, killed with a reset, gone without a word, cut off, slow, and tidy.
+"""The emulated hosts behave like real ones: they connect, reset, go silent, partition, slow down and clean up.
 
-Shown with plain sockets, so that what fails over hosts elsewhere is not the fault of the harness. A client on one
-host asks an echo server on another again and again, and prints each answer's time, and how the connection ended.
+These tests use plain sockets, so that a failure in another multi-host test cannot be blamed on the harness. A client
+on one host repeatedly calls an echo server on another, and prints each round-trip time and how the connection ended.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from support import jobs  # noqa: E402
 from support.hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
 
 HOSTJOB = ROOT / "tests" / "support" / "scripts" / "hostjob.py"
-PORT = 4711  # of a host's own: nobody else is there to take it
+PORT = 4711  # each host has its own ports, so this one is free
 WITHIN_S = 10.0
 
 SERVER = """
@@ -97,7 +97,7 @@ def serve(host: Host, code: str = SERVER) -> Process:
 
 
 def ask(client: Host, server: Host) -> Process:
-    """A client that has had its first answer."""
+    """Start a client and wait for its first answer."""
     process = client.popen(client.python(CLIENT, server.address, str(PORT)))
     harness.wait_for(lambda: "echo" in process.out.read_text(), WITHIN_S, f"an echo\n{process.tail()}")
     return process
@@ -109,8 +109,8 @@ def echoes(process: Process) -> list[float]:
 
 
 def silent(process: Process, seconds: float = 1.0) -> bool:
-    """Whether nothing at all happens to the client so long: no answer, no end."""
-    threading.Event().wait(0.1)  # what was under way
+    """Whether the client neither gets an answer nor exits during the wait."""
+    threading.Event().wait(0.1)  # let answers in flight arrive
     before = process.out.read_text()
     try:
         process.wait(seconds)
@@ -125,7 +125,7 @@ def answered_again(process: Process) -> None:
 
 
 def left_of(name: str) -> list[str]:
-    """What is still there of the hosts of that name."""
+    """The remaining resources of the hosts with that name."""
     folders = [namespaces.NAMESPACES, namespaces.SHARED_MEMORY, Path(tempfile.gettempdir())]
     return [str(path) for folder in folders for path in folder.glob(f"{name}*")]
 
@@ -133,7 +133,7 @@ def left_of(name: str) -> list[str]:
 # ---- hosts ------------------------------------------------------------------------------------------------
 
 
-def test_every_host_reaches_every_other_and_has_places_of_its_own() -> None:
+def test_every_host_reaches_every_other_and_has_its_own_folders() -> None:
     with Hosts(3) as hosts:
         for host in hosts:
             serve(host)
@@ -190,7 +190,7 @@ def test_a_killed_host_resets_its_peers_connections_within_a_second() -> None:
         server = "import socket, sys, time; s = socket.create_server((sys.argv[1], int(sys.argv[2]))); "
         server += "print('listening', flush=True); c, _ = s.accept(); c.sendall(b'!'); time.sleep(1000)"
         serve(hosts[1], server)
-        client = ask(hosts[0], hosts[1])  # asked twice by now: the second question is never read
+        client = ask(hosts[0], hosts[1])  # the client has sent two requests, and the second is never read
         threading.Event().wait(0.2)
         started = time.monotonic()
         hosts[1].kill()
@@ -238,7 +238,7 @@ def test_a_partition_is_silent_between_groups_and_nothing_within_them_and_connec
         hosts.partition({0, 1}, {2, 3})
         assert silent(across)
         answered_again(within)
-        hosts.partition({0, 2}, {1})  # host 3 is the rest
+        hosts.partition({0, 2}, {1})  # host 3 forms the remaining group
         answered_again(across)
         assert silent(within)
         hosts.heal()
@@ -333,7 +333,7 @@ def test_a_lossy_link_loses_about_as_much_as_it_should(netem: bool) -> None:
         assert 500 < int(receiver.out.read_text().split()[-1]) < 700
 
 
-# ---- nothing is left --------------------------------------------------------------------------------------
+# ---- cleanup ----------------------------------------------------------------------------------------------
 
 
 def both_there(hosts: Hosts) -> bool:
@@ -348,7 +348,7 @@ def test_nothing_is_left_after_the_end_nor_after_an_exception() -> None:
                 hosts[0].shape(delay_ms=1)
                 hosts[1].popen(["sleep", "1000"])
                 hosts[1].popen(["setsid", "-f", "sleep", "1000"]).wait(WITHIN_S)
-                # The first may still be on its way into the host's namespace.
+                # The first process may still be entering the host's namespace.
                 harness.wait_for(partial(both_there, hosts), WITHIN_S, "two processes on the second host")
                 pids = hosts[1].pids()
                 assert left_of(hosts.name)
@@ -361,7 +361,9 @@ def test_nothing_is_left_after_the_end_nor_after_an_exception() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_a_run_that_is_ended_by_a_signal_leaves_nothing_to_the_next(number: signal.Signals, tmp_path: Path) -> None:
+def test_a_run_that_is_killed_by_a_signal_leaves_nothing_for_the_next_run(
+    number: signal.Signals, tmp_path: Path
+) -> None:
     code = (
         "import threading\n"
         "from support.hosts import Hosts\n"
@@ -386,7 +388,7 @@ def test_a_run_that_is_ended_by_a_signal_leaves_nothing_to_the_next(number: sign
     assert namespaces._started(int(pid)) is None
 
 
-def test_the_hosts_of_a_run_that_goes_on_are_left_alone() -> None:
+def test_the_hosts_of_a_run_in_progress_are_left_alone() -> None:
     with Hosts(2) as hosts:
         process = hosts[0].popen(["sleep", "1000"])
         namespaces.sweep()

@@ -1,4 +1,4 @@
-"""`holdfast run` from outside: real processes, real signals; ranks that only talk to the agent (support/scripts)."""
+"""Black-box tests of `holdfast run` with real processes and signals. The ranks only talk to the agent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ DEADLINE_S = 240.0
 
 
 def wait_until(true: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
-    """Poll until `true()` is true; its value."""
+    """Poll until `true()` returns a true value, and return that value."""
     end = time.monotonic() + deadline_s
     while not (value := true()):
         assert time.monotonic() < end, f"not within {deadline_s} s: {what}"
@@ -44,7 +44,7 @@ def wait_until(true: Callable[[], Any], what: str, deadline_s: float = DEADLINE_
 
 
 class Job:
-    """One `holdfast run` in a folder of its own, and all processes that came from it."""
+    """One `holdfast run` in its own folder, and all of its descendants."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -89,7 +89,7 @@ class Job:
         return (self.folder / "err").read_text()
 
     def ups(self) -> dict[tuple[int, int], int]:
-        """(rank, incarnation) -> pid of every rank that came up."""
+        """Map (rank, incarnation) to the pid of every rank that started."""
         found = re.findall(r"up rank=(\d+) incarnation=(\d+) pid=(\d+)", self.out)
         return {(int(rank), int(incarnation)): int(pid) for rank, incarnation, pid in found}
 
@@ -104,11 +104,12 @@ class Job:
         return found
 
     def processes(self) -> dict[int, str]:
-        """Living processes that come from this job: pid -> command line."""
+        """Map the pid of each live process of this job to its command line."""
         found = {}
         for path in Path("/proc").glob("[0-9]*"):
             try:
-                # A fork of a warm process shows the environment of that; but all of a job work or log in its folder.
+                # A fork of a warm process shows that process's environment, but every process of a job works or logs in
+                # its folder.
                 here = any((path / link).readlink().is_relative_to(self.folder) for link in ("cwd", "fd/2"))
                 if here or self.mark.encode() in (path / "environ").read_bytes():
                     found[int(path.name)] = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode()
@@ -122,12 +123,12 @@ class Job:
         return [json.loads(line) for line in "".join(found).splitlines()]
 
     def leftovers(self) -> list[str]:
-        """Temporary files that are still there, but for torch's cache and the registry's own folder, empty."""
+        """The remaining temporary files, except torch's cache and the registry's own empty folder."""
         found = [str(path.relative_to(self.temporary)) for path in self.temporary.rglob("*")]
         return [name for name in found if name != f"holdfast-{os.getuid()}" and "torchinductor_" not in name]
 
     def await_the_end(self) -> None:
-        """Until no process of the job is left."""
+        """Wait until no process of the job is left."""
         end = time.monotonic() + DEADLINE_S
         while left := self.processes():
             assert time.monotonic() < end, f"still there after {DEADLINE_S} s: {left}"
@@ -172,13 +173,13 @@ def test_a_rank_that_fails_without_ever_saying_hello_fails_the_job_as_in_torchru
     job.assert_nothing_is_left()
 
 
-def test_a_plain_script_is_restarted_whole_as_often_as_max_restarts_allows(job: Job) -> None:
+def test_all_ranks_of_a_plain_script_restart_as_often_as_max_restarts_allows(job: Job) -> None:
     assert job.run("--nproc-per-node", "2", "--max-restarts", "1", PLAIN, "--fail") == 1
     ranks = [json.loads(line) for line in job.out.splitlines()]
     assert sorted(rank["TORCHELASTIC_RESTART_COUNT"] for rank in ranks) == ["0", "0", "1", "1"]
 
 
-def test_a_killed_rank_is_replaced_alone_by_a_standby_and_its_log_goes_on(job: Job) -> None:
+def test_a_killed_rank_is_replaced_alone_by_a_standby_and_its_log_continues(job: Job) -> None:
     job.start("--nproc-per-node", "3", "--tee", "3", "--log-dir", "logs", MANAGED, "60", "0.1")
     before = job.await_ups((0, 0), (1, 0), (2, 0))
     wait_until(lambda: standbys(job), "a standby")
@@ -202,7 +203,7 @@ def test_a_killed_rank_is_replaced_alone_by_a_standby_and_its_log_goes_on(job: J
 
 
 def standbys(job: Job) -> list[int]:
-    """Forks of the zygote that wait for an assignment."""
+    """The fork server's processes that are waiting for a rank."""
     return [
         pid for pid, command in job.processes().items() if command.startswith("holdfast standby") and is_asleep(pid)
     ]
@@ -269,7 +270,7 @@ def test_max_restarts_bounds_the_replacements(job: Job) -> None:
     assert "all 1 replacements are used up" in job.err
 
 
-def test_a_config_error_of_the_ranks_is_told_once_with_exit_code_2(job: Job) -> None:
+def test_a_config_error_of_the_ranks_is_reported_once_with_exit_code_2(job: Job) -> None:
     assert job.run("--nproc-per-node", "2", MANAGED, "30", "0.1", "config=0:0:2", "config=1:0:2") == 2
     lines = [line for line in job.err.splitlines() if line.startswith("holdfast: error:")]
     assert lines == ["holdfast: error: microbatches must be divisible [by=4]"]
@@ -309,8 +310,8 @@ def test_sigkill_of_the_agent_leaves_no_process(job: Job) -> None:
     job.await_the_end()
 
 
-def test_sigkill_of_the_agent_ends_programs_that_know_nothing_of_it(job: Job) -> None:
-    """torchrun's own leave such ranks behind."""
+def test_sigkill_of_the_agent_also_kills_programs_that_do_not_use_holdfast(job: Job) -> None:
+    """torchrun's own agents leave such ranks running."""
     job.start("--nproc-per-node", "2", "--no-python", "sh", "-c", "echo up; kill -STOP $$")
     wait_until(lambda: job.out, "the first of them runs: the agent may not have heard of it yet")
     assert job.proc is not None
@@ -333,7 +334,7 @@ def test_a_killed_coordinator_is_restarted_and_the_ranks_learn_its_address(job: 
     job.assert_nothing_is_left()
 
 
-def test_a_killed_zygote_is_replaced_and_costs_only_warmth(job: Job) -> None:
+def test_a_killed_fork_server_is_replaced_and_costs_only_the_warm_start(job: Job) -> None:
     job.start("--nproc-per-node", "1", MANAGED, "30", "0.1")
     job.await_ups((0, 0))
     zygote = next(pid for pid, command in job.processes().items() if command.startswith("holdfast zygote"))
@@ -377,7 +378,7 @@ def test_a_forged_hello_is_refused(job: Job) -> None:
         (["--job-id", "a/b", PLAIN], "--job-id must be at most 40 letters"),
     ],
 )
-def test_what_is_wrong_is_one_line_and_exit_code_2(
+def test_bad_arguments_give_one_line_and_exit_code_2(
     arguments: list[str],
     message: str,
     tmp_path: Path,
@@ -420,7 +421,7 @@ def taken_port(job: Job) -> str:
 
 
 def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
-    """At the first start and as a replacement. Modules: unit/test_program.py."""
+    """Checked at the first start and in a replacement. The unit tests of the fork server cover modules."""
     options = ["--nproc-per-node", "1", "--job-id", "same", "--log-dir", "logs"]
     for standbys, source in (("0", "fresh"), ("1", "standby")):
         assert job.run(*options, "--standbys", standbys, str(SCRIPTS / "identity.py"), "argument") == 0, job.err
@@ -429,7 +430,7 @@ def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
     seen = [json.loads(line) for line in job.out.splitlines()]
     assert [one.pop("incarnation") for one in seen] == [0, 1, 0, 1]
     for one in seen:
-        # Of the one run and not of the other; that they are there is compared.
+        # These values differ between runs, so only their presence is compared.
         one["environment"] |= dict.fromkeys(one["environment"].keys() & PER_RUN)
     assert seen[1:] == seen[:1] * 3
 
@@ -448,7 +449,7 @@ PER_RUN = {
 }
 
 
-def test_ranks_are_shown_as_what_they_run(job: Job) -> None:
+def test_process_titles_show_what_ranks_run(job: Job) -> None:
     job.start("--nproc-per-node", "2", MANAGED, "50", "0.1")
     job.await_ups((0, 0), (1, 0))
     titles = [command for command in job.processes().values() if command.startswith("holdfast rank ")]
@@ -461,7 +462,7 @@ def test_ranks_are_shown_as_what_they_run(job: Job) -> None:
 
 
 def test_a_rank_of_a_second_host_is_replaced_by_its_own_agent(job: Job) -> None:
-    """Over IPv6, where the machine has it; tests with several hosts in test_host_losses.py use IPv4."""
+    """Uses IPv6 if the machine has it. The multi-host tests in test_host_losses.py use IPv4."""
     host = "::1" if is_ours("[::1]") else "127.0.0.1"
     free, endpoint = listen(host)
     free.close()
@@ -477,7 +478,7 @@ def test_a_rank_of_a_second_host_is_replaced_by_its_own_agent(job: Job) -> None:
     job.assert_nothing_is_left()
 
 
-def test_a_rank_that_leaves_children_behind_takes_them_along(job: Job) -> None:
+def test_the_children_of_a_rank_are_killed_when_it_exits(job: Job) -> None:
     job.start("--nproc-per-node", "1", "--standbys", "0", MANAGED, "200", "0.1", "orphan=0:0:3")
     job.await_ups((0, 1))
     wait_until(lambda: not any("sleep 1000" in command for command in job.processes().values()), "no orphan", 10.0)

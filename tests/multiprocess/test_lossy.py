@@ -1,5 +1,8 @@
-"""Stages lost without a snapshot of the last step: every job ends with the bits of one plain process that did by hand
-what the rung should have done, and everything that is not exact is said to be so."""
+"""Stages are lost without a snapshot of the last step.
+
+Every job must end bit-identical to a plain process that applies the expected recovery by hand, and every inexact
+recovery must be reported.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ SCRIPT = HELPERS / "scripts" / "lossy.py"
 
 
 def kill(rank: int, step: int, at: str) -> str:
-    """In a backward, or later: by then every rank has applied the step before."""
+    """Kill a rank in a backward pass or later, when every rank has applied the previous step."""
     return f"rank={rank},step={step},at={at},kind=kill"
 
 
@@ -30,7 +33,7 @@ def recoveries(ended: Ended) -> list[dict[str, Any]]:
 
 
 def told(ended: Ended) -> list[dict[str, Any]]:
-    """What every process that lived to the end was told."""
+    """The results reported to each process that survived to the end."""
     ranks = range(len(list((ended.folder / "out").glob("*.json"))))
     return [one for rank in ranks for one in ended.told(rank)]
 
@@ -56,7 +59,7 @@ def test_stages_lost_at_every_point_alone_and_together_are_rebuilt_from_what_is_
         kill(3, 15, "backward:0"), kill(4, 14, "restore"),  # during the recovery of the stage beside it
     ]  # fmt: skip
     arguments = ["--steps", "16", "--split", "1,1,1,1,1,1"]
-    # Stage 1 does not hear the end of the second barrier either, which nobody dies of.
+    # Stage 1 also misses the end of the second barrier, which kills no rank.
     ended = job(
         tmp_path, 6, SCRIPT, *arguments, "--cut", "1:2", "--out", str(tmp_path / "out"),
         faults=faults, options=("--recovery", "neighbours", "--standbys", "2"), deadline_s=240.0,
@@ -101,7 +104,7 @@ def assert_said(ended: Ended, found: list[dict[str, Any]], since: int, last: str
         assert all(one["how"] for one in event["inexact"].values())
 
 
-def test_a_lost_stage_alone_goes_back_to_its_older_copy_also_that_of_the_embedding(tmp_path: Path) -> None:
+def test_a_lost_stage_alone_rolls_back_to_its_older_copy_including_the_embedding(tmp_path: Path) -> None:
     arguments = ["--steps", "9", "--model", "edges", "--split", "2,1,1,2"]
     ended = job(
         tmp_path, 4, SCRIPT, *arguments, "--out", str(tmp_path / "out"),
@@ -140,7 +143,7 @@ def test_a_lost_stage_alone_goes_back_to_its_older_copy_also_that_of_the_embeddi
 
 @pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 @pytest.mark.slow("four hosts, and the run that they are compared with")
-def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_hosts_that_are_left(tmp_path: Path) -> None:
+def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_surviving_hosts(tmp_path: Path) -> None:
     arguments = ["--steps", "24"]
     with Hosts(4) as hosts:
         options = ["--recovery", "stale", "--stale-every", "3", "--lease-min", "4", "--host-lease", "5"]

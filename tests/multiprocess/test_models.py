@@ -1,4 +1,4 @@
-"""Real architectures under Trainer(model=...) in real jobs: any layout and any kill give the bits of one rank."""
+"""Real architectures under Trainer(model=...): every layout, with any kill, is bit-identical to one rank."""
 
 from __future__ import annotations
 

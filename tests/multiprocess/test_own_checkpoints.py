@@ -1,4 +1,4 @@
-"""A torchrun script that saves to HOLDFAST_MEMORY by itself ends with the bits of the unbroken run."""
+"""A torchrun script that saves its own checkpoints to HOLDFAST_MEMORY ends bit-identical to the uninterrupted run."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return torch.load(folder / "out.pt")
 
 
-def test_a_killed_rank_costs_what_was_since_the_newest_whole_checkpoint(unbroken: Any, tmp_path: Path) -> None:
+def test_a_killed_rank_costs_only_the_steps_since_the_newest_complete_checkpoint(unbroken: Any, tmp_path: Path) -> None:
     output = ended(start(tmp_path, "--max-restarts", "1", hurt=HURT_AT))
     assert output.count(f"begins at step {HURT_AT - 1}") == 2, output
     (memory,) = re.findall(rf"step-{HURT_AT:04}.pt may be incomplete: removed from (\S+)", output)
@@ -59,7 +59,7 @@ def test_a_killed_rank_costs_what_was_since_the_newest_whole_checkpoint(unbroken
     assert same(torch.load(tmp_path / "out.pt"), unbroken)
 
 
-def test_a_job_that_is_stopped_goes_on_from_its_own_checkpoint_on_disk(unbroken: Any, tmp_path: Path) -> None:
+def test_a_stopped_job_resumes_from_its_own_checkpoint_on_disk(unbroken: Any, tmp_path: Path) -> None:
     saving = ("--checkpoint-dir", str(tmp_path / "saved"))
     stopped = start(tmp_path, *saving, hurt=-HURT_AT)
     assert stopped.stdout is not None

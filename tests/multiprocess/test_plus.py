@@ -1,4 +1,4 @@
-"""CheckFree+ with real kills: edges come back exactly, ends from their partners, and what is not exact is told."""
+"""CheckFree+ with real kills: edge layers return exactly, end stages from partners, and inexactness is reported."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def kill(rank: int, step: int, at: str) -> str:
     return f"rank={rank},step={step},at={at},kind=kill"
 
 
-def test_ends_and_their_partners_are_lost_and_the_edges_are_as_if_nothing_had_happened(tmp_path: Path) -> None:
-    """One plain process in the same order, where blocks are copied by hand and edges are left alone, ends the same."""
+def test_edge_layers_are_unaffected_when_end_stages_and_their_partners_are_lost(tmp_path: Path) -> None:
+    """The reference is a plain process in the same order that copies blocks by hand and leaves edge layers alone."""
     faults = [
         kill(0, 3, "forward:1"),  # S1, with the embedding
         kill(1, 5, "backward:2"),  # S2, with its shadow
@@ -49,7 +49,7 @@ def test_ends_and_their_partners_are_lost_and_the_edges_are_as_if_nothing_had_ha
         {"step": 8, "stage": 2, "how": "average"},
     ]
     plain = reference(tmp_path / "plain", SCRIPT, "--plain", json.dumps(surgery), "--swapped", *arguments)
-    state, expected = ended.state(), plain.state()  # of what two ranks hold, both are compared
+    state, expected = ended.state(), plain.state()  # where two ranks hold a tensor, both copies are compared
     assert state.keys() == expected.keys()
     assert [name for name in expected if not torch.equal(state[name], expected[name])] == []
     held = ended.state_by_rank()
@@ -57,8 +57,8 @@ def test_ends_and_their_partners_are_lost_and_the_edges_are_as_if_nothing_had_ha
     assert all(f"rank-{rank}.safetensors 7.weight@exp_avg" in held for rank in (4, 5))
 
 
-def test_a_checkpoint_of_swapped_stages_with_shadows_goes_on_with_the_same_bits(tmp_path: Path) -> None:
-    """Edges are in it once, though two ranks hold them; both have them again."""
+def test_a_checkpoint_of_swapped_stages_with_shadows_resumes_bit_identically(tmp_path: Path) -> None:
+    """The checkpoint stores the edge layers once although two ranks hold them, and both ranks get them back."""
     arguments = ["--model", "edges", "--split", "2,1,1,2", "--steps", "8"]
     saving = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "4")
     plus = ("--recovery", "neighbours+")

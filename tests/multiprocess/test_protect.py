@@ -1,4 +1,4 @@
-"""Ordinary scripts in three lines: with ranks lost anywhere they end with the bits of the unbroken run."""
+"""Ordinary scripts that use protect() end bit-identical to the uninterrupted run, wherever ranks are lost."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Ended:
 
 
 def leaves_no_trace(unbroken: Ended, broken: Ended, faults: list[str]) -> None:
-    """Each fault has fired, no rank complains of another one's, and nothing that the script has at its end shows it."""
+    """Assert that each fault fired, no rank complained about another's fault, and the final results are unaffected."""
     assert different(unbroken.states, broken.states) == [], broken.output
     assert broken.seen == unbroken.seen
     lost = Counter(f"rank={event['rank']}" for event in broken.of("rank_lost"))
@@ -53,7 +53,9 @@ def test_faults_at_any_point_leave_no_trace_in_weights_moments_losses_and_sample
     [(("--sharded",), KINDS), (("--workers", "1"), ("kill", "raise", "oom"))],
     ids=["FSDP2", "data that other processes load"],
 )
-def test_nor_do_they_on_four_ranks(tmp_path: Path, arguments: tuple[str, ...], kinds: tuple[str, ...]) -> None:
+def test_faults_leave_no_trace_on_four_ranks(
+    tmp_path: Path, arguments: tuple[str, ...], kinds: tuple[str, ...]
+) -> None:
     def ended(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()
         return run(tmp_path / name, *options, ranks=4, arguments=arguments)
@@ -64,7 +66,7 @@ def test_nor_do_they_on_four_ranks(tmp_path: Path, arguments: tuple[str, ...], k
         leaves_no_trace(unbroken, ended(str(seed), "--faults", ";".join(faults)), faults)
 
 
-def test_gradients_that_are_added_up_over_batches_are_added_up_again(tmp_path: Path) -> None:
+def test_accumulated_gradients_are_accumulated_again(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()
         return run(tmp_path / name, *options, ranks=2, arguments=("--accumulate", "4"))
@@ -96,13 +98,13 @@ def test_a_model_from_build_ends_bit_identical_with_and_without_a_snapshot_to_re
     assert len(broken.of("rank_lost")) == 2
 
 
-def test_a_loop_over_epochs_redoes_what_follows_one_and_what_is_drawn_before_it(tmp_path: Path) -> None:
+def test_an_epoch_loop_repeats_the_code_after_an_epoch_and_the_random_draws_before_it(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()
         return run(tmp_path / name, *options, script="epochs.py", ranks=2)
 
     unbroken = with_faults("unbroken")
-    # In the middle of an epoch, between two, and behind the last one.
+    # In the middle of an epoch, between two epochs, and after the last one.
     at = ("rank=1,step=20,at=commit", "rank=0,step=30,at=applied", "rank=1,step=60,at=applied")
     broken = with_faults("broken", "--faults", ";".join(f"{one},kind=kill" for one in at))
     assert different(unbroken.states, broken.states) == [], broken.output
@@ -119,13 +121,13 @@ def test_a_wrapper_that_comes_after_protect_is_refused_in_one_line(tmp_path: Pat
 
 
 @pytest.mark.slow("five jobs")
-def test_what_scripts_do_beside_their_state_dicts_is_kept_or_is_called_not_exact(tmp_path: Path) -> None:
+def test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact(tmp_path: Path) -> None:
     def idioms(name: str, *options: str, arguments: tuple[str, ...] = ()) -> Ended:
         (tmp_path / name).mkdir()
         return run(tmp_path / name, *options, script="idioms.py", ranks=1, arguments=arguments)
 
     unbroken = idioms("unbroken")
-    # In the epoch in which things change, and in a later one.
+    # In the epoch in which the state changes, and in a later one.
     faults = ("--faults", "rank=0,step=20,at=commit,kind=kill;rank=0,step=40,at=commit,kind=kill")
     broken = idioms("broken", *faults)
     assert different(unbroken.states, broken.states) == [], broken.output

@@ -42,7 +42,7 @@ def script(folder: Path, variant: list[str]) -> list[str]:
 
 
 def under_chaos(folder: Path, options: list[str], variant: list[str]) -> tuple[int, str]:
-    """Exit code and output. The steps stop sleeping when the last fault is over."""
+    """Return the exit code and the output. Steps stop sleeping once the last fault is over."""
     command = [*HOLDFAST, "chaos", "--json", "chaos.json", *options, "--", *HOLDFAST, "run", "--events", "events.jsonl"]
     command += ["--lost-host", "wait", "--checkpoint-dir", "ckpt", "--checkpoint-every", "5"]
     command += [*script(folder, variant), "--until", str(folder / "hurry")]
@@ -63,7 +63,7 @@ def under_chaos(folder: Path, options: list[str], variant: list[str]) -> tuple[i
 
 @pytest.mark.slow("sixteen faults, one after the other")
 @pytest.mark.parametrize("variant", [[], ["--sharded"]], ids=["DDP", "FSDP2"])
-def test_the_final_state_equals_that_of_an_unbroken_run(variant: list[str], tmp_path: Path) -> None:
+def test_the_final_state_equals_that_of_an_uninterrupted_run(variant: list[str], tmp_path: Path) -> None:
     command = [*HOLDFAST, "run", "--nproc-per-node", str(HOSTS), *script(tmp_path / "unbroken", variant)]
     unbroken = jobs.execute(tmp_path / "unbroken", command, deadline_s=jobs.DEADLINE_S * ROUNDS)
     assert unbroken.code == 0, unbroken.err

@@ -1,4 +1,4 @@
-"""Protected scripts and checkpoints: whatever a job is at when it is stopped, its last step is on disk, and goes on."""
+"""Checkpoints of protect() scripts: whenever a job is stopped, its last step is saved and the job can resume."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ RANKS = 3
 
 
 class Stopped:
-    """A job whose processes all got SIGTERM, as schedulers do, when `ready` was true of what its ranks told."""
+    """A job whose processes all received SIGTERM, as from a scheduler, once its ranks had reported enough progress."""
 
     def __init__(self, folder: Path, *arguments: str, until: str, ranks: int = RANKS) -> None:
-        """`until`: what some rank writes last before that: "stays", or the number of a committed step."""
+        """`until` is the last thing that some rank writes before the signal: "stays", or a committed step's number."""
         self.checkpoints, self._out = folder / "checkpoints", folder / "out"
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks),
@@ -49,7 +49,7 @@ class Stopped:
         self.output = (folder / "output").read_text()
 
     def told(self) -> list[list[str]]:
-        """What each rank has told: steps that are committed, as its loop saw them, and whether it stays somewhere."""
+        """Each rank's report: the steps that its loop saw committed, and whether it is blocked somewhere."""
         return [path.read_text().split() for path in sorted(self._out.glob("told*"))]
 
     def committed(self) -> list[int]:
@@ -63,9 +63,7 @@ class Stopped:
 
 @pytest.mark.parametrize("number", range(TIMES))
 @pytest.mark.parametrize("place", ["forward:0", "backward:9", "applied:9", "loading:9"])
-def test_a_job_that_is_stopped_leaves_its_last_step_whatever_a_rank_is_at(
-    place: str, number: int, tmp_path: Path
-) -> None:
+def test_a_stopped_job_saves_its_last_step_wherever_a_rank_is(place: str, number: int, tmp_path: Path) -> None:
     what, _, number_of = place.partition(":")
     step = int(number_of)
     job = Stopped(tmp_path, "--stay", place, "--workers", "1", until="stays" if what != "loading" else number_of)
@@ -73,15 +71,13 @@ def test_a_job_that_is_stopped_leaves_its_last_step_whatever_a_rank_is_at(
 
 
 @pytest.mark.parametrize("number", range(TIMES))
-def test_a_step_that_the_loop_of_one_rank_went_on_from_is_kept_if_the_others_soon_come_to_its_end(
-    number: int, tmp_path: Path
-) -> None:
-    """Rank 0 evaluates, the others have gone on to the next step."""
+def test_a_step_that_one_rank_has_passed_is_saved_if_the_others_finish_it_soon(number: int, tmp_path: Path) -> None:
+    """Rank 0 is evaluating while the others have moved on to the next step."""
     job = Stopped(tmp_path, "--stay", "applied:9", "--patience", "1", until="stays")
     assert (job.code, job.saved()) == (75, [10]), job.output
 
 
-def test_a_job_that_was_stopped_goes_on_as_if_it_had_not_been(tmp_path: Path) -> None:
+def test_a_stopped_job_resumes_as_if_it_had_not_been_stopped(tmp_path: Path) -> None:
     (tmp_path / "unbroken").mkdir()
     unbroken = run(tmp_path / "unbroken")
     job = Stopped(tmp_path, until="20")
@@ -92,7 +88,7 @@ def test_a_job_that_was_stopped_goes_on_as_if_it_had_not_been(tmp_path: Path) ->
 
 
 @pytest.mark.slow("four jobs, one after the other")
-def test_sharded_state_goes_on_from_disk_with_the_same_ranks_and_is_the_same_on_others(tmp_path: Path) -> None:
+def test_sharded_state_resumes_on_the_same_ranks_and_loads_identically_on_others(tmp_path: Path) -> None:
     def sharded(name: str, *options: str, ranks: int = RANKS) -> Ended:
         (tmp_path / name).mkdir(exist_ok=True)
         return run(tmp_path / name, *options, ranks=ranks, arguments=("--sharded",))

@@ -1,4 +1,4 @@
-"""Ordinary scripts in three lines, under launchers that know nothing of us: dead ranks leave no trace, nor do jobs."""
+"""protect() scripts under external launchers: dead ranks do not affect the result, and jobs leave nothing behind."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def free_port() -> int:
 
 @contextmanager
 def started(folder: Path, command: list[str], **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """A launcher, and an end to all that it has started."""
+    """Start a launcher, and afterwards kill everything that it started."""
     with (folder / "output").open("a") as output:
         process = warm.Popen(
             command,
@@ -58,7 +58,7 @@ def started(folder: Path, command: list[str], **environment: str) -> Iterator[su
 
 
 def ended(folder: Path) -> tuple[list[Any], list[Any]]:
-    """What the ranks had at the end, and what they saw until then."""
+    """The ranks' final state, and what they saw during the run."""
     states = [torch.load(folder / "out" / f"state{rank}.pt", weights_only=False) for rank in range(RANKS)]
     seen = [json.loads((folder / "out" / f"seen{rank}.json").read_text()) for rank in range(RANKS)]
     return states, [{**one, "place": None} for one in seen]
@@ -71,7 +71,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Any], list[
         assert process.wait(DEADLINE_S) == 0, (folder / "output").read_text()
     assert (
         "the state of this process is not protected" in (folder / "output").read_text()
-    )  # for nobody would start them anew
+    )  # because no launcher would restart them
     return ended(folder)
 
 
@@ -116,7 +116,7 @@ def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> No
 
 
 @pytest.mark.slow("ranks that import torch are started twice")
-def test_tasks_of_srun_that_start_themselves_anew_go_on(unbroken: tuple[list[Any], list[Any]], tmp_path: Path) -> None:
+def test_srun_tasks_that_restart_themselves_resume(unbroken: tuple[list[Any], list[Any]], tmp_path: Path) -> None:
     again = f"until {sys.executable} {' '.join(script(tmp_path))}; do :; done"
     tasks = [f"(export SLURM_STEP_ID=0 RANK={rank}; {again}) &" for rank in range(RANKS)]
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(RANKS)}
@@ -135,7 +135,7 @@ def saved(folder: Path) -> list[int]:
 
 @pytest.mark.slow("torchrun's ranks import torch, twice")
 @pytest.mark.parametrize("launcher", ["holdfast run", "two hosts' torchrun", *["torchrun"] * LONG])
-def test_a_script_that_names_a_folder_leaves_its_last_step_there_on_sigterm_and_goes_on_from_it(
+def test_a_script_with_a_checkpoint_dir_saves_on_sigterm_and_resumes(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str
 ) -> None:
     def commands(*more: str) -> list[list[str]]:
@@ -177,7 +177,7 @@ for step in run.steps(until=run.step + 3):
 """
 
 
-def test_so_does_one_without_any_launcher(tmp_path: Path) -> None:
+def test_a_script_without_a_launcher_saves_and_resumes(tmp_path: Path) -> None:
     (tmp_path / "alone.py").write_text(ALONE)
     runs = [jobs.execute(tmp_path, [sys.executable, "alone.py", folder]) for folder in ("saved", "saved", "alone.py")]
     assert [one.out for one in runs] == ["fresh 0\n", "disk 3\n", ""], runs

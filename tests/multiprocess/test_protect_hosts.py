@@ -1,4 +1,4 @@
-"""Ordinary scripts on several hosts that are lost: all ranks start anew on the others, with the unbroken run's bits."""
+"""protect() scripts lose hosts: all ranks restart on the survivors and end bit-identical to the uninterrupted run."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    """To each its own name is 127.0.1.1, as on Debian: gloo, left alone, would tell the others that."""
+    """Each host resolves its own name to 127.0.1.1, as on Debian. By default gloo would advertise that address."""
     with Hosts(RANKS, names="loopback") as hosts:
         yield hosts
 
 
 def begin(hosts: Hosts, *arguments: str, options: tuple[str, ...] = ()) -> HostJob:
-    """A rank a host; returns when the loss of one is made up for. Steps are slow until end()."""
+    """Start one rank per host, and return once parity covers the loss of a host. Steps are slow until end()."""
     steps = ["--steps", str(STEPS), "--until", str(hosts.folder / "hurry")]
     chosen = [*options_of("2+1", "spread"), *options]
     job = start_job(hosts, SCRIPTS / "ddpjob.py", [*steps, *arguments], options=chosen)
@@ -38,7 +38,7 @@ def begin(hosts: Hosts, *arguments: str, options: tuple[str, ...] = ()) -> HostJ
 
 
 def end(job: HostJob, lost: int) -> Ended:
-    """The job goes on to its end on the other hosts."""
+    """Let the job finish on the remaining hosts."""
     (job.hosts.folder / "hurry").touch()
     ended = job.wait(DEADLINE_S, only=set(range(RANKS)) - {lost})
     assert ended.code == 0, ended.err

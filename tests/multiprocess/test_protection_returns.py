@@ -70,11 +70,11 @@ def steps(job: LoopbackJob) -> tuple[int, int]:
 
 
 def strike(job: LoopbackJob, host: int, what: str, number: signal.Signals) -> None:
-    """Returns once a step that came after the process was replaced has parity."""
+    """Kill the process, and return once a step after its replacement has parity."""
     old = wait_for(lambda: job.processes(host, what), DEADLINE_S, what)
     job.send(old, number)
     wait_for(lambda: job.processes(host, what) not in ([], old), DEADLINE_S, f"the next {what}")
-    step = steps(job)[0] + 8  # rank 0 reports every eighth
+    step = steps(job)[0] + 8  # rank 0 reports every eighth step
     wait_for(lambda: steps(job)[1] > step, DEADLINE_S / 4, f"parity after the loss of the {what}")
 
 

@@ -1,7 +1,7 @@
-"""Protectors as processes: what they bring back when hosts die, at any moment, and what they refuse.
+"""Protectors as processes: what they rebuild when hosts die at any moment, and what they refuse.
 
-Hosts are a real snapshot manager and a real protector each, on loopback; this process plays the ranks. What a
-rebuilt half must hold follows from the seed. Nothing here sleeps: pages, lists and answers are waited for.
+Each host is a real snapshot manager and a real protector on loopback, and this process plays the ranks. The expected
+content of a rebuilt buffer follows from the seed. The tests wait for pages, lists and answers instead of sleeping.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def sizes(count: int, seed: int = 0, most: int = 3_000_000) -> dict[int, int]:
 
 
 def forget(made: Cluster, host: Host, slot: int) -> None:
-    """Make a host not hold a slot (that is not its own) any more."""
+    """Make a host drop its copy of another host's slot."""
     assert host.writer is not None
     for info in host.writer.list():
         if info.slot == slot:
@@ -48,7 +48,7 @@ def forget(made: Cluster, host: Host, slot: int) -> None:
 
 
 def pretend_lost(made: Cluster, lost: Sequence[int], host: Host) -> None:
-    """`host` is told of a world without the lost ones."""
+    """Send `host` a topology without the lost hosts."""
     made.number += 1
     addresses = {other.number: other.address for other in made.live() if other.number not in lost}
     with host.client() as client:
@@ -56,7 +56,7 @@ def pretend_lost(made: Cluster, lost: Sequence[int], host: Host) -> None:
 
 
 def rebuild_all(made: Cluster, lost: Sequence[int], host: Host, step: int) -> list[str]:
-    """Rebuild each slot of the lost hosts on `host`, and compare every byte; the sources."""
+    """Rebuild each slot of the lost hosts on `host`, compare every byte, and return the sources."""
     found = []
     for slot, home in made.home.items():
         if home in lost:
@@ -67,7 +67,7 @@ def rebuild_all(made: Cluster, lost: Sequence[int], host: Host, step: int) -> li
     return found
 
 
-# ---- what is lost comes back ----------------------------------------------------------------------------
+# ---- rebuilding lost state ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("k", "m"), CODES)
@@ -93,7 +93,7 @@ def test_every_loss_of_up_to_m_hosts_is_rebuilt_bit_for_bit(k: int, m: int) -> N
 
 
 @pytest.mark.parametrize(("k", "m"), [(2, 1), (4, 2)])
-def test_one_loss_too_many_is_an_answer_that_names_what_is_missing(k: int, m: int) -> None:
+def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: int) -> None:
     with cluster(sizes(k + m, most=300_000), k + m) as made:
         made.tell(made.place((k, m)))
         made.write(3)
@@ -118,7 +118,7 @@ def test_one_loss_too_many_is_an_answer_that_names_what_is_missing(k: int, m: in
             client.rebuild(0, 99, deadline_s=10.0)
 
 
-def test_a_replacement_knows_nothing_and_rebuilds_from_what_the_others_tell() -> None:
+def test_an_empty_replacement_rebuilds_from_what_the_other_hosts_report() -> None:
     with cluster(sizes(4), 4) as made:
         made.tell(made.place((2, 2)))
         made.write(1)
@@ -133,7 +133,7 @@ def test_a_replacement_knows_nothing_and_rebuilds_from_what_the_others_tell() ->
         made.check(made.hosts[2], 2, 1, 1)
 
 
-def test_a_living_holder_is_copied_and_parity_goes_on_where_the_copy_stopped() -> None:
+def test_a_live_holder_is_copied_and_parity_takes_over_where_the_copy_stopped() -> None:
     with cluster(sizes(3, most=9_000_000), 3) as made:
         made.tell(made.place((2, 1)))
         made.write(1)
@@ -142,7 +142,7 @@ def test_a_living_holder_is_copied_and_parity_goes_on_where_the_copy_stopped() -
             assert client.rebuild(1, 1).source == "copy"
         made.check(made.hosts[0], 1, 0, 1)
         forget(made, made.hosts[0], 1)
-        # A byte of the holder's last block: the copy stops there, and only there.
+        # Corrupt a byte of the holder's last block, so that the copy stops exactly there.
         mapped = made.hosts[1].halves[1, 0]
         entry = mapped.half.read(1).entries[1]
         mapped.half.view(entry)[-1] ^= 4
@@ -200,7 +200,7 @@ def test_a_short_last_block_is_padded_with_zeros_and_not_with_the_block_before()
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_host_killed_while_a_step_is_encoded_costs_no_protected_step(seed: int) -> None:
-    """Step 1 is protected, step 2 is under way when a host dies: whatever it left, step 1 comes back."""
+    """Step 1 is protected and step 2 is in progress when a host dies. Step 1 is rebuilt whatever that host left."""
     rng = random.Random(seed)
     with cluster(sizes(4, seed=seed, most=8_000_000), 4, seed=seed) as made:
         made.tell(made.place((3, 1)))
@@ -245,7 +245,7 @@ def test_parity_outlives_the_protector_that_made_it() -> None:
             host.protector.kill()
             host.protector.wait(DEADLINE_S)
             host.start_protector()
-        # Nobody tells the new ones of the placement: it lies beside the parity.
+        # The new protectors are not sent the placement. It is stored next to the parity.
         made.tell(None)
         made.hosts[0].kill()
         assert rebuild_all(made, [0], made.hosts[1], 1) == ["parity"]
@@ -280,8 +280,8 @@ def test_a_source_that_dies_or_hangs_during_a_rebuild_is_replaced(how: signal.Si
         assert rebuilt == ["parity"]
 
 
-def test_ranks_that_want_the_same_slot_at_once_all_get_it() -> None:
-    """Ranks of one host whose states are parts of the same one need each other's slots."""
+def test_ranks_that_request_the_same_slot_at_once_all_get_it() -> None:
+    """Ranks on one host that hold parts of the same state need each other's slots."""
     with cluster(sizes(4, most=9_000_000), 4) as made, ThreadPoolExecutor(3) as ranks:
         made.tell(made.place((2, 2)))
         made.write(1)
@@ -292,7 +292,7 @@ def test_ranks_that_want_the_same_slot_at_once_all_get_it() -> None:
 
 
 def test_old_parity_serves_until_the_new_one_is_everywhere() -> None:
-    """Re-protection under a new placement that never gets done, because one host is stopped."""
+    """Re-protection under a new placement never completes here, because one host is stopped."""
     with cluster(sizes(5), 5) as made:
         made.tell(made.place((2, 2)))
         made.write(1)
@@ -316,7 +316,7 @@ def test_old_parity_serves_until_the_new_one_is_everywhere() -> None:
         stopped.send_signal(signal.SIGCONT)
 
 
-def test_after_a_loss_the_survivors_protect_again_and_stand_the_next_one() -> None:
+def test_after_a_loss_the_survivors_rebuild_parity_and_tolerate_the_next_loss() -> None:
     with cluster(sizes(5), 5) as made:
         made.tell(made.place((3, 2)))
         made.write(1)
@@ -351,10 +351,10 @@ def test_ranks_that_never_pause_are_protected_when_they_do_and_nothing_torn_is_s
         assert rebuild_all(made, [2], made.hosts[0], 43) == ["parity"]
 
 
-# ---- what is kept, what is shown ------------------------------------------------------------------------
+# ---- retention and status -------------------------------------------------------------------------------
 
 
-def test_the_parity_of_the_kept_step_is_not_overwritten() -> None:
+def test_the_parity_of_the_retained_step_is_not_overwritten() -> None:
     with cluster(sizes(3, most=200_000), 3) as made:
         made.tell(made.place((2, 1)))
         made.write(1)
@@ -383,7 +383,7 @@ def test_a_host_without_parity_does_not_hold_up_the_others() -> None:
         assert any(not placement.parity_on(host.number) for host in made.hosts) or len(placement.stripes) > 2
 
 
-def test_the_page_forgets_when_its_protector_ends() -> None:
+def test_the_page_is_reset_when_its_protector_exits() -> None:
     with cluster(sizes(2, most=100_000), 2) as made:
         made.tell(made.place((1, 1)))
         made.write(1)
@@ -416,7 +416,7 @@ def test_status_says_what_is_protected_and_why_not() -> None:
         wait_for(lambda: made.hosts[0].status()["tolerance"] == 0, "one shard is missing")
 
 
-def test_an_image_larger_than_planned_is_said_and_not_protected() -> None:
+def test_an_image_larger_than_planned_is_reported_and_not_protected() -> None:
     with cluster(sizes(2, most=100_000), 2) as made:
         placement = made.place((1, 1))
         made.sizes = dict.fromkeys(made.sizes, 500_000)
@@ -469,7 +469,7 @@ def test_parity_takes_what_was_planned_and_100_steps_leave_no_descriptor() -> No
                     assert planned <= info.nbytes <= planned + 400_000
 
 
-# ---- strangers ------------------------------------------------------------------------------------------
+# ---- unauthorized peers ---------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -480,7 +480,7 @@ def lone() -> Iterator[Cluster]:
 
 
 def lives(made: Cluster) -> bool:
-    """A peer with the key is still answered."""
+    """Check that a peer with the key still gets an answer."""
     channel = connect(made.hosts[0].address, Key(JOB, TOKEN), patience_s=5.0)
     answer, _ = channel.ask({"op": "inventory", "since": 0, "wait_ms": 0})
     channel.close()
@@ -493,7 +493,7 @@ def raw(made: Cluster) -> socket.socket:
 
 
 def ends(sock: socket.socket) -> bool:
-    """The other side closes, without another word."""
+    """Check that the other side closes the connection without sending anything more."""
     try:
         return sock.recv(1) == b""
     except ConnectionResetError:
@@ -515,13 +515,13 @@ def test_a_proof_that_is_reflected_or_replayed_proves_nothing(lone: Cluster) -> 
         theirs, proof = answer[:NONCE_BYTES], answer[NONCE_BYTES:]
         first.sendall(proof)  # reflected
         assert ends(first)
-    with raw(lone) as second:  # its own nonce and proof, to the server that made them
+    with raw(lone) as second:  # the server's own nonce and proof, sent back to it
         second.sendall(MAGIC + theirs)
         second.recv(NONCE_BYTES + PROOF_BYTES, socket.MSG_WAITALL)
         second.sendall(proof)
         assert ends(second)
     right = Key(JOB, TOKEN).proof(b"client", theirs, nonce)
-    with raw(lone) as third:  # what was right once
+    with raw(lone) as third:  # a proof that was valid earlier
         third.sendall(MAGIC + nonce)
         third.recv(NONCE_BYTES + PROOF_BYTES, socket.MSG_WAITALL)
         third.sendall(right)
@@ -553,7 +553,7 @@ def test_garbage_ends_its_own_connection_only(lone: Cluster, seed: int) -> None:
     assert lives(lone)
 
 
-def test_a_slow_stranger_is_cut_off_by_the_deadline_of_the_hello(lone: Cluster) -> None:
+def test_a_slow_unauthenticated_peer_is_disconnected_at_the_hello_deadline(lone: Cluster) -> None:
     began = time.monotonic()
     with raw(lone) as silent, raw(lone) as drip:
         silent.settimeout(15.0)
@@ -573,7 +573,7 @@ def test_a_slow_stranger_is_cut_off_by_the_deadline_of_the_hello(lone: Cluster) 
     assert time.monotonic() - began < 12.0
 
 
-def test_the_control_socket_wants_the_token_the_job_and_a_role(lone: Cluster) -> None:
+def test_the_control_socket_requires_the_token_the_job_and_a_role(lone: Cluster) -> None:
     name = lone.hosts[0].control
     for values in ({"token": "no"}, {"job": "no"}, {"role": "protector"}):
         with pytest.raises(ConfigError):
@@ -590,7 +590,7 @@ def test_the_control_socket_wants_the_token_the_job_and_a_role(lone: Cluster) ->
     assert lone.hosts[0].status()["keep"] == 3
 
 
-def test_too_little_memory_for_parity_is_an_answer_with_the_numbers(lone: Cluster) -> None:
+def test_too_little_memory_for_parity_gives_an_error_with_the_sizes(lone: Cluster) -> None:
     from holdfast.ckpt.parity.placement.place import place
     from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
 
@@ -601,7 +601,7 @@ def test_too_little_memory_for_parity_is_an_answer_with_the_numbers(lone: Cluste
 
 
 def test_what_the_placement_says_can_be_decoded_is_what_is_rebuilt() -> None:
-    """decodable(), which decides the resume step, and the protector agree, for every pair of lost hosts."""
+    """For every pair of lost hosts, the protector agrees with decodable(), which decides the resume step."""
     with cluster(sizes(4, most=200_000), 4) as made:
         made.tell(made.place((3, 1)))
         made.write(1)

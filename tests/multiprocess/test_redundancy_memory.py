@@ -1,4 +1,4 @@
-"""Memory by contract: what snapshots and their parity take together, and that too little is refused before training."""
+"""Snapshots and parity stay within their memory bound, and too little memory is refused before training."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MIB = 1 << 20
 
 @pytest.mark.parametrize(("k", "m"), [(2, 1), (4, 2)])
 def test_snapshots_and_parity_take_at_most_the_promised_memory(k: int, m: int) -> None:
-    nbytes, hosts = 24 * MIB, k + m  # tables and tails take some 0.3 MB a host, whatever the size
+    nbytes, hosts = 24 * MIB, k + m  # tables and tails take about 0.3 MB per host at any size
     with cluster({slot: nbytes for slot in range(hosts)}, hosts) as made:
         made.tell(made.place((k, m)))
         for step in range(1, 4):

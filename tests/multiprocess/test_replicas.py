@@ -1,6 +1,7 @@
-"""Parity of replicated state: made by each host's own ranks, compared with what the owners sealed, fetched if need be.
+"""Parity of replicated state: local ranks compute it, owners' seals check it, and the network is the fallback.
 
-Protectors and managers are processes; this one plays the ranks. Bytes between protectors are counted outside of them.
+Protectors and snapshot managers are real processes, and this process plays the ranks. Traffic between protectors is
+counted from outside.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ KIB = 1024
 
 @pytest.fixture
 def start() -> Iterator[Any]:
-    """Starts clusters, and ends them."""
+    """Start clusters, and stop them afterwards."""
     opened: list[Cluster] = []
 
     def begin(sizes: dict[int, int], hosts: int, code: tuple[int, int]) -> Replicated:
@@ -58,7 +59,7 @@ def parity_of(host: Host, step: int) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("code", [(1, 1), (2, 1), (2, 2), (1, 2)], ids=lambda code: f"{code[0]}+{code[1]}")
-def test_replicas_make_parity_with_only_records_on_the_wire_and_the_bytes_of_the_network_path(
+def test_replicas_compute_the_same_parity_as_the_network_path_and_send_only_records(
     start: Any, code: tuple[int, int]
 ) -> None:
     k, m = code
@@ -74,7 +75,7 @@ def test_replicas_make_parity_with_only_records_on_the_wire_and_the_bytes_of_the
     here = {host.number: parity_of(host, 1) for host in made.hosts}
 
     other = start(sizes, k + m, code)
-    other.write(1)  # ranks that announce nothing: the network brings it, at once
+    other.write(1)  # the ranks announce nothing, so the data is fetched over the network at once
     other.wait_protected(1)
     assert total(other, "delivered_rows") == 0
     assert other.crossed() > 4_000_000 * k, "nothing crossed: the comparison would prove nothing"
@@ -82,7 +83,7 @@ def test_replicas_make_parity_with_only_records_on_the_wire_and_the_bytes_of_the
 
 
 @pytest.mark.parametrize("code", [(1, 1), (2, 1), (2, 2)], ids=lambda code: f"{code[0]}+{code[1]}")
-def test_what_replicas_made_rebuilds_every_lost_host(start: Any, code: tuple[int, int]) -> None:
+def test_parity_computed_by_replicas_rebuilds_every_lost_host(start: Any, code: tuple[int, int]) -> None:
     k, m = code
     # An image without any data, one that is short, one that ends within its last block.
     sizes = {slot: size for slot, size in zip(range(k + m), (0, 700, 3_145_729, 2_000_003), strict=False)}
@@ -118,7 +119,7 @@ def test_a_replica_that_differs_in_one_bit_is_reported_and_its_step_is_never_pro
     for host in made.hosts:
         with host.client() as client:
             client.keep(1)
-    # Host 2 has a byte of slot 0 wrong that lies in a chunk whose parity it keeps.
+    # Host 2 has a wrong byte of slot 0, in a chunk whose parity it stores.
     stripe = next(s for s in made.placement.stripes if s.parity == (2,) and any(c.slot == 0 for c in s.data))
     chunk = next(c for c in stripe.data if c.slot == 0)
     wrong = chunk.stop - 70
@@ -136,13 +137,13 @@ def test_a_replica_that_differs_in_one_bit_is_reported_and_its_step_is_never_pro
     assert f"block {block} of its chunk" in status["error"]
     assert "slot 1" not in status["error"]
     assert f"image byte {chunk.start + block * BLOCK_BYTES}" in status["error"]
-    # Nothing that happens later protects that step here: not the network path either.
+    # Nothing protects that step on this host later, not even the network path.
     made.tell(made.placement)
     with pytest.raises(AssertionError):
         made.wait_protected(2, deadline_s=1.0)
     assert made.hosts[2].status()["protected"] == 1
     assert made.hosts[0].status()["counters"]["replica_mismatches"] == 0
-    # What was protected before still rebuilds, and a step at which replicas agree again is protected.
+    # The earlier protected step still rebuilds, and a step at which the replicas agree again is protected.
     made.train(3)
     made.wait_protected(3)
     assert made.hosts[2].status()["error"] == ""
@@ -153,12 +154,12 @@ def test_a_rank_that_stops_delivering_is_replaced_by_the_network(start: Any) -> 
     works = {slot: made.announce(slot, 1) for slot in (0, 1)}
     made.write(1)
     made.deliver(0, works[0])
-    made.wait_protected(1)  # although the rank of slot 1 says nothing more
+    made.wait_protected(1)  # although the rank of slot 1 sends nothing more
     counters = made.hosts[1].status()["counters"]
     assert counters["not_delivered"] > 0
     assert counters["delivered_rows"] == 0
     with pytest.raises(SnapshotIncomplete):
-        made.deliver(1, works[1])  # late: it must not touch what is there
+        made.deliver(1, works[1])  # a late delivery must not change the stored parity
     made.hosts[0].kill()
     with made.hosts[1].client() as client:
         rebuilt = client.rebuild(0, 1, deadline_s=DEADLINE_S)
@@ -200,7 +201,7 @@ def test_the_next_update_waits_for_the_block_that_is_read_and_the_network_brings
     assert made.hosts[1].status()["counters"]["not_delivered"] > 0
 
 
-def test_a_delivery_does_not_take_the_half_of_the_parity_that_is_kept(start: Any) -> None:
+def test_a_delivery_does_not_take_the_buffer_of_the_retained_parity(start: Any) -> None:
     made = start({0: 2_000_001, 1: 2_000_001}, 2, (1, 1))
     for step in (1, 2):
         made.train(step)
@@ -208,7 +209,7 @@ def test_a_delivery_does_not_take_the_half_of_the_parity_that_is_kept(start: Any
         for host in made.hosts:
             with host.client() as client:
                 client.keep(step)
-    # Steps that nobody else ever keeps: deliveries begin, and never end.
+    # No other host snapshots these steps, so their deliveries begin and never finish.
     for step in (3, 4, 5):
         work = made.announce(0, step)
         made.deliver(0, work)

@@ -1,4 +1,4 @@
-"""Data-parallel jobs over hosts: parity of their state crosses no network, and makes up for lost hosts all the same."""
+"""Data-parallel jobs on several hosts: their parity needs no network transfer and still recovers lost hosts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
 
 
 def status_of(host: Host) -> dict[str, Any]:
-    """What the protector of a host says of itself; asked there, for its socket is not to be seen from elsewhere."""
+    """The status of a host's protector. The query runs on that host, because the socket is not visible elsewhere."""
     commands = {}
     for pid in host.pids():
         with contextlib.suppress(OSError):
@@ -46,7 +46,7 @@ def status_of(host: Host) -> dict[str, Any]:
 
 @pytest.fixture
 def run() -> Iterator[Any]:
-    """Starts a job and waits until its parity is complete; ends whatever is left of it."""
+    """Start a job and wait for complete parity. Kill its remaining processes afterwards."""
     opened: list[tuple[Hosts, HostJob]] = []
 
     def begin(
@@ -69,7 +69,7 @@ def run() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The same job as one process that nothing happens to."""
+    """The reference: the same job as one process without faults."""
     arguments = ["--steps", str(STEPS), "--width", str(WIDTH)]
     return reference(tmp_path_factory.mktemp("unbroken"), SCRIPT, *arguments)
 
@@ -78,7 +78,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
 def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
     run: Any, unbroken: Any, code: str, size: int, nproc: int
 ) -> None:
-    """`nproc` stages a host, and a replica of the pipeline on each host."""
+    """Each host runs one replica of a pipeline with `nproc` stages."""
     job = run(code, size, "--replicas", str(size), "--stages", str(nproc), nproc=nproc)
     found = [status_of(host) for host in job.hosts]
     assert [status["mismatch"] for status in found] == [""] * size
@@ -86,7 +86,7 @@ def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
     assert all(one["delivered_rows"] > 0 for one in counters), counters
     names = ("encoded_bytes", "pushed_bytes", "read_bytes", "written_bytes", "not_delivered", "replica_mismatches")
     moved = {name: sum(one[name] for one in counters) for name in names}
-    # Training waits for no delivery, so an update may have ended one: only then the network brought the rest.
+    # Training does not wait for deliveries, so an update may interrupt one. Only then does the rest cross the network.
     assert moved["replica_mismatches"] == 0
     assert moved["not_delivered"] or set(moved.values()) == {0}, moved
     job.hosts[1].kill()
@@ -97,8 +97,8 @@ def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
     assert count(job, "replica_mismatch") == 0
 
 
-def test_moments_that_only_a_lost_host_had_are_decoded_from_parity(run: Any, unbroken: Any) -> None:
-    """With ZeRO-1 no replica has them: parity is made of what the owners hold, and crosses the network."""
+def test_optimizer_state_that_only_a_lost_host_had_is_decoded_from_parity(run: Any, unbroken: Any) -> None:
+    """With ZeRO-1 no replica has that state, so parity is computed from the owners' data and crosses the network."""
     job = run("1+1", 2, "--replicas", "2", "--stages", "1", more=("--zero", "1"))
     for one in [status_of(host)["counters"] for host in job.hosts]:
         assert one["encoded_bytes"] > 0, one
@@ -112,7 +112,7 @@ def test_moments_that_only_a_lost_host_had_are_decoded_from_parity(run: Any, unb
     assert "parity" in recovery["sources"], recovery
 
 
-def test_a_replica_that_goes_wrong_is_told_to_the_operator_and_what_it_trains_is_not_protected(run: Any) -> None:
+def test_a_diverged_replica_is_reported_and_its_steps_are_not_protected(run: Any) -> None:
     flip = 8
     job = run("1+1", 2, "--replicas", "2", "--stages", "1", "--flip", f"1:{flip}")
     wait_for(lambda: count(job, "replica_mismatch") > 0, END_S, "the difference")

@@ -17,7 +17,7 @@ TWICE = ROOT / "tests" / "support" / "scripts" / "twice.py"
 
 
 def test_kills_between_two_trainers_and_in_the_second_leave_the_bits_of_one_process(tmp_path: Path) -> None:
-    """The second has a layer more, so layers move; whoever is replaced runs the script from the top."""
+    """The second trainer has one more layer, so layers move. A replacement runs the script from the top."""
     reference = jobs.reference(tmp_path / "reference", TWICE)
     folder = tmp_path / "job"
     faults = ["rank=1,step=6,at=backward:1,kind=kill", "rank=0,step=8,at=applied,kind=kill"]

@@ -1,4 +1,4 @@
-"""What FSDP2 and HSDP ranks kept is, on any other number of ranks, the gathered state to the bit."""
+"""Snapshots of FSDP2 and HSDP ranks restore bit-identically to the gathered state on any other number of ranks."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The snapshot manager as a process: what it keeps when others die, and what it leaves when it does.
+"""The snapshot manager as a process: what it retains when other processes die, and what it leaves when it dies.
 
-Ranks are real processes, killed with SIGKILL. They say what they did on a pipe, so nothing here sleeps.
+Ranks are real processes that are killed with SIGKILL. They report their progress on a pipe, so no test sleeps.
 """
 
 from __future__ import annotations
@@ -79,12 +79,12 @@ class Smp:
         return SmpClient(self.name, role=role, **options)
 
     def kill(self) -> None:
-        """SIGKILL, whatever it did before."""
+        """Send SIGKILL, whatever state the process is in."""
         self.process.kill()
         self.process.wait(DEADLINE_S)
 
     def fds(self, client: SmpClient) -> int:
-        """Its descriptors, once `client` is its only client and everything asked so far is done with."""
+        """The manager's descriptors, once `client` is its only client and all earlier requests are complete."""
         wait_for(lambda: client.stats()["connections"] == {"rank": 1}, "other connections end")
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
@@ -113,7 +113,7 @@ def store(client: SmpClient, slot: int, half: int, step: int) -> MappedHalf:
 
 
 def check(client: SmpClient, slot: int, half: int, step: int) -> None:
-    """A reader finds `step`, whole."""
+    """Assert that a reader finds a complete snapshot of `step`."""
     with client.open(slot, half) as mapped:
         table = mapped.half.read(step, PLAN)
         mapped.half.verify()
@@ -127,7 +127,7 @@ def states(client: SmpClient) -> dict[tuple[int, int], tuple[str, int]]:
 
 
 def wait_for(condition: Callable[[], bool], what: str) -> None:
-    """Poll what another process will do without telling us."""
+    """Poll for something that another process does without a notification."""
     deadline = time.monotonic() + DEADLINE_S
     turn = threading.Event()
     while not condition():
@@ -159,7 +159,7 @@ sys.stdin.read()
 
 @contextlib.contextmanager
 def rank(smp: Smp, slot: int, *steps: str, script: str = RANK) -> Iterator[subprocess.Popen[bytes]]:
-    """A process that stores the steps ("4", "5-torn": killed while copying, "5-untold": before telling)."""
+    """Start a rank that stores steps: "4", "5-torn" (killed while copying) or "5-untold" (killed before reporting)."""
     command = [sys.executable, "-c", script, smp.name, JOB, TOKEN, str(slot), *steps]
     environment = {**os.environ, "PYTHONSAFEPATH": "1"}
     pipe = subprocess.PIPE
@@ -176,7 +176,7 @@ def rank(smp: Smp, slot: int, *steps: str, script: str = RANK) -> Iterator[subpr
 # ---- ranks that die -------------------------------------------------------------------------------------
 
 
-def test_a_writer_killed_in_the_middle_of_a_copy_leaves_the_other_half_readable(smp: Smp) -> None:
+def test_a_writer_killed_in_the_middle_of_a_copy_leaves_the_other_buffer_readable(smp: Smp) -> None:
     with rank(smp, 3, "4", "5-torn"):
         pass
     with smp.client() as client:
@@ -186,7 +186,7 @@ def test_a_writer_killed_in_the_middle_of_a_copy_leaves_the_other_half_readable(
         check(client, 3, 0, 4)
 
 
-def test_a_copy_is_kept_although_its_writer_died_before_it_could_tell(smp: Smp) -> None:
+def test_a_copy_is_retained_although_its_writer_died_before_reporting_it(smp: Smp) -> None:
     with rank(smp, 0, "4", "5-untold"):
         pass
     with smp.client() as client:
@@ -205,7 +205,7 @@ def test_arenas_survive_the_death_of_every_rank(smp: Smp) -> None:
                 check(client, slot, half, 6 + half)
 
 
-def test_a_replacement_writes_on_in_the_memory_of_the_dead(smp: Smp) -> None:
+def test_a_replacement_continues_writing_in_the_dead_ranks_memory(smp: Smp) -> None:
     with rank(smp, 0, "6", "7-torn"):
         pass
     with smp.client(incarnation=1) as client:
@@ -234,7 +234,7 @@ while True:
 """
 
 
-def test_a_reader_racing_with_a_writer_gets_one_whole_step_or_is_told(smp: Smp) -> None:
+def test_a_reader_racing_with_a_writer_gets_one_complete_step_or_an_error(smp: Smp) -> None:
     def read_one(client: SmpClient) -> str:
         try:
             with client.open(0, 0) as mapped:
@@ -296,7 +296,7 @@ def test_a_copy_that_the_manager_does_not_hold_is_refused(smp: Smp) -> None:
             client.open(9, 0)
 
 
-def test_a_half_is_sealed_with_the_digest_that_a_protector_found_and_only_on_a_protectors_word(smp: Smp) -> None:
+def test_only_a_protector_can_seal_a_buffer_with_the_digest_that_it_computed(smp: Smp) -> None:
     with smp.client() as client, smp.client("protector") as protector, client.arena(0, 0, NBYTES) as mapped:
         write(mapped, 4)
         client.copied(0, 0, 4)
@@ -314,7 +314,7 @@ def test_a_half_is_sealed_with_the_digest_that_a_protector_found_and_only_on_a_p
         mapped.half.begin(5, PLAN, 0, ENTRIES, META)
         assert not protector.seal(0, 0, memory, fill + 1, digest)
         write(mapped, 5)
-        assert protector.seal(0, 0, memory, fill + 2, digest)  # of other bytes: whoever reads finds it
+        assert protector.seal(0, 0, memory, fill + 2, digest)  # a digest of other bytes, which any reader detects
         with client.open(0, 0) as opened, pytest.raises(SnapshotCorrupt, match="data does not match its sealed digest"):
             opened.half.verify()
         write(mapped, 6)
@@ -352,7 +352,7 @@ def test_a_bigger_arena_replaces_a_smaller_one_and_readers_keep_what_they_opened
             assert same.nbytes == bigger.nbytes
 
 
-def test_too_little_memory_is_an_answer_with_the_numbers_and_takes_nothing(smp: Smp) -> None:
+def test_too_little_memory_gives_an_error_with_the_sizes_and_allocates_nothing(smp: Smp) -> None:
     with smp.client() as client:
         with pytest.raises(SnapshotError, match=r"not enough memory .*needed_bytes=1125899906842624") as caught:
             client.arena(0, 0, 1 << 50)
@@ -414,7 +414,7 @@ def _offer(fd: int) -> MappedHalf:
     return mapped
 
 
-def test_what_is_no_arena_of_ours_is_not_adopted(smp: Smp, tmp_path: Path) -> None:
+def test_memory_that_is_not_a_valid_arena_is_not_adopted(smp: Smp, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(bytes(8192))
     loose = os.memfd_create("loose")
@@ -455,12 +455,12 @@ def test_hostile_lengths_are_refused_by_the_manager_and_by_the_reader(smp: Smp, 
         check(client, 0, 0, 5)
 
 
-# ---- the end --------------------------------------------------------------------------------------------
+# ---- shutdown -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def short(tmp_path: Path) -> Iterator[Callable[[float], Smp]]:
-    """Starts managers that have things to clean up."""
+    """Start managers that have files to clean up."""
     started: list[Smp] = []
 
     def start(ttl_s: float) -> Smp:
@@ -483,11 +483,11 @@ def left(tmp_path: Path) -> list[str]:
     return sorted(path.name for path in tmp_path.iterdir())
 
 
-def test_without_a_lease_the_manager_ends_and_removes_what_it_was_told_to(
+def test_without_a_lease_the_manager_exits_and_removes_the_given_paths(
     tmp_path: Path, short: Callable[[float], Smp]
 ) -> None:
     smp = short(2.0)
-    # A lease of our own while the rank starts, which may take any time.
+    # Hold a lease while the rank starts, which may take arbitrarily long.
     with smp.client("standby"), rank(smp, 0, "4") as process:
         admin = smp.client("admin")
         assert smp.process.poll() is None
@@ -499,7 +499,7 @@ def test_without_a_lease_the_manager_ends_and_removes_what_it_was_told_to(
 
 
 def test_a_lease_keeps_the_manager_beyond_its_ttl(short: Callable[[float], Smp]) -> None:
-    smp = short(2.0)  # it runs from the manager's start, before we can connect
+    smp = short(2.0)  # the TTL runs from the manager's start, before the test can connect
     with smp.client("standby"), pytest.raises(subprocess.TimeoutExpired):
         smp.process.wait(3.0)
     assert smp.process.wait(DEADLINE_S) == 0
@@ -545,7 +545,7 @@ def test_bad_arguments_are_one_line_and_exit_2(ttl_s: float, name: str) -> None:
     assert errors.count(b"\n") == 1
 
 
-# ---- strangers ------------------------------------------------------------------------------------------
+# ---- unauthorized and malformed clients -----------------------------------------------------------------
 
 
 def test_a_wrong_token_job_or_role_is_refused(smp: Smp) -> None:
@@ -627,7 +627,7 @@ def test_a_bad_message_ends_its_own_connection_only(smp: Smp, number: int) -> No
         assert bystander.stats()["violations"] == 2
 
 
-def test_no_random_bytes_end_the_process(smp: Smp) -> None:
+def test_random_bytes_never_crash_the_manager(smp: Smp) -> None:
     chance = random.Random(7)
     words = [
         b'{"x":1',
@@ -649,7 +649,7 @@ def test_no_random_bytes_end_the_process(smp: Smp) -> None:
         assert client.list() == ()
 
 
-def test_descriptors_that_nobody_asked_for_are_closed(smp: Smp) -> None:
+def test_unexpected_descriptors_are_closed(smp: Smp) -> None:
     with smp.client() as client:
         before = smp.fds(client)
         for count in (1, 4, 5, 50):
@@ -714,7 +714,7 @@ def test_arenas_that_grow_leave_no_descriptor_behind(smp: Smp) -> None:
 
 
 def stop(smp: Smp) -> None:
-    """All its threads stand still when this returns."""
+    """Stop the process. All of its threads are suspended when this returns."""
     smp.process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, smp.process.pid, os.WSTOPPED | os.WNOWAIT)
 
@@ -790,7 +790,7 @@ def test_calls_from_many_threads_get_their_own_answers(smp: Smp) -> None:
         assert failures == []
 
 
-def test_the_list_is_whole_for_a_host_of_many_ranks(smp: Smp) -> None:
+def test_the_list_is_complete_for_a_host_with_many_ranks(smp: Smp) -> None:
     with smp.client() as client:
         for slot in range(64):
             for half in (0, 1):

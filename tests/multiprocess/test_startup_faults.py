@@ -1,6 +1,6 @@
 """One process or host is killed or frozen while a job starts: the job recovers, or every host exits with a reason.
 
-A few combinations run always; HOLDFAST_LONG adds a sample of all others, and STARTUP_FAULTS=all runs every one.
+A few combinations always run. HOLDFAST_LONG adds a sample of the others, and STARTUP_FAULTS=all runs all of them.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ MORE = ALL if os.environ.get("STARTUP_FAULTS") else random.Random(0).sample(ALL,
 
 
 def start(job: LoopbackJob, script: str, stage: str, victim: int) -> Path:
-    """Start two hosts, and return the file that holds the victim's back at that stage for as long as it exists."""
+    """Start two hosts, and return the file that blocks the victim's host at that stage for as long as it exists."""
     text = (HELPERS / "scripts" / SCRIPTS[script]).read_text()
     main = 'if __name__ == "__main__":'
     (job.folder / "train.py").write_text(text.replace(main, GATE + main) if stage == "script" else text)

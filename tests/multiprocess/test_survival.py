@@ -1,4 +1,4 @@
-"""Whole jobs under faults: each ends with the bits of the unbroken run, and only the ranks that were hit replaced."""
+"""Jobs under faults end bit-identical to the uninterrupted run, and only the affected ranks are replaced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DEADLINE_S = 240.0
 
 @pytest.fixture(scope="module")
 def unbroken() -> dict[str, Run]:
-    """The reference of each layout."""
+    """The reference run of each layout."""
     runs = {layout: run_job(layout, popen=warm.Popen) for layout in LAYOUTS}
     for run in runs.values():
         assert run.code == 0, run.output
@@ -38,7 +38,7 @@ def unbroken() -> dict[str, Run]:
 
 @pytest.mark.slow("kills at every point of a step, and the unbroken run that they share")
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_seeded_kills_at_every_point_end_with_the_bits_of_the_unbroken_run(
+def test_seeded_kills_at_every_point_end_bit_identical_to_the_uninterrupted_run(
     layout: str, unbroken: dict[str, Run]
 ) -> None:
     faults = plan_faults(11, layout, 9)
@@ -87,7 +87,7 @@ def test_every_kind_of_fault_is_detected_and_survived(unbroken: dict[str, Run]) 
 
 
 class Live:
-    """A job that is watched and hurt while it runs."""
+    """A running job to observe and inject faults into."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -125,7 +125,7 @@ class Live:
         return int([event for event in self.events("rank_started") if event["rank"] == rank][-1]["pid"])
 
     def members(self) -> list[psutil.Process]:
-        """Every process of the job, by descent, environment or arguments; but for the agent."""
+        """Every process of the job except the agent, found by ancestry, environment or arguments."""
         found = []
         descendants = set()
         if self.process.poll() is None:
@@ -202,7 +202,7 @@ def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step
         name = " ".join(manager.cmdline()).partition("--socket")[2].split()[0]
         with SmpClient(name, job=live.name, token=registry.find(live.name).token, role="rank") as client:
             half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 29))
-            client.open(1, half).close()  # it is sealed now, whoever was late
+            client.open(1, half).close()  # the snapshot is sealed after this, whichever process was late
             with client.arena(1, half, 1) as mapped:
                 mapped.half.view(mapped.half.read(29).entries[0])[0] ^= 1
         live.await_(lambda: live.events("recovery"), "recovery")

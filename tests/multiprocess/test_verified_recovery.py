@@ -17,7 +17,7 @@ KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
 
 
 def run(folder, kind, *options, every="1"):
-    """The final weights of both ranks, the recoveries and the output."""
+    """Return the final weights of both ranks, the recoveries and the output."""
     folder.mkdir()
     command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--events", "events"]
     command += [*options, str(HELPERS / "scripts" / "hidden_state.py"), "--kind", kind, "--steps", "20", "--out", "out"]

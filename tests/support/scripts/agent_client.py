@@ -1,4 +1,4 @@
-"""A rank as the agent sees it, without the runtime: hello, lease page, lifeline. For the launcher's tests."""
+"""A minimal rank for the launcher's tests, without the runtime: only the hello, lease page and lifeline."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from pathlib import Path
 from holdfast.proto import env
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 
-# By its file: the package around it imports torch, which takes a fresh process seconds.
+# Load the module by its path, because its package imports torch, which takes seconds in a fresh process.
 Witness = runpy.run_path(str(Path(env.__file__).parents[1] / "runtime" / "rank" / "hang_probe.py"))["Witness"]
 
 
 class Client:
-    """Says hello at once; beats until the process ends; ends the process when the agent is gone."""
+    """Sends the hello at once, sends heartbeats until the process exits, and exits when the agent is gone."""
 
     def __init__(self) -> None:
         self.rank = int(os.environ["RANK"])

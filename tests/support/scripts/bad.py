@@ -1,4 +1,4 @@
-"""One mistake each, by name: what a user gets wrong in a script. See tests/multiprocess/test_bad_input.py."""
+"""Named mistakes that a user can make in a script. See tests/multiprocess/test_bad_input.py."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Dataset:
 
 
 class Empty:
-    """A stream that has nothing."""
+    """A stream that yields nothing."""
 
     def __iter__(self) -> Any:
         return iter(())
@@ -51,14 +51,14 @@ class Holding:
 
 
 class Scheduler(torch.optim.lr_scheduler.LambdaLR):
-    """Forgets to leave its function out of its state."""
+    """A scheduler that wrongly includes its function in its state."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"factor": lambda step: 1.0}
 
 
 class Ragged(nn.Module):
-    """Gives what no wire can carry."""
+    """Returns an output that cannot be sent between stages."""
 
     def forward(self, x: torch.Tensor) -> Any:
         return {"x": x}

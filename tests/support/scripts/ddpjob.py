@@ -1,4 +1,4 @@
-"""An ordinary script with DistributedDataParallel, or FSDP2, and a loop of its own, protected in three lines."""
+"""An ordinary DistributedDataParallel or FSDP2 script with its own training loop, protected with protect()."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Pairs(Dataset[tuple[torch.Tensor, torch.Tensor, int]]):
 
 
 def main() -> None:
-    """Train; each rank writes how far it is, and at the end weights, moments, losses and the samples that it saw."""
+    """Train. Each rank writes its progress, and at the end its weights, optimizer state, losses and samples."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--end", type=int, help="stop after this step; the schedule is that of --steps")
@@ -79,7 +79,7 @@ def main() -> None:
     loaded = 0
 
     def collate(samples: list[Any]) -> Any:
-        """A worker process is steps ahead of what it knows of the run."""
+        """A worker process has a stale copy of `run`, and loads several steps ahead of it."""
         nonlocal loaded
         loaded = max(loaded, run.step)
         comes_to("loading", loaded)

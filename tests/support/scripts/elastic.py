@@ -1,11 +1,17 @@
-"""A small job that is told, at some of its steps, to lose ranks, have them leave, or take them back.
+"""A small job that loses, drains or takes back ranks at given steps.
 
     elastic.py [--steps N] [--stages N] [--replicas N] [--units N] [--orders 'STEP:ORDER;...'] [--out DIR]
 
-Orders, which rank 0 gives once before that step: `drain 3`, `back 3`, `gone 3`, `kill 3`; `await 3`: until rank 3 is
-there again; `saved 8`: until step 8 is on disk; `slow 3`: its layers take longer from now on; `ask NAME`: make the file
-NAME in SHARED, and wait until the test removes it. The model has dropout, its data draws random numbers, gradients are
-clipped, the optimizer has three groups. One process without an agent is the reference.
+Rank 0 issues each order once, before its step:
+
+    drain 3, back 3, gone 3, kill 3
+    await 3     wait until rank 3 is back
+    saved 8     wait until step 8 is on disk
+    slow 3      the layers of rank 3 take longer from now on
+    ask NAME    create the file NAME in SHARED, and wait until the test removes it
+
+The model has dropout, the data draws random numbers, gradients are clipped, and the optimizer has three groups. One
+process without an agent is the reference.
 """
 
 from __future__ import annotations
@@ -50,7 +56,7 @@ class Block(nn.Module):
 
 
 class Samples:
-    """Fewer than some steps take, so that epochs end; shifted at random."""
+    """A dataset small enough that epochs end during the run. Samples are shifted at random."""
 
     def __len__(self) -> int:
         return 53
@@ -82,7 +88,7 @@ def until(ready: Callable[[], object], what: str) -> None:
 
 
 def obey(orders: str) -> None:
-    """Give them to the job's coordinator, and see that they are taken."""
+    """Send the orders to the job's coordinator, and check that it accepts them."""
     with ControlClient(os.environ["HOLDFAST_COORDINATOR"], os.environ["HOLDFAST_TOKEN"]) as client:
         for order in orders.split(","):
             what, _, rank = order.strip().partition(" ")
@@ -93,7 +99,7 @@ def obey(orders: str) -> None:
                 until(lambda: client.status(10.0)["ranks"][int(rank)]["connected"], order)  # noqa: B023
             elif what == "slow":
                 (SHARED / f"slow-{rank}").touch()
-            elif what == "pause":  # parity is confirmed by steps, and these take no time
+            elif what == "pause":  # parity is confirmed during steps, and these steps take no time
                 time.sleep(0.2)
             elif what == "ask":
                 (SHARED / rank).touch()
@@ -116,7 +122,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
     if "slow" in arguments.orders:
-        pace.STEPS, pace.SECONDS = 1, 0.0  # a report of every step: the job is short
+        pace.STEPS, pace.SECONDS = 1, 0.0  # report every step, because the job is short
     orders = dict(order.strip().split(":") for order in arguments.orders.split(";") if order.strip())
     trainer = Trainer(
         layers=[lambda: nn.Embedding(WORDS, DIM), *[Block] * (arguments.units - 2), lambda: nn.Linear(DIM, WORDS)],
@@ -133,7 +139,7 @@ def main() -> None:
     told = []
     for step in trainer.steps(until=arguments.steps):
         if trainer.rank == 0 and str(step.number) in orders:
-            given = SHARED / f"given-{step.number}"  # once: it may be rank 0 that is lost by it
+            given = SHARED / f"given-{step.number}"  # issue it only once, since the order may kill rank 0 itself
             if not given.exists():
                 given.touch()
                 obey(orders[str(step.number)])

@@ -1,4 +1,4 @@
-"""A script as most are: it divides its data, trains by epochs, and validates and lowers the rate after each."""
+"""A typical script: it shards its data, trains by epochs, and validates and lowers the learning rate after each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import holdfast
 
 
 def main() -> None:
-    """Each rank writes its weights and all that it saw and drew."""
+    """Each rank writes its weights, the data that it saw and the random numbers that it drew."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=60, help="15 to an epoch")
     parser.add_argument("--late", action="store_true", help="wrap the model when it is protected already")

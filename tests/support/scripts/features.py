@@ -1,8 +1,8 @@
-"""Small models with one odd thing each, trained to --steps; --out gets the final state of this rank.
+"""Small models with one unusual feature each, trained for --steps steps. --out receives this rank's final state.
 
     features.py CASE [--steps N] [--out DIR] [Trainer's layout: --stages N --replicas N --interleave N --schedule S]
 
-One process without an agent is the reference: any layout, with any faults, must end with its bits.
+One process without an agent is the reference: any layout, with any faults, must end bit-identical to it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DIM, WORDS, CONTEXT = 8, 16, 4
 
 
 class Pair(nn.Module):
-    """Gives a tuple: what flows and an integer tensor that takes no gradient."""
+    """Returns a tuple of the activation and an integer tensor that has no gradient."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class Pair(nn.Module):
 
 
 class Mix(nn.Module):
-    """Takes and gives the tuple; at times it does nothing; dropout, and batch statistics in buffers."""
+    """Takes and returns the tuple, and sometimes does nothing. It has dropout, and batch statistics in buffers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Mix(nn.Module):
 
 
 class Frozen(nn.Module):
-    """A stage of its own may have nothing to train."""
+    """A frozen layer, which may form a stage with nothing to train."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ class Frozen(nn.Module):
 
 
 class Shift(nn.Module):
-    """No parameters, and its output takes no gradient: the first stage has no backward to do."""
+    """Has no parameters and its output needs no gradient, so the first stage has no backward pass."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return (x + 1) % WORDS
@@ -85,26 +85,26 @@ class Tally(nn.Module):
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
         if self.training:
-            self.seen = self.seen + 1  # another tensor
+            self.seen = self.seen + 1  # replaces the tensor instead of updating it in place
         return h @ self.words.T
 
 
 class Widen(nn.Module):
-    """Hands on 8 MB, far beyond what sockets buffer: a peer that dies leaves them half sent."""
+    """Outputs 8 MB, far more than sockets buffer, so a dying peer leaves the message partly sent."""
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
         return h.repeat_interleave(32768, dim=1)
 
 
 class Narrow(nn.Module):
-    """Back to the words."""
+    """Projects back to the vocabulary."""
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
         return h[:, ::32768]
 
 
 class Stream:
-    """Microbatches without end, from a generator whose place is state_dict."""
+    """An endless stream of microbatches from a generator whose position is its state_dict."""
 
     def __init__(self) -> None:
         self.place = 0
@@ -140,7 +140,7 @@ class Augmented:
 
 
 class Counter:
-    """A user's own state, which the loss changes: what an unfinished step did to it must be taken back."""
+    """User state that the loss changes. The changes of an unfinished step must be rolled back."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -157,14 +157,14 @@ def cross_entropy(logits: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
 
 
 def remembered(logits: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    """Weighs each microbatch by what came before it."""
+    """Weights each microbatch by those that came before it."""
     value = cross_entropy(logits, target) * (1.0 + 0.01 * len(COUNTER.losses))
     COUNTER.losses.append(value.item())
     return value
 
 
 def counted(logits: torch.Tensor, target: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Sum and count over what is not padding (word 0): counts differ between microbatches."""
+    """The sum and count over tokens that are not padding (token 0). The counts differ between microbatches."""
     total = nn.functional.cross_entropy(logits.flatten(0, 1), target.flatten(), ignore_index=0, reduction="sum")
     return total, (target != 0).sum()
 
@@ -179,7 +179,7 @@ def body() -> nn.Module:
 
 
 def by_hand(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
-    """Its rate is set by the loop."""
+    """An optimizer whose learning rate is set by the loop."""
     GROUPS[:] = (made := torch.optim.AdamW(parameters)).param_groups
     return made
 

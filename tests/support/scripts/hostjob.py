@@ -1,11 +1,11 @@
-"""A small model for jobs over several hosts: state from a few hundred KB up, steps that last as long as is asked for.
+"""A small model for multi-host jobs, with configurable state size and step duration.
 
     hostjob.py [--steps N] [--step-seconds S] [--width N] [--stages N] [--replicas N] [--flip RANK:STEP] [--out DIR]
 
-With AdamW the whole state is about 72 * width**2 bytes: 0.3 MB at --width 64, 16 MB at --width 470. Prints a line for
-each step of each rank, so that a test can wait for one. One process without an agent is the reference: any layout on
-any hosts must end with its bits; --step-seconds changes none of them (and is over once the file that --hurry names
-exists). --flip does: one bit of a weight, as a bad memory would.
+With AdamW the full state is about 72 * width**2 bytes: 0.3 MB at --width 64, 16 MB at --width 470. Each rank prints a
+line per step, so that a test can wait for it. One process without an agent is the reference: any layout on any hosts
+must end bit-identical to it. --step-seconds does not affect the result, and stops applying once the file named by
+--hurry exists. --flip does affect it: it flips one bit of a weight, as faulty memory would.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WORDS, CONTEXT, BLOCKS, SAMPLES = 32, 4, 6, 50
 
 
 class Words(nn.Module):
-    """The first layer. Waits in each forward, so that a step lasts although there is little to compute."""
+    """The first layer. It waits in each forward pass, so that a step takes time despite little computation."""
 
     def __init__(self, width: int, seconds: float, hurry: Path | None) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Block(nn.Module):
 
 
 class Samples:
-    """Fewer than some steps take, so that epochs end."""
+    """A dataset small enough that epochs end during the run."""
 
     def __len__(self) -> int:
         return SAMPLES
@@ -128,7 +128,7 @@ def main() -> None:
 
 
 def write(folder: Path, trainer: Trainer, told: str) -> None:
-    """Whole files or none: a host may die here, and another rank write the same again."""
+    """Write files atomically, because a host may die here and another rank may write the same files again."""
     folder.mkdir(parents=True, exist_ok=True)
     name = f"rank-{trainer.rank}"
     aside = folder / f".{name}.{os.getpid()}"

@@ -18,12 +18,12 @@ class Local:
 
 
 def is_open(descriptor: int) -> bool:
-    """Whether this process has it."""
+    """Whether it is open in this process."""
     return os.path.islink(f"/proc/self/fd/{descriptor}")
 
 
 def standbys() -> tuple[int, int]:
-    """How many zygotes and standbys our parent, the agent, has."""
+    """Count the fork servers and standbys of this process's parent, the agent."""
     titles = []
     for path in Path("/proc").glob("[0-9]*"):
         try:
@@ -56,7 +56,7 @@ def main() -> None:
     }
     print(json.dumps(seen), flush=True)
     if client.incarnation == 0:
-        while standbys() == (1, 0):  # a fresh process would replace us
+        while standbys() == (1, 0):  # without a standby, a fresh process would replace this one
             time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGKILL)
     client.send({"done": True})

@@ -1,4 +1,4 @@
-"""What public training scripts do that no state_dict() shows. Each idiom has a network of its own, named after it."""
+"""Idioms of public training scripts that no state_dict() covers. Each has its own network, named after it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMES = ("plain", "strides", "scheduled_first", "thawed", "group", "accumulates"
 
 
 def main() -> None:
-    """One rank, 15 steps to an epoch."""
+    """Train on one rank, with 15 steps per epoch."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int)
     parser.add_argument("--unkept", action="store_true", help="also what cannot be kept")

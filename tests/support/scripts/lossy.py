@@ -1,14 +1,14 @@
-"""A small pipeline whose stages are lost; and, in one plain process, what is then expected of it.
+"""A small pipeline whose stages are lost, and a single-process reference for the expected result.
 
     lossy.py [--model blocks|edges] [--steps N] [--out DIR] [--split 1,1,1,1] [--cut RANK:STEP] [--swapped]
              [--step-seconds S]
     lossy.py --plain '[{"step": 5, "stage": 2, "how": "average"}, ...]' ...
 
-`--plain` trains all layers on one rank and does by hand, after the step, what the rung should have done to a stage:
-"average" or "copy" (with "of": stage), "depth" (with "from": two units), "older" (with "from": step). Written without
-anything of runtime/recovery: that is what it is compared with. With `--swapped` it runs the order of swapped stages,
-and no surgery touches the edges, which their partners keep. `--cut`: that rank does not hear the end of that barrier.
-Out come the final state, and what the script was told of each step.
+`--plain` trains all layers on one rank and, after the given step, applies the expected recovery to a stage by hand:
+"average" or "copy" (with "of": stage), "depth" (with "from": two layers) or "older" (with "from": step). It uses none
+of the runtime's recovery code, because it is the reference for that code. With `--swapped` it follows the order of
+swapped stages and leaves the edge layers alone, since their partners hold them. With `--cut`, that rank misses the
+end of that step's barrier. The script writes the final state and the results reported for each step.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Block(nn.Module):
 
 
 class Pairs:
-    """Vectors, or words, and where they should go."""
+    """Vectors or tokens, with their targets."""
 
     def __init__(self, words: bool) -> None:
         self.words = words
@@ -60,7 +60,7 @@ class Pairs:
 
 
 class Stepped(torch.optim.AdamW):
-    """AdamW, with the learning rate of some parameters multiplied inside the step: the plain way to say it."""
+    """AdamW that multiplies the learning rate of some parameters inside the step, as a simple reference."""
 
     def __init__(self, parameters: list[nn.Parameter]) -> None:
         super().__init__([{"params": [parameter]} for parameter in parameters], lr=0.01)
@@ -82,7 +82,7 @@ class Stepped(torch.optim.AdamW):
 
 
 class Plain:
-    """Does to the layers of one process what a lost stage should become."""
+    """Applies the expected recovery of a lost stage to the layers of a single process."""
 
     def __init__(self, trainer: Trainer, surgery: list[dict[str, Any]], stages: list[list[int]]) -> None:
         state = trainer._worker.engine.state
@@ -97,7 +97,7 @@ class Plain:
     def after(self, step: int) -> None:
         self.kept[step] = self.capture()
         due = [one for one in self.surgery if one["step"] == step]
-        made = [self.made(one) for one in due]  # all from what was there before any of them
+        made = [self.made(one) for one in due]  # compute all from the state before any is applied
         with torch.no_grad():
             for one, layers in zip(due, made, strict=True):
                 for unit, tensors in layers.items():
@@ -133,14 +133,14 @@ class Plain:
         return [((v * a + w * b) / (a + b), {}) for (v, _), (w, _) in zip(first, second, strict=True)]
 
     def weight(self, units: list[int]) -> float:
-        """Norm of the last gradient of these blocks, without edges. Four microbatches: scaling rounds nothing."""
+        """The norm of these blocks' last gradient, without edge layers. With four microbatches, scaling is exact."""
         blocks = [self.modules[unit] for unit in units if isinstance(self.modules[unit], Block)]
         squares = [sum(self.optimizer.norms[id(p)] ** 2 for p in block.parameters()) for block in blocks]
         return float(sum(squares) ** 0.5) + FLOOR
 
 
 def cut(trainer: Trainer, step: int) -> None:
-    """The barrier of `step` ends for all others, and this rank does not hear of it."""
+    """Let the barrier of `step` complete for all other ranks, while this rank misses the result."""
     engine = trainer._worker.engine
     gather = engine._gather
     armed = [True]

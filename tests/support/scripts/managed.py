@@ -52,7 +52,7 @@ def main() -> None:
             if int(rank) == client.rank and incarnation in ("*", str(client.incarnation)) and int(at) == step:
                 fail(what, client)
         time.sleep(seconds)
-        # With steps without end, they are the clock's: a job whose replacements go on where it is.
+        # With unlimited steps, the step number comes from the clock, so that a replacement continues where the job is.
         client.commit(step if steps < 100_000 else int(time.monotonic() * 20))
     client.send({"done": True})
     print(

@@ -1,4 +1,4 @@
-"""Trains models of the zoo with Trainer(model=...), one after the other, and saves what each rank was told."""
+"""Trains models from the zoo in turn with Trainer(model=...), and saves the results reported to each rank."""
 
 import argparse
 import json

@@ -1,13 +1,13 @@
-"""Writes what a script can observe of its process into seen-RANK.json: before it imports torch, and after.
+"""Writes what a script can observe about its process to seen-RANK.json, before and after importing torch.
 
-Under torchrun and under `holdfast run` all is equal, but for the names in `DRAWN`: those differ between any two ranks.
+Everything is equal under torchrun and `holdfast run` except the names in `DRAWN`, which differ between any two ranks.
 """
 
 import json
 import os
 import sys
 
-# Read by torch when it is imported, and by its compiler when that is.
+# torch and its compiler read these when they are imported.
 os.environ["OMP_NUM_THREADS"] = "2"
 os.environ.update({"TORCHINDUCTOR_MAX_AUTOTUNE": "1", "TORCH_LOGS": "+inductor"})
 
@@ -16,7 +16,7 @@ DRAWN = ("python", "numpy", "torch", "torch seed", "authkey")
 
 
 def interpreter():
-    """All that needs no import which would change it."""
+    """Everything that can be observed without an import that would change it."""
     main = sys.modules["__main__"]
     return {
         "argv": sys.argv,
@@ -41,7 +41,7 @@ def interpreter():
 
 
 def process():
-    """What the kernel keeps of a process, and what the standard library does."""
+    """Process state in the kernel and in the standard library."""
     import gc
     import locale
     import logging
@@ -89,12 +89,12 @@ def process():
 
 
 def plain(settings):
-    """As text, sets in order."""
+    """Convert to text, with sets sorted."""
     return {name: str(sorted(value) if isinstance(value, set) else value) for name, value in settings.items()}
 
 
 def libraries():
-    """State that lies in libraries, once they are imported."""
+    """The state of libraries after they are imported."""
     import decimal
     import logging
     import socket
@@ -125,13 +125,13 @@ def libraries():
         "decimal": str(decimal.getcontext()),
         "socket": socket.getdefaulttimeout(),
     }
-    torch.set_num_interop_threads(3)  # refused once any were at work
+    torch.set_num_interop_threads(3)  # refused once any such thread has run
     torch.set_num_threads(2)
     return seen
 
 
 def numbers():
-    """Drawn unseeded, and after seeds."""
+    """Random numbers drawn before and after seeding."""
     import multiprocessing
     import random
 

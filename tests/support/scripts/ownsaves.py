@@ -1,7 +1,7 @@
-"""An ordinary torchrun script that knows nothing of Holdfast but HOLDFAST_MEMORY, where it saves with torch.save().
+"""An ordinary torchrun script that saves to HOLDFAST_MEMORY with torch.save() and otherwise does not use Holdfast.
 
 ownsaves.py OUT STEPS STEP [WRITER]
-    rank 1 is killed at STEP while rank WRITER (0) writes; all wait there, if it is negative
+    Rank 1 is killed at STEP while rank WRITER (default 0) is writing. If STEP is negative, all ranks wait there.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 
 def main() -> None:
-    """Train; one rank writes a checkpoint of every step, and rank 0 at the end the weights to OUT."""
+    """Train. One rank writes a checkpoint at every step, and rank 0 writes the final weights to OUT."""
     out, steps, hurt = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
     writer = int((*sys.argv, "0")[4])
     dist.init_process_group("gloo")

@@ -1,10 +1,10 @@
-"""A job to be saved and resumed: everything that a checkpoint must bring over to another layout, in 8 small units.
+"""A job to save and resume. Its 8 small layers use everything that a checkpoint must carry to another layout.
 
     savejob.py [--steps N] [--step-seconds S] [--width N] [--layers N] [--stages N] [--replicas N] [--split A,B,..]
                [--interleave N] [--sgd] [--await-saved DIR] [--out DIR]
 
-Tied embedding and head, dropout, two parameter groups, a scheduler of schedulers, clipping, validation, data that
-draws random numbers. One process without an agent is the reference. Prints a line for each step of each rank.
+It has a tied embedding and head, dropout, two parameter groups, nested schedulers, clipping, validation, and data that
+draws random numbers. One process without an agent is the reference. Each rank prints a line per step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WORDS, CONTEXT, SAMPLES = 32, 4, 37
 
 
 class Words(nn.Module):
-    """The first layer. Waits in each forward, so that a step lasts although there is little to compute."""
+    """The first layer. It waits in each forward pass, so that a step takes time despite little computation."""
 
     def __init__(self, width: int, seconds: float) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Block(nn.Module):
 
 
 class Head:
-    """Makes the last layer, whose matrix is the first one's; a factory, as every rank must know of the tie."""
+    """Creates the last layer, tied to the first layer's matrix. It is a factory because every rank must see the tie."""
 
     def __init__(self, width: int) -> None:
         self.width = width
@@ -67,7 +67,7 @@ class Head:
 
 
 class Samples:
-    """Fewer than some steps take, so that epochs end; shifted at random."""
+    """A dataset small enough that epochs end during the run. Samples are shifted at random."""
 
     def __len__(self) -> int:
         return SAMPLES
@@ -113,7 +113,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def await_saved(commit: Path) -> None:
-    """A saver that is slower than training leaves checkpoints out."""
+    """Wait for the checkpoint, because a saver that is slower than training skips checkpoints."""
     deadline = time.monotonic() + 60.0
     while not commit.exists():
         assert time.monotonic() < deadline, f"{commit} does not come"

@@ -1,7 +1,7 @@
-"""Ranks of a script under FSDP2, or DDP, or alone: they train and keep a state, or get it back and say what it is.
+"""Ranks under FSDP2, under DDP or alone. They train and snapshot a state, or restore it and report its digests.
 
 run_ranks("sharded.py:train", 4, {"mesh": [4], ...})          digests of the gathered state, by name
-run_ranks("sharded.py:restore", 3, {"mesh": [3], ...})        the same, of what 3 other processes have then
+run_ranks("sharded.py:restore", 3, {"mesh": [3], ...})        the same, after restoring into 3 other processes
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from support.keeping import Keeper
 
 
 class Script:
-    """Layers whose rows do not divide by the number of ranks, some fewer than that, tied and frozen ones."""
+    """Has tied and frozen layers, and row counts that are not divisible by, or smaller than, the number of ranks."""
 
     def __init__(self, rank: Any, mesh: list[int], seed: int) -> None:
         rank.torch_group()
@@ -63,7 +63,7 @@ class Script:
 
 
 def train(rank: Any, mesh: list[int], smp: str) -> dict[str, Any]:
-    """Three steps, then an evaluation that leaves whole weights in place; kept, and gathered."""
+    """Train three steps, run an evaluation that leaves the weights unsharded, then snapshot and gather the state."""
     script = Script(rank, mesh, 0)
     keeper = Keeper(script.state, rank.rank, rank.world_size, smp)
     script.train(3)
@@ -76,7 +76,7 @@ def train(rank: Any, mesh: list[int], smp: str) -> dict[str, Any]:
 
 
 def restore(rank: Any, mesh: list[int], smp: str, folder: str) -> list[dict[str, Any]]:
-    """What was kept, in new processes: from memory, and from disk once they have trained on."""
+    """Restore the state in new processes: from memory, and from disk after they have trained further."""
     script = Script(rank, mesh, 1)
     keeper = Keeper(script.state, rank.rank, rank.world_size, smp, folder)
     found = []

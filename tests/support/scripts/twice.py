@@ -1,8 +1,8 @@
-"""Trains a model, then the same with one more layer and another optimizer; --out gets this rank's final state of both.
+"""Trains a model, then again with one more layer and another optimizer. --out receives this rank's two final states.
 
-twice.py [--out DIR] [--die RANK]      that rank's first process ends between the two
-twice.py --first N --hurry FILE        the first has N steps, which are slow until that file exists
-twice.py --saved FILE                  the second waits after its first step until that file exists
+twice.py [--out DIR] [--die RANK]      that rank's first process exits between the two trainers
+twice.py --first N --hurry FILE        the first trainer has N steps, which are slow until that file exists
+twice.py --saved FILE                  the second trainer waits after its first step until that file exists
 """
 
 from __future__ import annotations
