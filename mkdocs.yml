@@ -1,0 +1,87 @@
+# The manual. `make docs` builds it into build/site, and fails on any broken link, anchor or navigation entry.
+site_name: Holdfast
+site_description: Fault-tolerant distributed training for PyTorch
+site_dir: build/site
+use_directory_urls: false  # so that the pages can be opened without a web server
+
+theme:
+  name: material
+  font: false  # no web fonts: the manual works offline
+  features: [content.code.copy, navigation.footer, navigation.sections]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+validation:
+  nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
+  links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
+
+hooks: [docs/hooks.py]
+exclude_docs: |
+  hooks.py
+  __pycache__/
+not_in_nav: |
+  adr/
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [build/links]
+          options:
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Quickstart: quickstart.md
+  - Guides:
+      - guides/protect.md
+      - guides/frameworks.md
+      - guides/data-loading.md
+      - guides/verification.md
+      - guides/check.md
+      - guides/trainer.md
+      - guides/multi-host.md
+      - guides/elastic.md
+      - guides/clusters.md
+      - guides/checkpoints.md
+      - guides/framework-checkpoints.md
+      - guides/monitoring.md
+      - guides/chaos.md
+      - guides/capacity-planning.md
+  - Reference:
+      - reference/api.md
+      - reference/cli.md
+      - reference/environment.md
+      - reference/events.md
+      - reference/mapping-files.md
+      - reference/checkpoint-format.md
+      - reference/inputs.md
+      - reference/torchrun-compatibility.md
+      - reference/compatibility.md
+  - troubleshooting.md
+  - limitations.md
+  - performance.md
+  - Design:
+      - design/architecture.md
+      - design/fault-model.md
+      - design/recovery-modes.md
+      - design/scalability.md
+      - design/decisions.md
+      - design/glossary.md

@@ -1,0 +1,59 @@
+"""The reference pages match the source, and the files that the documentation names exist.
+
+`make docs` also checks anchors and navigation, but only within docs/.
+"""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+PACKAGES = ("runtime", "launcher", "ckpt", "proto")
+PAGES = [
+    *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md"),
+    *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
+]
+FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
+CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
+EVENT_KIND = re.compile(r'"event": "(\w+)"|\bevent(?:\["event"\])? = "(\w+)" if .* else "(\w+)"')
+
+
+def sources() -> Iterator[str]:
+    for package in PACKAGES:
+        for path in (ROOT / package).rglob("*"):
+            if path.suffix in (".py", ".c"):
+                yield path.read_text()
+
+
+def prose(page: str) -> str:
+    """The text of a page without its code blocks."""
+    return CODE_BLOCK.sub("", (ROOT / page).read_text())
+
+
+def test_every_environment_variable_is_documented():
+    used = {name for text in sources() for name in re.findall(r"\bHOLDFAST_[A-Z_]+", text)}
+    documented = set(re.findall(r"^\| `(HOLDFAST_\w+)`", prose("docs/reference/environment.md"), re.MULTILINE))
+    assert "HOLDFAST_TOKEN" in used
+    assert used - documented == set()
+
+
+def test_the_documented_event_kinds_are_those_in_the_source():
+    written = {kind for text in sources() for kinds in EVENT_KIND.findall(text) for kind in kinds if kind}
+    tables = re.findall(r"^\| event \|.*\n(?:\|.*\n)+", prose("docs/reference/events.md"), re.MULTILINE)
+    assert "recovery" in written
+    assert set(re.findall(r"^\| `(\w+)`", "".join(tables), re.MULTILINE)) == written
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_relative_links_lead_to_existing_files(page):
+    text = re.sub(r"`[^`]*`", "", prose(page))
+    targets = re.findall(r"\]\((?!\w+:)([^)#\s]+)", text)
+    assert [target for target in targets if not ((ROOT / page).parent / target).exists()] == []
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_repository_paths_in_backticks_exist(page):
+    paths = re.findall(rf"`((?:{FOLDERS})/[\w./*-]*)(?:`|::| )", prose(page))
+    assert [path for path in paths if not any(ROOT.glob(path))] == []
