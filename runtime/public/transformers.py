@@ -18,7 +18,8 @@ from transformers.trainer_callback import ExportableState
 
 from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
 from holdfast.runtime.protect.loop import ProtectedLoop, labelled
-from holdfast.runtime.public.accelerate import follow
+
+from .accelerate import follow
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")

@@ -91,3 +91,11 @@ def test_a_checkpoint_error_had_no_effect(tmp_path):
     with pytest.raises(errors.HoldfastError) as caught:
         load(tmp_path / "absent")
     assert (caught.value.effect, errors.PeerLost("gone").effect) == ("none", "unknown")
+
+
+@pytest.mark.slow("imports the framework")
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_a_framework_entry_point_imports_under_its_public_name(framework):
+    """The public modules also exist under `holdfast.runtime.public`, where they have no alias table."""
+    pytest.importorskip(framework)
+    importlib.import_module(f"holdfast.{framework}")
