@@ -389,7 +389,7 @@ def descendants(agent: int) -> dict[int, list[str]]:
         ("{saved}/step-00000010", ("--layers", "9"), "has 8 layers, but the script's model has 9"),
         ("{saved}/step-00000010", ("--width", "24"), "but the script has it as F32["),
         ("{saved}/step-00000010", ("--sgd",), "has the state of torch.optim.adamw.AdamW, but the script uses"),
-        ("{broken}", (), "a digest differs"),
+        ("{broken}", (), "digest mismatch"),
     ],
     ids=["no folder", "no checkpoint", "other model", "other shape", "other optimizer", "damaged"],
 )
