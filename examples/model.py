@@ -59,7 +59,7 @@ class DecoderConfig:
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         if self.dim % self.heads or self.head_dim % 2:
-            raise ValueError(f"dim {self.dim} over heads {self.heads} must be an even whole number")
+            raise ValueError(f"dim {self.dim} over heads {self.heads} must be an even integer")
         if self.groups < 1 or self.heads % self.groups:
             raise ValueError(f"heads {self.heads} must be a multiple of kv_heads {self.groups}")
         if not self.ffn_mult > 0:

@@ -57,7 +57,7 @@ exit codes: 0 ok, 1 corrupt or different, 2 usage, 3 incomplete, 4 mapping, 5 un
 NEXT: Final[Mapping[int, str]] = {
     1: "run `holdfast ckpt verify` to list all faults, or `holdfast ckpt repair` to restore from a copy",
     3: "restore the missing data, or use another checkpoint",
-    4: "see docs/guides/checkpoints.md on mapping files; `holdfast ckpt inspect --tensors` lists names and shapes",
+    4: "see docs/reference/mapping-files.md; `holdfast ckpt inspect --tensors` lists names and shapes",
     5: "nothing was executed; check where the file came from, and have it saved again as safetensors",
     7: "pass --allow-lossy to accept the loss",
 }

@@ -59,8 +59,8 @@ class Rank:
 
         The rank `new` starts at a new address and without connections, as a replacement does.
         """
-        from holdfast.runtime.comm.endpoint import Endpoint
-        from holdfast.runtime.comm.group import Group
+        from ..comm.endpoint import Endpoint
+        from ..comm.group import Group
 
         if self.endpoint is not None and new == self.rank:
             self.endpoint.close()
@@ -98,7 +98,7 @@ def run_ranks(
             port = probe.getsockname()[1]
         request = json.dumps([target, world_size, port, arguments or {}, folder])
         parent = popen(
-            [sys.executable, str(Path(__file__).resolve()), request],
+            [sys.executable, "-m", __name__, request],
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"},
             start_new_session=True,
         )

@@ -45,7 +45,7 @@ SAME_ERRORS: Final = 2
 """The same limit for an exception raised at the same place: one replacement shows that it recurs."""
 
 SAME_STEP_KILLS: Final = 10
-"""The same limit for deaths of any cause: something, such as the OOM killer, keeps killing the rank."""
+"""The same limit for deaths of any cause: something outside the job keeps killing the rank."""
 
 FROM_OUTSIDE: Final = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"})
 """Signals that a process seldom sends to itself."""
