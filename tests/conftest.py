@@ -1,11 +1,12 @@
-"""For all tests: one thread, more examples on demand, and a word on those that take long without a reason.
+"""Shared test setup: one torch thread, Hypothesis settings, and a report of unexpectedly slow tests.
 
-torch gets one thread, as torchrun gives each of several ranks on a host. Two cores would be fought for else; and what
-torch computes on narrow types depends on where threads split a tensor, so that ZeRO-1 rightly refuses some optimizers
-there (runtime/parallel/zero1_check.py).
+torch gets one thread, as it does under torchrun with several ranks on a host. Otherwise the ranks would compete for two
+cores. Also, torch's results for low-precision dtypes depend on how threads split a tensor, so ZeRO-1 would correctly
+reject some optimizers (runtime/parallel/zero1_check.py).
 
-Examples of a property test have no time limit of their own, which a busy machine would break, and are the same each
-time. HOLDFAST_LONG=20 gives every property test 20 times the examples, new ones each time; `make long-seeds` does.
+Property test examples have no deadline, because a busy machine would miss it, and are the same in every run.
+HOLDFAST_LONG=20 gives every property test 20 times as many examples, different in each run. `make long-seeds` uses
+this.
 """
 
 import gc
@@ -16,14 +17,15 @@ from pathlib import Path
 from typing import Any, Final
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before anything imports torch
-os.environ.setdefault("HOLDFAST_REPORT", "0")  # 5 MB for each of hundreds of jobs
+os.environ.setdefault("HOLDFAST_REPORT", "0")  # a report takes 5 MB, and there are hundreds of jobs
 # Scripts that the tests start import `support` too.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
 
 import pytest
 from hypothesis import settings
 
-# Whoever started us in the background, or under nohup, had us ignore these, and so all that the tests start.
+# A run in the background or under nohup ignores these signals, and every process that the tests start would inherit
+# that.
 for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, handler)
@@ -34,7 +36,7 @@ settings.load_profile("holdfast")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """--sample, with which `make test-long` fits its time."""
+    """Add --sample, which `make test-long` uses to stay within its time budget."""
     text = "run every Nth parameter set of each test, counted from the last, where the costly variants usually are"
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
 
@@ -66,14 +68,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(autouse=True, scope="module")
 def small_heap() -> None:
-    """Hide what earlier files left from the collector, as a zygote does: each engine scans the heap for modules."""
+    """Freeze objects left by earlier test files, as the fork server does, because each engine scans the heap for
+    modules.
+    """
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture
 def host() -> Iterator[Any]:
-    """A snapshot manager, as a process of its own (support/protected.py)."""
+    """A snapshot manager in its own process (support/protected.py)."""
     from support.protected import Host
 
     started = Host(0)
@@ -85,7 +89,7 @@ def host() -> Iterator[Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip what needs a GPU where there is none."""
+    """Skip GPU tests if no GPU is available."""
     if item.get_closest_marker("gpu"):
         import torch
 
@@ -95,14 +99,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    """Mark reports of tests that say why they take long."""
+    """Copy the reason of a `slow` marker into the test's report."""
     report: Any = yield
     report.user_properties += [("slow", marker.args[0]) for marker in item.iter_markers("slow")]
     return report
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Name the tests that take over 20 s and do not say why: each is paid by everybody, for every change."""
+    """List the tests that take over 20 s without a `slow` marker, because they delay every change."""
     reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, "duration")]
     slow = {
         report.nodeid: report.duration

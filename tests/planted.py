@@ -1,13 +1,13 @@
-"""Does `make test` find what a tired colleague breaks? Some dozen bugs, over all subsystems, each planted in a copy.
+"""Mutation testing: plants bugs across all subsystems, each in its own copy of the source, and checks that tests fail.
 
-    sources ── copy, one line changed ──▶ a few tests of the short run ──▶ found by TEST, which passes on a sound copy
-                                                                       └─▶ NOT FOUND: exit code 1
+    sources ── copy, one line changed ──▶ the listed tests ──▶ found by TEST, which passes on an unchanged copy
+                                                           └─▶ NOT FOUND: exit code 1
 
     python tests/planted.py [WORD ...]        only the bugs that have one of these words in their names
     python tests/planted.py --sample 4        every fourth bug
 
-A bug that is not found asks for a cheap test, not for a kinder bug. Where somebody has changed the line that a bug is
-planted in, plant it anew. The working tree is never written to.
+If a bug is not found, add a cheap test instead of making the bug easier to find. If the line that a bug replaces has
+changed, update the bug's entry. The working tree is never modified.
 """
 
 from __future__ import annotations
@@ -27,181 +27,181 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).resolve().parents[1]
 PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples")
 
-# What is broken; the file, and the tests that should find it; what is there once, and what it becomes.
+# Each entry has three lines: the description; file ─▶ tests that should fail; unique text ─▶ its replacement.
 # A language model chose all of these bugs. It chose those marked "blind" without having seen the tests.
 BUGS: Final = """
-detection: who waits for a slow peer is taken for hung
+detection: a rank that waits for a slow peer is treated as hung
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/ranks/test_failure_detector.py
     silence_ns = sample.silence_ns ─▶ silence_ns = sample.idle_ns
-resume decision: half of a replicated snapshot counts as all of it
+resume decision: a partial replicated snapshot counts as complete
     proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
     runtime/parallel/grad_buckets.py ─▶ property/test_dyadic.py
     self.include([gradient is not None for gradient in gradients]) ─▶ pass
-exchange of replicas: the last node alone says which gradients there are
+gradient exchange: only the last node determines which gradients are present
     runtime/parallel/grad_exchange.py ─▶ unit/runtime/parallel/test_grad_exchange.py
     total.include(other.present) ─▶ total.present = other.present
 devices: gradients of a GPU are summed in host memory
     runtime/parallel/grad_buckets.py ─▶ unit/runtime/device/test_backend.py
     like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
-ties: two places have one gradient in one memory, which is then scaled twice
+tied weights: two parameters share one gradient tensor, which is scaled twice
     runtime/pipeline/tied_gradients.py ─▶ unit/runtime/trainer/test_user_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total
-undo: what a user's object hands out is not copied, and goes on changing
+rollback: the state_dict of a user's object is not copied, so it keeps changing
     runtime/trainer/rollback.py ─▶ unit/runtime/layers/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
-fanout: a rank is not told who takes state from it
+fanout: a rank is not notified of the ranks that load state from it
     launcher/coordinator/fanout.py ─▶ unit/launcher/coordinator/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
-barrier: what rounding leaves out of a sum is lost
+barrier: the rounding error of a sum is lost
     runtime/parallel/step_barrier.py ─▶ unit/runtime/parallel/test_step_barrier.py
     left.append(-found[-1]) ─▶ left.append(0.0)
-fence: a generation that ended while it was formed is begun
+fence: a generation starts although it ended while it was being formed
     runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
     if self.target > generation: ─▶ if self.target > generation and self._form is None:
-halves: the step with parity is overwritten
+double buffer: the step that parity protects is overwritten
     proto/recovery/durability.py ─▶ unit/runtime/snapshot/test_double_buffer.py
     found = {protected} if protected != NO_STEP else {sealed} ─▶ found = {sealed}
-parity: where all other data are zeros, a factor is forgotten
+parity: a coefficient is omitted when all other data shards are zero
     ckpt/parity/erasure/matrix.py ─▶ unit/ckpt/parity/test_erasure.py property/test_erasure_oracle.py
     elif len(needed) == 1 and needed[0][1] == 1: ─▶ elif len(needed) == 1:
 placement: lost parity does not count as lost
     ckpt/parity/placement/place.py ─▶ property/test_placement.py
     stripe.data] + list(stripe.parity)) ─▶ stripe.data])
-rebuild: the newer of two whole snapshots is overwritten
+rebuild: the newer of two complete snapshots is overwritten
     ckpt/parity/rebuild.py ─▶ unit/ckpt/parity/test_store.py
     return min(halves, key= ─▶ return max(halves, key=
-quorum: both halves of a job that is cut in two go on
+quorum: both sides of an even network partition continue
     launcher/coordinator/hosts.py ─▶ property/test_quorum.py
     return not counted or min(counted) in heard_ranks ─▶ return True
-quorum: members act before all agents that live know of them
+quorum: members act before all live agents know the membership
     launcher/coordinator/quorum.py ─▶ unit/launcher/coordinator/test_quorum.py
     return not self.missing(live) and all( ─▶ return all(
-election: a coordinator begins before those who ask for it have promised to follow nobody older
+election: a coordinator starts before the agents that requested it have promised to reject older terms
     launcher/coordinator/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
     [one for one in asking if one.promised == self.term] ─▶ asking
-takeover: of each coordinator only the first word is learnt
+takeover: an agent accepts only the first cluster state from each coordinator
     launcher/agent/control/protocol.py ─▶ unit/launcher/agent/control/test_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
-rank: a coordinator that is new does not hear of the join that the last one heard
+rank: a Join that the previous coordinator received is not sent to the new one
     runtime/rank/protocol.py ─▶ sim/test_hosts.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
-agent: what it promises is forgotten at once
+agent: a promised term is not recorded
     launcher/agent/control/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
     self.promised = max(self.promised, term) ─▶ pass
-coordinator: a rank that comes from an old generation is taken for a member of this one
+coordinator: a rank from an old generation is treated as a member of the current one
     launcher/coordinator/job.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
      or not is_current: ─▶ :
-saver: a step that one rank holds is taken for whole
+saver: a step that only one rank holds is treated as complete
     ckpt/saver/step_selection.py ─▶ unit/ckpt/saver/test_service.py
     set.intersection( ─▶ set.union(
 digests: the last tensor of each file is not verified
     ckpt/universal/tools/verify.py ─▶ unit/ckpt/universal/test_verify.py
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
-ZeRO-1: parameters are cut elsewhere than their gradients
+ZeRO-1: parameters and their gradients are sharded at different boundaries
     runtime/parallel/zero1.py ─▶ unit/runtime/parallel/test_zero1.py
     , len(holders), first=unit) ─▶ , len(holders))
-DeepSpeed reader: partitions are aligned to the ranks, not to twice as many
+DeepSpeed reader: partitions are aligned to the number of ranks instead of twice that number
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)
 DCP reader: a chunk that was saved transposed is read in row-major order
     ckpt/formats/dcp/read.py ─▶ unit/ckpt/formats/test_dcp.py unit/ckpt/formats/test_convert.py
     if self.block is None and strides == row_major(self.sizes): ─▶ if self.block is None:
-torch.save reader: a view begins at bytes of the storage's type, not of its own
+torch.save reader: a view's offset uses the item size of the storage instead of its own
     ckpt/formats/torch_files/read.py ─▶ unit/ckpt/formats/test_torch_zip.py
     storage.offset + start * item, dtype ─▶ storage.offset + start * ITEM_BYTES[storage.dtype], dtype
-account of losses: steps of parameters without a group vanish in silence
+conversion losses: step counts of parameters without a group are dropped silently
     ckpt/universal/accounting.py ─▶ property/test_nothing_vanishes.py
     else keeps.ungrouped or name in grouped)) ─▶ else True))
-groups for DeepSpeed: parameters of 64 bits are rounded to 32 beside others
+DeepSpeed groups: 64-bit parameters in a group of mixed dtypes are rounded to 32 bits
     ckpt/universal/dtype_conversion.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
 data order: every epoch has the order of the first
     runtime/data/sampler.py ─▶ unit/runtime/data/test_source.py
     if epoch != self._epoch: ─▶ if self._epoch < 0:
-end of programs: after an exception exit handlers are not run
+script exit: exit handlers do not run after an exception
     launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
     code = _finish(loaded) or code ─▶ code = code or _finish(loaded)
-stopping: ranks are ended although some still copy their last step
+stopping: ranks are terminated while some are still copying their last step
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/test_shutdown.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
-transport: a message of an older generation is taken
+transport: a message from an older generation is accepted
     runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
     mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
-migration: the update does not wait for moments that are on their way
+migration: the update does not wait for optimizer state that is still in transit
     runtime/trainer/worker.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     self._migration.finish() ─▶ pass
-migration: what comes from another rank is not compared with its digest
+migration: state received from another rank is not checked against its digest
     runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     if not digest.equal(_joined(digests)): ─▶ if not digest.numel():
-migration: a layer that is made without its weights draws other tables
+migration: a layer that is built without initializing its weights gets different random tables
     runtime/layers/skip_init.py ─▶ unit/runtime/layers/test_skip_init.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
-optimizer: moments come back with other strides than their parameters
+optimizer: restored moments have different strides than their parameters
     runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
-scripts: what runs before the loop takes effect twice
+scripts: code that runs before the loop takes effect twice
     runtime/protect/loop.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     if changed := self._state.changed(): ─▶ if changed := []:
-stop notices: a notice that comes after the first look is missed
+stop notices: a notice that arrives after the first poll is missed
     launcher/agent/preemption.py ─▶ multiprocess/test_elastic_hosts.py::test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_lost
     self.start(loop) ─▶ pass
-growth: a host that comes late to a rendezvous file does not join the running job
+growth: a host that reaches the rendezvous file late does not join the running job
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
-growth: a new rank of a script draws the numbers of the rank whose state it takes
+growth: a script's new rank draws the same random numbers as the rank whose state it loads
     runtime/protect/state.py ─▶ unit/runtime/protect/test_state.py
     if origin["replica"] != self._rank: ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
     if not self._saved and trained > max(step, 0): ─▶ if False:
-full disk: room is made only for a checkpoint beyond those that are kept
+full disk: space is freed only by deleting checkpoints beyond the retention limit
     ckpt/saver/disk_space.py ─▶ unit/ckpt/saver/test_disk_space.py
     keep_last=keep_last - 1 ─▶ keep_last=keep_last
 blind, failure detection: a rank's first short pause is never forgotten, so its next short SIGSTOP kills it at once
     launcher/agent/ranks/watcher.py ─▶ unit/launcher/agent/ranks/test_watcher.py
     marks.stopped_at_ns = -1 ─▶ pass
-blind, resume decision: what one host reports of a slot replaces what parity and other hosts have of it
+blind, resume decision: one host's report for a slot replaces the steps available from parity and other hosts
     proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
-blind, fence: a Join that is not answered yet is not said again to a new coordinator
+blind, fence: an unanswered Join is not sent again to a new coordinator
     runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
     ckpt/parity/survey.py ─▶ multiprocess/test_protector.py
     self.placement.k + index, host ─▶ len(stripe.data) + index, host
-blind, quorum: hosts that were merely given up count as proven dead and drop out of the vote
+blind, quorum: hosts that were only declared lost count as proven dead and are excluded from the vote
     launcher/coordinator/hosts.py ─▶ unit/launcher/coordinator/test_job.py
     self.all.items() if host.proven}) ─▶ self.all.items() if host.proven or host.lost})
 blind, checkpoint retention: checkpoints of steps without a validation are rated by their training loss
     ckpt/saver/service.py ─▶ unit/ckpt/saver/test_service.py
     if not composed.validates: ─▶ if not composed.validation_due:
-blind, checkpoint saver: --resume of an older checkpoint is let into a folder that holds newer ones
+blind, checkpoint saver: --resume from an older checkpoint is accepted for a folder that holds newer ones
     launcher/agent/services/checkpoint_options.py ─▶ unit/launcher/agent/services/test_checkpoint_options.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
-blind, ZeRO-1: the optimizer is tried at the warm-up's rate of 0, so one that looks at whole tensors is accepted
+blind, ZeRO-1: the optimizer is probed at the warm-up rate of 0, so one that is not elementwise is accepted
     runtime/parallel/zero1_check.py ─▶ unit/runtime/parallel/test_zero1.py
     settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
 blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)
-blind, Megatron reader: the step that the optimizer keeps as common_step is not found
+blind, Megatron reader: a step that the optimizer stores as common_step is not found
     ckpt/formats/dcp/megatron.py ─▶ unit/ckpt/formats/test_dcp.py
     for key in ("step", "common_step") ─▶ for key in ("step",)
 blind, DCP reader: a chunk's own strides are ignored
     ckpt/formats/dcp/read.py ─▶ unit/ckpt/formats/test_dcp.py
     tensor.offset, tensor.strides) ─▶ tensor.offset, row_major(tensor.shape))
-blind, Hugging Face reader: the index no longer says which tensors must be there, nor which file's copy counts
+blind, Hugging Face reader: the index does not determine which tensors are required or which file's copy is used
     ckpt/formats/safetensors.py ─▶ unit/ckpt/formats/test_irregular_sources.py
     for entry in header.entries} | places ─▶ for entry in header.entries}
-data loader: batches go to other workers after a resume in mid-epoch
+data loader: batches go to different workers after a resume in the middle of an epoch
     runtime/protect/data/map_style.py ─▶ unit/runtime/protect/data/test_original_order.py
     self._to_send.pop(n % workers, {}) ─▶ self._to_send.pop((n - first) % workers, {})
 blind, RNG: numpy's cached second Gaussian is dropped on restore
     runtime/device/rng.py ─▶ unit/runtime/device/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
-blind, gradients: once the optimizer has stepped, gradients that wait for the next update are no longer kept
+blind, gradients: after the first optimizer step, gradients accumulated for the next update are not snapshotted
     runtime/protect/module_flags.py ─▶ unit/runtime/protect/test_state.py
     self._used.clear() ─▶ pass
 blind, grad scaler: the count of finite steps is not restored
@@ -210,13 +210,13 @@ blind, grad scaler: the count of finite steps is not restored
 blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
     runtime/recovery/remap.py ─▶ unit/runtime/snapshot/test_checkpoint_hold.py
     inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
-blind, moving layers: a rank that takes a layer over always gets the first replica's buffers
+blind, moving layers: a rank that takes over a layer always gets the first replica's buffers
     runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     among[new.index(rank) % len(among)] ─▶ among[0]
 blind, TCP transport: connections keep the 30 s timeout of their handshake
     runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
     sock.settimeout(None)  # whatever default the script has set ─▶ pass
-blind, in-memory snapshots: buffers are copied behind the next step without being cloned first
+blind, in-memory snapshots: buffers are copied during the next step without being cloned first
     runtime/snapshot/writer.py ─▶ unit/runtime/state/test_owner.py
     self._captured(clone=True) ─▶ self._captured()
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
@@ -225,14 +225,14 @@ blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK 
 blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
     launcher/cli/run.py ─▶ multiprocess/test_ends.py
     not (run.host or run.memory or arguments.run_path) ─▶ not (run.memory or arguments.run_path)
-blind, CheckFree: adjacent lost stages are both made the same average, whatever their depth
+blind, CheckFree: adjacent lost stages are both rebuilt as the same average, regardless of their depth
     proto/recovery/neighbours.py ─▶ unit/proto/recovery/test_neighbours.py
     if beside and len(before) == len(mine) == len(after): ─▶ if len(before) == len(mine) == len(after):
 """  # noqa: E501
 
 
 class Bug(NamedTuple):
-    """One of them."""
+    """One entry of BUGS. `right` is the original text in `file`, and `wrong` replaces it."""
 
     name: str
     file: str
@@ -242,13 +242,13 @@ class Bug(NamedTuple):
 
 
 def bugs() -> list[Bug]:
-    """The table above."""
+    """Parse BUGS."""
     form = re.compile(r"^(\S.*)\n    (\S+) ─▶ (.+)\n    (.+) ─▶ (.+)$", re.MULTILINE)
     return [Bug(name, file, tuple(tests.split()), *change) for name, file, tests, *change in form.findall(BUGS)]
 
 
 def copied(source: Path, target: Path) -> Path:
-    """The four packages as they are imported; with the times of their files, so that what is compiled stays so."""
+    """Copy the packages in their installed layout. File times are preserved so that cached bytecode stays valid."""
     # Without its __init__.py the copy is a namespace package, and an installed holdfast is imported instead.
     shutil.copytree(source / "runtime" / "public", target / "holdfast")
     for package in PACKAGES:
@@ -257,11 +257,11 @@ def copied(source: Path, target: Path) -> Path:
 
 
 def planted(clean: Path, folder: Path, bug: Bug) -> Path:
-    """Another copy, with the bug in it."""
+    """Copy `clean` to `folder` and plant the bug in the copy."""
     path = copied(clean / "holdfast", folder) / "holdfast" / bug.file
     text = path.read_text(encoding="utf-8")
     if (times := text.count(bug.right)) != 1:
-        sys.exit(f"{bug.file} has {times} times what should be there once, to be broken: {bug.right}")
+        sys.exit(f"{bug.file} must contain this text once, not {times} times; update BUGS: {bug.right}")
     path.write_text(text.replace(bug.right, bug.wrong), encoding="utf-8")
     return folder
 
@@ -284,7 +284,7 @@ def first_failure(sources: Path, tests: Iterable[str]) -> str:
 
 
 def main() -> int:
-    """Plant one after the other; the exit code."""
+    """Plant and test each selected bug in turn, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("words", nargs="*", metavar="WORD")
     parser.add_argument("--sample", type=int, default=1, metavar="N")
@@ -296,11 +296,11 @@ def main() -> int:
         for number, bug in enumerate(chosen):
             folder, began = planted(clean, Path(name, str(number)), bug), time.monotonic()
             found = first_failure(folder, bug.tests)
-            seconds, told = time.monotonic() - began, found or "NOT FOUND"
+            seconds, result = time.monotonic() - began, found or "NOT FOUND"
             if found and first_failure(clean, [found]):
-                found, told = "", f"NOT SHOWN, for without the bug this fails too: {found}"
+                found, result = "", f"INCONCLUSIVE, this test also fails without the bug: {found}"
             missed += not found
-            print(f"{seconds:5.1f} s  {bug.name}: {told}", flush=True)
+            print(f"{seconds:5.1f} s  {bug.name}: {result}", flush=True)
             shutil.rmtree(folder)
     print(f"{len(chosen) - missed} of {len(chosen)} planted bugs were found")
     return 1 if missed else 0

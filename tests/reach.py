@@ -1,4 +1,4 @@
-"""What of the product only the long tests run: a bug there is one that `make test` cannot find.
+"""Lists the code that only the long tests execute. `make test` cannot find a bug in that code.
 
     make venv VENV=/tmp/marked
     /tmp/marked/bin/python tests/reach.py mark            # rewrites the Holdfast that is installed there
@@ -6,8 +6,8 @@
     make test-long VENV=/tmp/marked  &&  /tmp/marked/bin/python tests/reach.py keep long
     /tmp/marked/bin/python tests/reach.py show short long
 
-Each block of a function sets a byte in a file that all processes map. Not coverage.py: it saves when a process ends,
-and ours are forks that are killed; and tracing would slow the ranks until deadlines pass.
+Each block of a function sets a byte in a file that all processes map. coverage.py is unsuitable: it saves its data at
+exit, but Holdfast's processes are forks that get killed, and tracing would make the ranks miss their deadlines.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ os.close(_file)
 
 
 def marked(node: ast.AST, file: str, blocks: list[tuple[str, str, int]], function: str = "") -> None:
-    """Put a mark at the top of every block in functions, and list the blocks: file, function, line."""
+    """Insert a mark at the top of every block inside a function, and append (file, function, line) to `blocks`."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         function = function or node.name
     for child in ast.iter_child_nodes(node):
         marked(child, file, blocks, function)
-    # With a mark in it, a loop that a fault injects could not be proven endless (runtime/rank/hang_probe.py).
+    # A mark inside an injected infinite loop would keep runtime/rank/hang_probe.py from proving that it never ends.
     for name in ("body", "orelse", "finalbody") if function and not isinstance(node, ast.ClassDef | ast.While) else ():
         if isinstance(body := getattr(node, name, None), list) and body:
             documented = isinstance(body[0], ast.Expr) and isinstance(body[0].value, ast.Constant)
@@ -46,7 +46,7 @@ def marked(node: ast.AST, file: str, blocks: list[tuple[str, str, int]], functio
 
 
 def mark() -> None:
-    """Rewrite what is installed."""
+    """Instrument the installed package in place."""
     blocks: list[tuple[str, str, int]] = []
     for path in sorted((PACKAGES / "holdfast").rglob("*.py")):
         if "from _reach import" in path.read_text():
@@ -64,7 +64,7 @@ def mark() -> None:
 
 
 def show(short: str, long: str) -> None:
-    """The blocks that only the second has run, and how many each has."""
+    """Print the blocks that only the run `long` executed, and the totals of both runs."""
     blocks, only = json.loads(BLOCKS.read_text()), defaultdict(list)
     first, second = (MARKS.with_suffix(f".{name}").read_bytes() for name in (short, long))
     for (file, function, line), one, other in zip(blocks, first, second, strict=True):
@@ -82,10 +82,10 @@ if __name__ == "__main__":
         case ["keep" | "show", *_] if not MARKS.exists():
             sys.exit(f"nothing is marked in {PACKAGES}: run `reach.py mark` with this interpreter first")
         case ["show", *names] if missing := [name for name in names if not MARKS.with_suffix(f".{name}").exists()]:
-            sys.exit(f"no run is kept as {missing[0]}: run `reach.py keep {missing[0]}` after it")
+            sys.exit(f"no run is saved as {missing[0]}: run `reach.py keep {missing[0]}` after it")
         case ["keep", name]:
             MARKS.with_suffix(f".{name}").write_bytes(MARKS.read_bytes())
-            with MARKS.open("r+b") as marks:  # not cut short: somebody may still have it mapped
+            with MARKS.open("r+b") as marks:  # do not truncate: a process may still have it mapped
                 marks.write(bytes(MARKS.stat().st_size))
         case ["show", short, long]:
             show(short, long)

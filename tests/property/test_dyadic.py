@@ -31,7 +31,7 @@ def slow_total(values: list[torch.Tensor]) -> torch.Tensor:
 
 @settings(derandomize=True, deadline=None, max_examples=150)
 @given(st.integers(1, 40), st.integers(1, 6), st.integers(0, 10_000))
-def test_any_deal_of_microbatches_to_ranks_in_any_order_gives_the_same_bits(m: int, ranks: int, seed: int) -> None:
+def test_any_assignment_and_order_of_microbatches_gives_the_same_bits(m: int, ranks: int, seed: int) -> None:
     values = gradients(m, seed)
     deal = random.Random(seed)
     parts = [bucket(17) for _ in range(ranks)]
@@ -48,7 +48,7 @@ def test_any_deal_of_microbatches_to_ranks_in_any_order_gives_the_same_bits(m: i
     assert torch.equal(total, slow_total(values))
 
 
-def test_a_running_sum_differs_so_the_tree_is_what_makes_them_equal() -> None:
+def test_a_running_sum_depends_on_the_order() -> None:
     values = gradients(8, 3)
     left, right = bucket(17), bucket(17)
     for m in range(8):

@@ -1,4 +1,4 @@
-"""Elastic plans against all plans that there are, for few ranks; and what holds for any number of them."""
+"""Compares elastic plans with an exhaustive search for few ranks, and checks invariants for any number of ranks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Job = tuple[tuple[Stage, ...], frozenset[int], Costs]
 
 @st.composite
 def jobs(draw: st.DrawFn, ranks_max: int, layers_max: int, microbatches_max: int) -> Job:
-    """A grid, who of it is left and who has come, and costs that may be 0 or very uneven."""
+    """A grid, the current members (survivors and new ranks), and costs that may be zero or very uneven."""
     stages = draw(st.integers(1, min(ranks_max, layers_max)))
     replicas = draw(st.integers(1, min(ranks_max // stages, microbatches_max)))
     layers = draw(st.integers(stages, layers_max))
@@ -30,7 +30,7 @@ def jobs(draw: st.DrawFn, ranks_max: int, layers_max: int, microbatches_max: int
 
 
 def check(plan: tuple[Stage, ...], full: tuple[Stage, ...], members: frozenset[int]) -> None:
-    """It is a plan, of these ranks, for all layers and microbatches."""
+    """Assert that the plan is valid, uses only `members`, and covers all layers and microbatches."""
     made = staged_plan(max(members) + 1, plan)
     assert stages_of(made) == plan
     assert (made.units, made.microbatches) == (sum(stage.units for stage in full), sum(full[0].microbatches))
@@ -39,7 +39,7 @@ def check(plan: tuple[Stage, ...], full: tuple[Stage, ...], members: frozenset[i
 
 @settings(deadline=None, max_examples=60)
 @given(jobs(ranks_max=4, layers_max=5, microbatches_max=7))
-def test_no_plan_of_few_ranks_has_a_step_that_is_more_than_a_hundredth_shorter(job: Job) -> None:
+def test_the_plan_for_few_ranks_is_within_one_percent_of_the_optimum(job: Job) -> None:
     full, members, costs = job
     found = repartition(full, members, costs)
     assert found is not None
@@ -54,7 +54,7 @@ def test_no_plan_of_few_ranks_has_a_step_that_is_more_than_a_hundredth_shorter(j
     st.dictionaries(st.integers(0, 23), st.sampled_from((0.25, 0.5, 0.9, 1.5))),
     st.none() | st.integers(1, 40),
 )
-def test_any_job_gets_a_plan_that_fits_and_no_slower_one_than_without_moving(
+def test_the_plan_fits_in_memory_and_is_no_slower_than_rerouting(
     job: Job, speeds: Mapping[int, float], most: int | None
 ) -> None:
     full, members, costs = job

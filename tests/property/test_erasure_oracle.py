@@ -1,7 +1,7 @@
-"""The erasure code against others: its definition on logarithms, both engines on hostile buffers, and pyeclib.
+"""Checks the erasure code against its mathematical definition and pyeclib, with both engines and unaligned buffers.
 
-The oracle of this file multiplies by logarithms and inverts nothing; ours multiplies by look-up and inverts by
-elimination. pyeclib's own API has other matrices, so what it must agree with is named in each test.
+The reference in this file multiplies with logarithms and inverts no matrix. Holdfast multiplies with lookup tables and
+inverts by elimination. pyeclib's API uses different matrices, so each test states what must agree.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ NUMPY: Final = NumpyEngine()
 
 @functools.cache
 def engines() -> dict[str, ErasureEngine]:
-    """numpy's, and ISA-L where there is one."""
+    """The numpy engine, and ISA-L if it is available."""
     chosen = choose(library_names())
     return {"numpy": NUMPY, chosen.name: chosen}
 
 
 def named(name: str) -> ErasureEngine:
     if name not in engines():
-        pytest.skip("no ISA-L here: neither pyeclib's wheel nor libisal.so.2")
+        pytest.skip("ISA-L is not available: found neither pyeclib's wheel nor libisal.so.2")
     return engines()[name]
 
 
@@ -42,7 +42,7 @@ def named(name: str) -> ErasureEngine:
 
 
 class Logarithms:
-    """GF(2^8) by powers of 2, which generates all 255 elements but 0."""
+    """GF(2^8) arithmetic using powers of 2, which generate all 255 nonzero elements."""
 
     def __init__(self) -> None:
         self.power = [1]
@@ -63,7 +63,7 @@ GF: Final = Logarithms()
 
 
 def coefficient(k: int, parity: int, column: int) -> int:
-    """Cauchy's 1 / (x + y), its columns divided by their first entry, then its rows by theirs."""
+    """An entry of the Cauchy matrix 1 / (x + y), with columns and then rows divided by their first entry."""
 
     def by_column(row: int, y: int) -> int:
         return GF.over(GF.over(1, (k + row) ^ y), GF.over(1, k ^ y))
@@ -86,7 +86,7 @@ def slow_parity(k: int, m: int, data: list[bytes]) -> list[bytes]:
 @pytest.mark.parametrize(
     ("k", "m"), [(1, 1), (1, 3), (2, 1), (3, 4), (4, 2), (6, 2), (8, 3), (12, 4), (32, 32), (60, 4)]
 )
-def test_the_matrix_is_its_definition(k: int, m: int) -> None:
+def test_the_matrix_matches_its_definition(k: int, m: int) -> None:
     parity = bytes(coefficient(k, row, column) for row in range(m) for column in range(k))
     assert Code(k, m).matrix[k * k :] == parity
 
@@ -106,7 +106,7 @@ def test_an_engine_multiplies_as_logarithms_do(name: str) -> None:
 
 @dataclass(frozen=True)
 class Stripe:
-    """k, m, a length, where buffers begin in their memory, which data shards are zeros, and chance for the rest."""
+    """A test case: the code, the shard length, the buffer offset, the all-zero data shards and a random seed."""
 
     k: int
     m: int
@@ -130,7 +130,7 @@ def stripes(draw: st.DrawFn) -> Stripe:
 
 
 class Guarded:
-    """A target at an odd address, between bytes that must not change."""
+    """An output buffer at an unaligned address, surrounded by guard bytes that must not change."""
 
     def __init__(self, nbytes: int, offset: int) -> None:
         self.memory = bytearray(b"\xc3" * (nbytes + offset + GUARD))
@@ -139,7 +139,7 @@ class Guarded:
 
     def written(self) -> bytes:
         found = bytes(self.view)
-        assert bytes(self.memory) == self.before + found + self.after, "written beside the target"
+        assert bytes(self.memory) == self.before + found + self.after, "bytes outside the target were written"
         return found
 
 
@@ -156,7 +156,7 @@ def _source(shard: bytes, offset: int, *, read_only: bool) -> Any:
 
 @settings(derandomize=True, deadline=None, max_examples=200)
 @given(stripes())
-def test_encoding_is_the_definition_for_any_length_address_zeros_and_wishes(case: Stripe) -> None:
+def test_encoding_matches_the_definition_for_any_length_offset_and_shard_selection(case: Stripe) -> None:
     shards, chance = _all_shards(case), random.Random(case.seed)
     for using in engines().values():
         data = [
@@ -174,7 +174,7 @@ def test_encoding_is_the_definition_for_any_length_address_zeros_and_wishes(case
 
 @settings(derandomize=True, deadline=None, max_examples=200)
 @given(stripes())
-def test_any_k_shards_or_more_give_back_any_wish(case: Stripe) -> None:
+def test_any_k_or_more_shards_recover_any_requested_shards(case: Stripe) -> None:
     shards, chance, n = _all_shards(case), random.Random(case.seed), case.k + case.m
     kept = chance.sample(range(n), chance.randint(case.k, n))
     wanted = chance.sample(range(n), chance.randint(0, n))
@@ -193,7 +193,7 @@ def test_any_k_shards_or_more_give_back_any_wish(case: Stripe) -> None:
 
 @settings(derandomize=True, deadline=None, max_examples=30)
 @given(st.integers(1, 63), st.integers(0, 1 << 30))
-def test_the_largest_codes_decode_from_whatever_is_left(k: int, seed: int) -> None:
+def test_the_largest_codes_decode_from_any_k_shards(k: int, seed: int) -> None:
     chance = random.Random(seed)
     case = Stripe(k, 64 - k, 200, 1, frozenset(), seed)
     shards = _all_shards(case)
@@ -213,7 +213,7 @@ def eclib(k: int, m: int, kind: str) -> Any:
 
 
 HEADER_BYTES: Final = 80
-"""Of liberasurecode, before the payload of each fragment."""
+"""The size of liberasurecode's header, which precedes the payload of each fragment."""
 
 
 def payloads(fragments: list[bytes]) -> list[bytes]:
@@ -221,8 +221,8 @@ def payloads(fragments: list[bytes]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("k", [2, 3, 4, 8])
-def test_with_one_parity_pyeclib_has_our_fragments_and_takes_ours(k: int) -> None:
-    """Where the matrices agree: ISA-L's Vandermonde of one row is ones, as is ours."""
+def test_fragments_are_interchangeable_with_pyeclib_for_one_parity_shard(k: int) -> None:
+    """With one parity shard the matrices agree: both ISA-L's Vandermonde row and Holdfast's row are all ones."""
     driver = eclib(k, 1, "isa_l_rs_vand")
     message = random.Random(k).randbytes(k * 16 * 21)
     fragments = driver.encode(message)

@@ -1,8 +1,8 @@
-"""Every parser of what may come from anyone: any bytes end in a value or in one clear line, soon, in bounded memory.
+"""Fuzzes the parsers of untrusted files: any input gives a value or a one-line error, in bounded time and memory.
 
-Valid files are changed by hypothesis (bytes replaced, cut out, doubled, put in; numbers made enormous), then opened,
-read and verified. A parser that raises anything but CheckpointError or ConfigError, executes something, or takes memory
-or time that the file does not explain, is a bug. Derandomised, and bounded: a few seconds each.
+Hypothesis mutates valid files (bytes replaced, removed, duplicated or inserted; numbers made huge), which are then
+opened, read and verified. It is a bug if a parser raises anything but CheckpointError or ConfigError, executes code, or
+uses memory or time out of proportion to the file. The tests are deterministic and take a few seconds each.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ WATCHED = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen
 
 @pytest.fixture(autouse=True, scope="module")
 def audited() -> None:
-    """Not at the import: a hook stays for ever, and slows every id() of all later tests."""
+    """Install the audit hook. Not done on import, because a hook is permanent and slows every later id() call."""
     sys.addaudithook(lambda event, args: EXECUTED.append(event) if event in WATCHED else None)
 
 
@@ -76,7 +76,7 @@ order = [1, 0, 2]
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """One change; places are parts of the length, so that one edit fits every file."""
+    """One mutation. `at` is a fraction of the file's length, so that an edit applies to any file."""
 
     way: int
     at: float
@@ -120,7 +120,7 @@ def changed(data: bytes, edits: list[Edit]) -> bytes:
 
 
 def ours(work: Callable[[], Any]) -> None:
-    """A value or one line, soon, without executing anything or taking memory that nothing explains."""
+    """Assert that `work` returns or raises a one-line error, within the limits and without executing code."""
     EXECUTED.clear()
     said = ""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -137,7 +137,7 @@ def ours(work: Callable[[], Any]) -> None:
 
 
 def look(path: Path) -> None:
-    """Everything that is read without reading tensors, and some tensors."""
+    """Read all metadata and a sample of the tensors."""
     with Reader(open_any(path), jobs=1) as reader:
         for key, tensor in sorted(reader.checkpoint.states.items())[::8]:
             if tensor.nbytes < 1 << 20:
@@ -162,13 +162,13 @@ def made() -> Iterator[Path]:
 
 
 def header_changed(data: bytes, edits: list[Edit]) -> bytes:
-    """Of a safetensors file: the data behind it says nothing."""
+    """Mutate only the header of a safetensors file, because the tensor data is not parsed."""
     head = min(len(data), 8 + int.from_bytes(data[:8], "little"))
     return changed(data[:head], edits) + data[head:]
 
 
 def pickle_changed(data: bytes, edits: list[Edit]) -> bytes:
-    """Of torch's zip: its pickle, in an archive that is right."""
+    """Mutate the pickle inside a torch.save archive, keeping the archive valid."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(io.BytesIO(data)) as old, zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as new:
         for member in old.infolist():
@@ -178,7 +178,7 @@ def pickle_changed(data: bytes, edits: list[Edit]) -> bytes:
 
 
 def file_of(root: Path, pattern: str) -> Path:
-    """The first file that matches; some formats have one level more."""
+    """The first matching file. The search is recursive because some formats have subfolders."""
     return min(root.rglob(pattern)) if root.is_dir() else root
 
 
@@ -222,7 +222,7 @@ OURS = ("MANIFEST.json", "COMMIT", "state/trainer.json", "weights/*.safetensors"
 
 
 @pytest.mark.parametrize("pattern", OURS)
-def test_a_changed_file_of_ours_is_read_or_refused_in_one_line(pattern: str, made: Path, tmp_path: Path) -> None:
+def test_a_changed_holdfast_file_is_read_or_refused_in_one_line(pattern: str, made: Path, tmp_path: Path) -> None:
     home = Path(shutil.copytree(made / "ours", tmp_path / "c"))
     file = min(home.glob(pattern))
     data, commit = file.read_bytes(), (home / "COMMIT").read_bytes()
@@ -232,7 +232,7 @@ def test_a_changed_file_of_ours_is_read_or_refused_in_one_line(pattern: str, mad
     def fuzz(edits: list[Edit]) -> None:
         change = header_changed if file.suffix == ".safetensors" else changed
         file.write_bytes(change(data, edits))
-        if pattern == "MANIFEST.json":  # who forges a manifest gets its COMMIT right
+        if pattern == "MANIFEST.json":  # a forged manifest would come with a matching COMMIT
             (home / "COMMIT").write_bytes(commit_bytes(file.read_bytes()))
         ours(lambda: look(home) if len(edits) % 2 else verify(home, jobs=1))
 
@@ -244,6 +244,6 @@ def test_a_changed_file_of_ours_is_read_or_refused_in_one_line(pattern: str, mad
 
 @FUZZ
 @given(EDITS)
-def test_a_changed_mapping_file_is_a_layout_or_one_line(edits: list[Edit]) -> None:
+def test_a_changed_mapping_file_is_parsed_or_refused_in_one_line(edits: list[Edit]) -> None:
     text = changed(MAPPING.encode(), edits).decode("utf-8", "replace")
     ours(lambda: parse_layout(text, "fuzzed.toml"))

@@ -1,8 +1,8 @@
-"""Files that unpickle well and say something impossible: any value in any place ends in one clear line of ours.
+"""Fuzzes files that unpickle correctly but have invalid contents: any value anywhere raises at most CheckpointError.
 
-    a whole checkpoint ─▶ one value of one file replaced, taken out, or made another type ─▶ open, read, write again
+    a valid checkpoint ─▶ one value in one file replaced, removed or given another type ─▶ open, read, write again
 
-test_fuzz_parsers.py changes bytes, most of which no longer unpickle; this changes what a reader finds when they do.
+test_fuzz_parsers.py mutates bytes, which mostly breaks unpickling. These tests mutate the unpickled values.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ Path_ = tuple[Any, ...]
 
 
 def writable(value: Any, folder: Path) -> Any:
-    """What was read, as what can be written: tensors with their bytes, stand-ins as objects."""
+    """Convert a value that was read into one that can be written: load tensor bytes and turn stubs into objects."""
     if isinstance(value, Stored):
         with open(folder / value.file, "rb") as file:
             file.seek(value.offset)
@@ -71,7 +71,7 @@ def writable(value: Any, folder: Path) -> Any:
 
 
 def places(value: Any, at: Path_ = ()) -> list[Path_]:
-    """Where something may be changed."""
+    """The paths of all nested values that can be mutated."""
     inner = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     found = [] if not at else [at]
     for key, item in inner:
@@ -80,7 +80,7 @@ def places(value: Any, at: Path_ = ()) -> list[Path_]:
 
 
 def changed(value: Any, at: Path_, make: Callable[[Any], Any]) -> Any:
-    """A copy with `make` of what is at one place; `make` returning ... takes it out."""
+    """A copy with `make` applied to the value at `at`. If `make` returns `...`, the value is removed."""
     if not at:
         return make(value)
     copy = dict(value) if isinstance(value, dict) else list(value)
@@ -104,7 +104,7 @@ def wholes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 def use(path: Path, scratch: Path) -> None:
-    """What people do with it."""
+    """Open the checkpoint, read every tensor, and convert it to several formats."""
     checkpoint = open_any(path)
     with Reader(checkpoint) as reader:
         for name, state in checkpoint.states:
@@ -115,7 +115,7 @@ def use(path: Path, scratch: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["zero1", "zero3", "universal", "torch"])
-def test_any_value_in_any_place_ends_in_one_line(wholes: dict[str, Path], tmp_path: Path, name: str) -> None:
+def test_a_mutated_value_raises_only_checkpoint_error(wholes: dict[str, Path], tmp_path: Path, name: str) -> None:
     chance, whole = random.Random(7), wholes[name]
     files = sorted(whole.rglob("*.pt")) if whole.is_dir() else [whole]
     known = {file: writable(read_torch(file.parent, file.name, names=NAMES), file.parent) for file in files}
@@ -130,7 +130,7 @@ def test_any_value_in_any_place_ends_in_one_line(wholes: dict[str, Path], tmp_pa
         shutil.copytree(whole, copy) if whole.is_dir() else shutil.copy(whole, copy)
         target = copy / file.relative_to(whole) if whole.is_dir() else copy
         target.unlink()
-        with contextlib.suppress(TypeError, ValueError):  # what no pickle of ours can hold
+        with contextlib.suppress(TypeError, ValueError):  # values that Holdfast's pickle writer cannot store
             write_torch(target, changed(known[file], at, lambda value, odd=odd: odd))
         try:
             use(copy, tmp_path / f"{number}-again")

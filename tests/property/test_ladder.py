@@ -1,4 +1,4 @@
-"""Whatever ranks report, the ladder's answer is one that every rank can carry out, and exact where that can be."""
+"""For any rank reports, every rank can carry out the chosen recovery, and the recovery is exact whenever possible."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resum
 
 @st.composite
 def jobs(draw: st.DrawFn) -> list[Join]:
-    """Ranks after a barrier that some passed: a step apart, some dead, with whatever snapshots and checkpoints."""
+    """Reports after a barrier that only some ranks passed: a step apart or dead, with any snapshots and checkpoints."""
     stages, replicas = draw(st.integers(1, 5)), draw(st.integers(1, 2))
     edges, shadows = draw(st.booleans()), draw(st.booleans())
     step = draw(st.integers(1, 12))
@@ -53,7 +53,7 @@ ONE_SEES_THE_DISK = [
 @given(jobs(), st.sampled_from(MODES))
 @example(ONE_SEES_THE_DISK, "stale")
 @example(ONE_SEES_THE_DISK, "neighbours")
-def test_replicas_go_on_from_the_same_state(reports: list[Join], mode: str) -> None:
+def test_replicas_resume_from_the_same_state(reports: list[Join], mode: str) -> None:
     decision = decide(mode, reports)
     if isinstance(decision, Resume) and not decision.fresh:
         state = {rank: one if one.rung in INEXACT else "exact" for rank, one in decision.sources.items()}
@@ -61,7 +61,7 @@ def test_replicas_go_on_from_the_same_state(reports: list[Join], mode: str) -> N
 
 
 @given(jobs(), st.sampled_from(MODES))
-def test_every_source_is_there(reports: list[Join], mode: str) -> None:
+def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> None:
     decision = decide(mode, reports)
     if isinstance(decision, Impossible):
         assert decision.missing
@@ -78,7 +78,9 @@ def test_every_source_is_there(reports: list[Join], mode: str) -> None:
                 assert mine.live_step == decision.step
             case "ready":
                 assert mine.ready_step == decision.step
-                assert any(r.live_step == r.told_step == decision.step for r in reports), "somebody can tell it"
+                assert any(r.live_step == r.told_step == decision.step for r in reports), (
+                    "some rank must be able to report the step"
+                )
             case "peer":
                 assert source.peer in usable & set(mine.peers)
             case "snapshot":
@@ -101,7 +103,7 @@ def test_every_source_is_there(reports: list[Join], mode: str) -> None:
 
 
 @given(jobs(), st.sampled_from(MODES))
-def test_nothing_is_inexact_that_an_exact_source_of_the_same_step_exists_for(reports: list[Join], mode: str) -> None:
+def test_recovery_is_exact_if_an_exact_source_has_the_step(reports: list[Join], mode: str) -> None:
     decision = decide(mode, reports)
     if not isinstance(decision, Resume) or decision.fresh:
         return
@@ -115,6 +117,6 @@ def test_nothing_is_inexact_that_an_exact_source_of_the_same_step_exists_for(rep
 
 
 @given(jobs(), st.sampled_from(MODES))
-def test_no_mode_gives_up_where_exact_recovery_would_go_on(reports: list[Join], mode: str) -> None:
+def test_every_mode_resumes_if_exact_recovery_can(reports: list[Join], mode: str) -> None:
     if isinstance(decide_resume(reports), Resume):
         assert isinstance(decide(mode, reports), Resume)

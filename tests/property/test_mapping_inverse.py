@@ -1,6 +1,6 @@
-"""Mapping and mapping back is the identity, bit for bit, for every operation; and numpy agrees on the way there.
+"""For every operation, a mapping followed by its inverse is bitwise the identity, and the mapping matches numpy.
 
-A view is read in random regions, too: what is asked for in pieces is what is asked for at once.
+Mapped views are also read in random regions, which must match the result of reading the entire tensor.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ small = st.integers(1, 4)
 
 
 def bits(shape: tuple[int, ...], seed: int, state: str) -> Any:
-    """Any bits, NaNs among them: a mapping moves, it does not look."""
+    """Random bits, including NaNs, because a mapping moves values without interpreting them."""
     chance = np.random.default_rng(seed)
     if state == "weight":
         return chance.integers(0, 1 << 16, shape, np.uint16)
@@ -43,7 +43,7 @@ def others(draw: st.DrawFn, least: int = 0) -> list[int]:
 
 
 Case = tuple[str, dict[str, tuple[int, ...]]]
-"""A rule, and the shapes of what it takes."""
+"""A rule and the shapes of its inputs."""
 
 
 @st.composite
@@ -93,7 +93,7 @@ def each(draw: st.DrawFn) -> Case:
 
 @st.composite
 def splits(draw: st.DrawFn) -> Case:
-    """The inverse first."""
+    """Rules that apply the inverse of a join as the forward operation."""
     kind = draw(st.sampled_from(["split", "split_grouped", "deinterleave", "unstack", "replicate"]))
     count, rest = draw(st.integers(2, 4)), draw(others(least=1))
     axis = draw(st.integers(0, len(rest)))
@@ -119,7 +119,7 @@ def splits(draw: st.DrawFn) -> Case:
 
 @COMMON
 @given(case=joins() | each() | splits(), seed=st.integers(0, 1 << 20), data=st.data())
-def test_there_and_back_is_the_identity_bit_for_bit_and_pieces_are_the_whole(case: Case, seed: int, data: Any) -> None:
+def test_a_round_trip_is_bitwise_identical_and_regions_match_the_full_tensor(case: Case, seed: int, data: Any) -> None:
     rule, shapes = case
     tensors: dict[tuple[str, str], Any] = {}
     for at, (name, shape) in enumerate(shapes.items()):
@@ -148,9 +148,7 @@ def test_there_and_back_is_the_identity_bit_for_bit_and_pieces_are_the_whole(cas
 @given(
     groups=small, sizes=st.lists(st.integers(1, 3), min_size=2, max_size=3), rest=small, seed=st.integers(0, 1 << 20)
 )
-def test_a_grouped_concat_is_what_numpy_makes_of_the_groups(
-    groups: int, sizes: list[int], rest: int, seed: int
-) -> None:
+def test_a_grouped_concat_matches_numpy(groups: int, sizes: list[int], rest: int, seed: int) -> None:
     names = [f"n{at}" for at in range(len(sizes))]
     tensors: dict[tuple[str, str], Any] = {}
     for at, (name, size) in enumerate(zip(names, sizes, strict=True)):
@@ -166,7 +164,7 @@ def test_a_grouped_concat_is_what_numpy_makes_of_the_groups(
 
 @COMMON
 @given(view=st.lists(small, min_size=2, max_size=4), rest=small, seed=st.integers(0, 1 << 20), data=st.data())
-def test_a_permuted_axis_is_what_numpy_makes_of_the_view(view: list[int], rest: int, seed: int, data: Any) -> None:
+def test_a_permuted_axis_matches_numpy(view: list[int], rest: int, seed: int, data: Any) -> None:
     order = list(data.draw(st.permutations(range(len(view)))))
     tensors = parameter("a", (rest, int(np.prod(view))), seed)
     rule = f'match = "a"\nop = "permute"\naxis = 1\nview = {view}\norder = {order}\n'

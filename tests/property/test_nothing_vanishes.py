@@ -1,9 +1,9 @@
-"""Nothing in a checkpoint vanishes: all that a source holds is in every target, or on the list of what is left out.
+"""Conversion loses nothing silently: everything in a source is either in the target or reported as omitted.
 
-    a made-up job ─▶ torch.save, DCP, safetensors, DeepSpeed, ours ─▶ `ckpt convert` to each target ─▶ found or listed
-         └── every tensor by its type and bits, every value by itself: both are unique in the job ─────▶ ┘
+    a synthetic job ─▶ torch.save, DCP, safetensors, DeepSpeed, Holdfast ─▶ `ckpt convert` ─▶ found or reported
 
-What the source holds is taken from the job, not from our reader. The list is refused without --allow-lossy.
+Tensors are identified by dtype and bits, and other values by equality; both are unique in the job. The expected
+contents come from the job, not from Holdfast's reader. A conversion with losses is rejected without --allow-lossy.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ COUNTS = {"torch": 8, "dcp": 5, "safetensors": 3}
 SEEDS = [(k, seed) for k, n in COUNTS.items() for seed in range(n * int(os.environ.get("HOLDFAST_LONG", "1")))]
 Capture = pytest.CaptureFixture[str]
 Held = dict[str, Any]
-"""Where something lies in the job -> its type and bits, or the value."""
+"""Maps a path in the job's state to a tensor's dtype and bits, or to a plain value."""
 Bits = tuple[str, bytes]
 TYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 
 
 class Net(nn.Module):
-    """Two blocks, a norm with buffers or without, perhaps a tie, a frozen layer, odd frozen parameters, mixed types."""
+    """Two linear layers and a norm, randomly with buffers, tied or frozen layers, unusual parameters, mixed dtypes."""
 
     def __init__(self, chance: random.Random) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Net(nn.Module):
 
 
 def trained(chance: random.Random, net: Net, *, named: bool) -> torch.optim.Optimizer:
-    """An optimizer of some kind after a few steps, in which some parameters had no gradient or got it late."""
+    """A random optimizer after a few steps, in which some parameters got a gradient late or never."""
     moving = [(name, parameter) for name, parameter in net.named_parameters() if parameter.requires_grad]
     params: list[Any] = moving if named else [parameter for _, parameter in moving]
     groups = [params] if chance.random() < 0.4 else [params[::2], params[1::2]]
@@ -92,7 +92,7 @@ def trained(chance: random.Random, net: Net, *, named: bool) -> torch.optim.Opti
 
 
 def values(chance: random.Random) -> dict[str, Any]:
-    """What jobs keep beside their model; each leaf is unique."""
+    """Extra values that jobs save with their model. Each leaf is unique."""
 
     def number() -> int:
         return chance.randrange(10**6, 10**9)
@@ -109,7 +109,7 @@ def values(chance: random.Random) -> dict[str, Any]:
 
 
 def held(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Every tensor and leaf in it; numbers and names of parameters are how it says whose a state is."""
+    """Yield every tensor and leaf with its path, except parameter indices and names, which only identify states."""
     if path.endswith(".step") and not isinstance(value, dict):
         yield path, float(value)
     elif isinstance(value, torch.Tensor):
@@ -125,18 +125,19 @@ def held(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def found_in(path: Path) -> tuple[set[Bits], set[Any]]:
-    """Type and bits of every tensor of a checkpoint, and all values that it speaks of."""
+    """The dtype and bits of every tensor in a checkpoint, and all plain values in it."""
     with Reader(open_path(path)) as reader:
         checkpoint = reader.checkpoint
         bits = {(tensor.dtype, bytes(reader.read(*key))) for key, tensor in checkpoint.states.items()}
     groups = [dict(group.hyper) for group in checkpoint.groups]
     leaves = {leaf for _, leaf in held([checkpoint.metadata, groups])} | {*checkpoint.steps.values()}
-    leaves |= {struct.unpack("<f", one)[0] for _, one in bits if len(one) == 4}  # steps of an optimizer kept as values
+    # optimizer steps stored as scalar tensors
+    leaves |= {struct.unpack("<f", one)[0] for _, one in bits if len(one) == 4}
     return bits, leaves
 
 
 def convert(capsys: Capture, source: Path, out: Path, to: str) -> str:
-    """Convert; what is said to be left out, which was refused before, or to be of another type."""
+    """Convert, and return the reported omissions and dtype changes. Losses must require --allow-lossy."""
     words = ["convert", str(source), str(out), "--to", to, "--no-sync", "--json"]
     code = main(words)
     said = capsys.readouterr()
@@ -153,7 +154,7 @@ def convert(capsys: Capture, source: Path, out: Path, to: str) -> str:
 
 
 def missing(job: Held, out: Path, listed: str) -> list[str]:
-    """What is neither there nor listed: by the parameter's name, the state's, or that of the value that it lies in."""
+    """The paths that are neither in `out` nor reported by the name of their parameter, state or enclosing value."""
     bits, leaves = found_in(out)
     there = bits | leaves | {item for place, item in job.items() if any(word in listed for word in _words(place))}
     if "masters" in listed:
@@ -170,7 +171,7 @@ def _masters(dtype: str, data: bytes) -> Iterator[Bits]:
 
 
 def _words(place: str) -> tuple[str, ...]:
-    """What a line may call it."""
+    """The names by which a report may refer to this path."""
     first, _, rest = place.partition(".")
     if rest.startswith("state."):
         return rest.rpartition(".")[2], "optimizer states are left out" if rest.endswith(".step") else place
@@ -178,7 +179,7 @@ def _words(place: str) -> tuple[str, ...]:
 
 
 def saved(kind: str, seed: int, folder: Path) -> tuple[Path, Held]:
-    """A job as its framework saves it, and what it holds."""
+    """Save a job as its framework would, and return the path and the contents."""
     chance = random.Random(f"{kind} {seed}")
     torch.manual_seed(seed)
     net = Net(chance)
@@ -206,15 +207,15 @@ def test_all_that_a_job_saved_is_in_every_target_or_listed(
     capsys: Capture, tmp_path: Path, kind: str, seed: int
 ) -> None:
     source, job = saved(kind, seed, tmp_path)
-    assert missing(job, source, "") == [], "our reader"
+    assert missing(job, source, "") == [], "Holdfast's reader lost values"
     said = {source: ""}
     for number, target in enumerate(TARGETS):
         if target.startswith("deepspeed") and not open_path(source).groups:
-            continue  # refused in one line: DeepSpeed has no checkpoints without an optimizer
+            continue  # rejected with an error: DeepSpeed checkpoints require an optimizer
         out = tmp_path / f"out{number}"
         said[out] = convert(capsys, source, out, target)
         assert missing(job, out, said[out]) == [], target
-    # Each of these is a source of its format, too; where it goes next changes with the seed.
+    # Each output is also a source in its format. The next target depends on the seed.
     for number, (made, listed) in enumerate([*said.items()][1:]):
         on = TARGETS[(number + seed) % len(TARGETS)]
         if on.startswith("deepspeed") and not open_path(made).groups:
@@ -223,7 +224,7 @@ def test_all_that_a_job_saved_is_in_every_target_or_listed(
         assert missing(job, out, f"{listed}; {convert(capsys, made, out, on)}") == [], (made, on)
 
 
-def test_steps_that_no_state_speaks_for_are_listed_where_a_target_has_no_room_for_them() -> None:
+def test_steps_are_reported_as_omitted_if_the_target_cannot_store_them() -> None:
     checkpoint = Checkpoint(Path(), "made up", {}, groups=(ParamGroup(0, {}, ("a",)),), steps={"a": 3, "b": 4})
     assert left_out(checkpoint, keeps_of("holdfast")) == []
     assert left_out(checkpoint, keeps_of("torch")) == ["the optimizer's steps are left out: b"], "it is in no group"
@@ -273,7 +274,7 @@ def test_a_parameter_that_never_had_a_gradient_has_states_of_zeros_in_deepspeeds
 
 
 @pytest.mark.parametrize("target", DEEPSPEED)
-def test_a_group_at_several_steps_is_at_the_last_in_deepspeeds_files_if_that_is_agreed_to(
+def test_a_group_with_different_steps_gets_the_latest_in_a_lossy_deepspeed_conversion(
     capsys: Capture, tmp_path: Path, target: str
 ) -> None:
     source, job = job_of(tmp_path, nn.Linear(3, 2), late="weight")
@@ -283,7 +284,7 @@ def test_a_group_at_several_steps_is_at_the_last_in_deepspeeds_files_if_that_is_
     assert missing({key: item for key, item in job.items() if not key.endswith("step")}, tmp_path / "out", "") == []
 
 
-def test_deepspeeds_single_file_gives_all_that_its_optimizer_has(capsys: Capture, tmp_path: Path) -> None:
+def test_optimizer_state_in_a_single_deepspeed_file_is_converted_or_reported(capsys: Capture, tmp_path: Path) -> None:
     weight, other = torch.randn(4, 3), torch.randn(5)
     moments = {"exp_avg": torch.randn(4, 3), "factor": torch.randn(4), "bound": torch.randn(())}
     inner = {
@@ -306,7 +307,7 @@ def test_deepspeeds_single_file_gives_all_that_its_optimizer_has(capsys: Capture
     assert "kind" in listed
 
 
-def test_what_no_type_holds_together_is_left_out_of_deepspeeds_groups_and_refused_only_for_parameters() -> None:
+def test_incompatible_dtypes_in_a_deepspeed_group_omit_states_and_reject_parameters() -> None:
     def group(weight: str, state: str) -> Checkpoint:
         types = {("a", "weight"): "F32", ("b", "weight"): weight, ("a", "state1"): "F32", ("b", "state1"): state}
         states = {key: TensorState(*key, dtype, (2,), ()) for key, dtype in types.items()}
@@ -314,8 +315,8 @@ def test_what_no_type_holds_together_is_left_out_of_deepspeeds_groups_and_refuse
 
     assert left_out(group("BF16", "F64"), keeps_of("deepspeed")) == []
     listed = left_out(group("BF16", "U8"), keeps_of("deepspeed"))
-    assert listed == ["optimizer states are left out: state1 (2)"], "quantized: its numbers are no values"
+    assert listed == ["optimizer states are left out: state1 (2)"], "quantized state cannot be cast"
     assert widened(group("BF16", "U8"), keeps_of("deepspeed")) == []
-    assert "of b:" in widened(group("BF16", "U8"), keeps_of("deepspeed:zero3"))[0], "its master copy alone is there"
+    assert "of b:" in widened(group("BF16", "U8"), keeps_of("deepspeed:zero3"))[0], "only its master copy is stored"
     with pytest.raises(MappingError, match="do not go together"):
         left_out(group("C64", "F32"), keeps_of("deepspeed"))

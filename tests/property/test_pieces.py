@@ -1,4 +1,4 @@
-"""The algebra of pieces, against sets of element numbers."""
+"""Checks operations on pieces against sets of element indices."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_intersection_holds_what_both_hold(one: list[int], other: list[int]) 
 
 @exactly
 @given(st.lists(ranges, min_size=1, max_size=6), ranges)
-def test_gaps_are_the_elements_that_nobody_holds(held: list[list[int]], bounds: list[int]) -> None:
+def test_gaps_are_the_elements_that_no_piece_holds(held: list[list[int]], bounds: list[int]) -> None:
     pieces = [piece(*bounds) for bounds in held]
     missing = gaps(pieces, "a", "weight")
     assert {e for start, stop in missing for e in range(start, stop)} == set(range(ELEMENTS)).difference(
@@ -51,7 +51,7 @@ def test_gaps_are_the_elements_that_nobody_holds(held: list[list[int]], bounds: 
         cover(pieces, wished)
 
 
-def test_an_empty_tensor_is_covered_by_its_empty_piece_and_not_by_none() -> None:
+def test_an_empty_piece_covers_an_empty_tensor_and_a_missing_piece_is_an_error() -> None:
     empty = Piece("e", "buffer", "I64", (0, 3), 0, 0)
     cover([empty], empty)
     with pytest.raises(SnapshotIncomplete, match="no piece"):
@@ -103,11 +103,11 @@ def test_each_name_has_one_owner_and_no_owner_much_more_than_its_share(
     assert max(loads) <= sum(loads) / len(loads) + max(given_sizes.values(), default=0)
 
 
-def test_owners_by_hand() -> None:
+def test_owners_match_a_worked_example() -> None:
     assert assign_owners({"a": 5, "b": 3, "c": 3, "d": 1}, [7, 2]) == {"a": 2, "b": 7, "c": 7, "d": 2}
 
 
 @pytest.mark.parametrize("bad", [[], [1, 1]])
-def test_owners_need_holders_each_once(bad: list[int]) -> None:
+def test_holders_must_be_nonempty_and_unique(bad: list[int]) -> None:
     with pytest.raises(ConfigError, match="each once"):
         assign_owners({"a": 1}, bad)

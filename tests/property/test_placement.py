@@ -34,9 +34,9 @@ class Case:
 
 @st.composite
 def cases(draw: st.DrawFn, *, racks: bool = True, most: int = 24, one_group: bool = False) -> Case:
-    """Anything: several slots a host or none, unequal and empty images, racks of all sizes, too few hosts.
+    """Any cluster: zero or more slots per host, unequal or empty images, racks of any size, or too few hosts.
 
-    `one_group`: hosts enough for one group of k + m, and not for two.
+    With `one_group`, there are enough hosts for one group of k + m but not for two.
     """
     redundancy = draw(st.sampled_from(CODES))
     width = redundancy.k + redundancy.m
@@ -54,7 +54,7 @@ def cases(draw: st.DrawFn, *, racks: bool = True, most: int = 24, one_group: boo
 
 @st.composite
 def one_slot_each(draw: st.DrawFn) -> Case:
-    """One slot a host, every host its own domain, hosts enough: where m losses must be survived."""
+    """Enough hosts, each with one slot and its own failure domain, so that any m losses must be survivable."""
     redundancy = draw(st.sampled_from(CODES))
     count = draw(st.integers(redundancy.k + redundancy.m, 3 * (redundancy.k + redundancy.m)))
     equal = draw(st.booleans())
@@ -73,7 +73,7 @@ def shards(placement: Placement, stripe: Stripe) -> list[int]:
 
 @exactly
 @given(cases())
-def test_every_byte_lies_in_one_data_chunk_and_chunks_begin_aligned(case: Case) -> None:
+def test_every_byte_is_in_one_data_chunk_and_chunks_are_aligned(case: Case) -> None:
     placement = case.place()
     ranges: dict[int, list[tuple[int, int]]] = {slot.slot: [] for slot in case.slots}
     for number, stripe in enumerate(placement.stripes):
@@ -110,7 +110,7 @@ def test_a_host_has_two_shards_of_a_stripe_only_where_there_are_too_few_hosts(ca
 
 @exactly
 @given(cases())
-def test_no_domain_holds_more_than_m_where_the_domains_have_room_and_a_warning_says_so_elsewhere(case: Case) -> None:
+def test_no_domain_holds_more_than_m_shards_unless_unavoidable_and_reported(case: Case) -> None:
     placement = case.place()
     m = case.redundancy.m
     domain_of = {host.host: host.domain for host in case.hosts}
@@ -133,8 +133,8 @@ def test_no_domain_holds_more_than_m_where_the_domains_have_room_and_a_warning_s
 
 @exactly
 @given(cases(racks=False, most=20))
-def test_parity_costs_no_more_than_the_fullest_host_and_rounding_force_it_to(case: Case) -> None:
-    """The bound for a single group: m (max(fullest host, all / width) + rounding up by at most a chunk a slot)."""
+def test_parity_size_is_bounded_by_the_fullest_host_and_rounding(case: Case) -> None:
+    """The bound for one group is m * max(fullest host, total / width), plus at most one chunk of rounding per slot."""
     slots = [SlotInfo(slot.slot, slot.host, slot.nbytes) for slot in case.slots]
     k, m = case.redundancy.k, case.redundancy.m
     assume(slots and len(case.hosts) < 2 * (k + m))
@@ -163,14 +163,14 @@ def test_images_within_a_quarter_of_their_mean_cost_within_a_third_of_m_over_k(
 
 @exactly
 @given(cases(one_group=True))
-def test_no_parity_chunk_could_move_to_a_host_with_two_less(case: Case) -> None:
-    """In a single group without replica sets every move that keeps the rules is known here too."""
+def test_no_parity_chunk_could_move_to_a_host_with_two_fewer_chunks(case: Case) -> None:
+    """With a single group and no replica sets, the test can enumerate every valid move."""
     slots = [SlotInfo(slot.slot, slot.host, slot.nbytes) for slot in case.slots]
     placement = place(slots, case.hosts, case.redundancy, 3)
     domain_of = {host.host: host.domain for host in case.hosts}
     load = Counter({host.host: len(placement.parity_on(host.host)) for host in case.hosts})
     encodes = Counter(stripe.parity[0] for stripe in placement.stripes)
-    # Spreading a stripe thinner than m a domain is the placement's own wish: a move must not undo it.
+    # The placement prefers fewer than m shards of a stripe per domain, and a move must not undo that.
     held = {s.number: Counter(domain_of[host] for host in shards(placement, s)) for s in placement.stripes}
     widest = max((max(count.values()) for count in held.values()), default=0)
     for stripe in placement.stripes:
@@ -183,7 +183,7 @@ def test_no_parity_chunk_could_move_to_a_host_with_two_less(case: Case) -> None:
 
 @exactly
 @given(cases(racks=False))
-def test_a_wide_replica_set_keeps_its_parity_to_itself(case: Case) -> None:
+def test_a_wide_replica_set_stores_its_parity_on_its_own_hosts(case: Case) -> None:
     placement = case.place()
     spans: dict[int, set[int]] = {}
     for slot in case.slots:
@@ -232,7 +232,7 @@ def test_any_m_hosts_may_be_lost_and_some_m_plus_1_may_not(case: Case, rng: obje
 
 @settings(derandomize=True, deadline=None, max_examples=80)
 @given(cases(most=9), st.sets(st.integers(0, 8).map(lambda h: 10 * h), max_size=4))
-def test_survivable_is_the_most_losses_of_which_none_loses_the_stripe(case: Case, lost: set[int]) -> None:
+def test_survivable_is_the_largest_number_of_losses_that_a_stripe_always_survives(case: Case, lost: set[int]) -> None:
     placement = case.place()
     alive = [host.host for host in case.hosts if host.host not in lost]
     for stripe in placement.stripes[:4]:

@@ -1,7 +1,8 @@
-"""Two sides that cannot hear each other never both decide; a majority that lives and hears itself always can.
+"""Two sides of a network partition never both have a quorum, and a live, connected majority always has one.
 
-`dead` is what a side has proof of. Proof is always true (a kernel refused a connection to its port), so each side's
-set is drawn from those who really are dead; silence proves nothing, so those who are only cut off are in neither.
+`dead` holds the hosts that a side has proven dead. A proof (the kernel refused a connection to the host's port) is
+always correct, so each side's set is drawn from the hosts that are really dead. Silence proves nothing, so hosts that
+are only unreachable are in neither set.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ VOTERS = st.dictionaries(st.integers(0, 15), HOSTS, min_size=1, max_size=12)
 
 @st.composite
 def divisions(draw: st.DrawFn) -> tuple[dict[int, int], set[int], set[int], set[int]]:
-    """Voters; two sides of living hosts that hear each other; the dead."""
+    """The voters, two internally connected sets of live hosts, and the dead hosts."""
     voters = draw(VOTERS)
     hosts = sorted({*voters.values(), *draw(st.sets(HOSTS))})
     where = {host: draw(st.sampled_from(("left", "right", "dead"))) for host in hosts}
@@ -33,7 +34,7 @@ def test_two_sides_never_both_have_a_quorum(
 ) -> None:
     voters, left, right, dead = division
     if set(voters.values()) <= dead:
-        return  # nobody is left who could go on: whoever comes next may
+        return  # no voter is left to continue, so any new host may take over
     some = st.sets(st.sampled_from(sorted(dead))) if dead else st.just(set())
     hears = [data.draw(st.sets(st.sampled_from(sorted(side)))) if side else set() for side in (left, right)]
     proofs = [data.draw(some), data.draw(some)]
@@ -42,7 +43,7 @@ def test_two_sides_never_both_have_a_quorum(
 
 
 @given(divisions())
-def test_a_majority_that_lives_and_hears_itself_has_a_quorum(
+def test_a_live_connected_majority_has_a_quorum(
     division: tuple[dict[int, int], set[int], set[int], set[int]],
 ) -> None:
     voters, left, _, dead = division
@@ -62,20 +63,20 @@ def test_proof_of_a_death_never_takes_a_quorum_away(
 
 
 @given(VOTERS, st.sets(HOSTS))
-def test_hosts_without_ranks_have_no_say(voters: dict[int, int], heard: set[int]) -> None:
+def test_hosts_without_ranks_have_no_vote(voters: dict[int, int], heard: set[int]) -> None:
     strangers = {8, 9}
     assert has_quorum(voters, heard | strangers, strangers) == has_quorum(voters, heard, set())
 
 
-def test_of_two_halves_the_one_with_the_lowest_rank_goes_on() -> None:
+def test_the_side_with_the_lowest_rank_wins_a_tie() -> None:
     voters = {0: 0, 1: 0, 2: 1, 3: 1}
     assert has_quorum(voters, {0}, set())
     assert not has_quorum(voters, {1}, set())
     assert has_quorum(voters, {1}, {0}), "the other half is proven dead"
 
 
-def test_against_every_small_job_by_counting() -> None:
-    """A slow reference: votes by hand, over all placements of four ranks on three hosts."""
+def test_quorum_matches_a_vote_count_for_every_small_job() -> None:
+    """Compare with a direct vote count, for all placements of four ranks on three hosts."""
     for hosts in itertools.product(range(3), repeat=4):
         voters = dict(enumerate(hosts))
         for heard in itertools.chain.from_iterable(itertools.combinations(range(3), n) for n in range(4)):

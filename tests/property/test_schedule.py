@@ -1,4 +1,4 @@
-"""Schedules of any layout are complete and cannot deadlock; the classical ones are the classical ones."""
+"""Schedules for any layout are complete and cannot deadlock, and standard layouts get the textbook schedules."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def uneven_replicas(draw: st.DrawFn) -> Plan:
 
 @st.composite
 def any_paths(draw: st.DrawFn) -> Plan:
-    """Anything a plan can say: units in any order, ranks again and again, one after itself, or never."""
+    """Any valid plan: layers in any order, and ranks that are visited repeatedly, consecutively or never."""
     world_size, units = draw(st.integers(1, 5)), draw(st.integers(1, 6))
     ways: list[Path] = []
     for _ in range(draw(st.integers(1, 4))):
@@ -152,7 +152,7 @@ def test_messages_of_every_pair_of_ranks_are_received_in_the_order_they_are_sent
 
 
 def clock(plan: Plan, schedule: Schedule, cost: Callable[[Action], float]) -> dict[Action, tuple[float, float]]:
-    """(start, end) of every action when each list runs as soon as it can, the slow and obvious way."""
+    """A simple reference for the (start, end) of every action when each action runs as early as possible."""
     times: dict[Action, tuple[float, float]] = {}
     total = sum(len(mine.actions) for mine in schedule.ranks)
     while len(times) < total:
@@ -345,7 +345,7 @@ def test_a_limit_on_one_replica_leaves_the_other_classical() -> None:
     assert limited.makespan > free.makespan
 
 
-def test_a_limit_that_would_block_is_exceeded_and_that_is_told() -> None:
+def test_a_limit_that_would_block_is_exceeded_and_the_peak_shows_it() -> None:
     there, back = Path((Hop(0, (0,)), Hop(1, (1,)))), Path((Hop(1, (0,)), Hop(0, (1,))))
     plan = Plan(2, 2, (there, back))
     # Both ranks are full after their first forward, and each microbatch needs the other rank next.
@@ -381,7 +381,7 @@ def test_swapped_halves_of_four_as_a_trace() -> None:
 
 
 def woven(stages: int, microbatches: int, replicas: int = 1) -> tuple[Plan, tuple[float, ...]]:
-    """A CheckFree+ plan of one block a stage, and its units' costs."""
+    """A CheckFree+ plan with one block per stage, and the costs of its layers."""
     blocks = range(1, stages + 1)
     plan = swapped_plan(
         units=stages + 2, blocks=blocks, stages=stages, replicas=replicas, microbatches=microbatches * replicas
@@ -412,7 +412,7 @@ def test_swapped_stages_cost_at_most_a_twentieth_over_1f1b_with_two_more_in_flig
 @pytest.mark.parametrize("head", [0.1, 0.5, 1.0])
 @pytest.mark.parametrize("backward_cost", [1.0, 2.0, 3.0])
 @pytest.mark.parametrize("stages", [4, 6])
-def test_the_woven_order_holds_on_costs_that_it_was_not_made_for(
+def test_the_woven_order_stays_efficient_when_actual_costs_differ(
     stages: int, backward_cost: float, head: float
 ) -> None:
     plan, costs = woven(stages, 16)
@@ -459,7 +459,7 @@ def test_any_two_orders_of_the_same_ranks_weave_into_a_sound_schedule_or_none(
 @pytest.mark.parametrize(
     "ways", [["0123"], ["0123", "1032", "0132"], ["0123", "0122"], ["0123", "0124"], ["0123", "012"]]
 )
-def test_what_is_not_two_orders_of_the_same_ranks_is_not_woven(ways: list[str]) -> None:
+def test_weave_requires_exactly_two_orders_of_the_same_ranks(ways: list[str]) -> None:
     assert weave({m: tuple(Stop(int(rank)) for rank in ways[m % len(ways)]) for m in range(6)}) is None
 
 
@@ -520,7 +520,7 @@ def test_a_plan_without_work_has_an_empty_schedule() -> None:
         ({"forward_cost": -1.0}, "a cost must be a finite number, at least 0"),
     ],
 )
-def test_what_cannot_be_scheduled_is_refused_in_one_sentence(wrong: dict[str, object], sentence: str) -> None:
+def test_invalid_schedule_options_are_rejected_with_a_clear_error(wrong: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError) as refused:
         make_schedule(grid_plan(units=2, stages=2, replicas=1, microbatches=2), **wrong)  # type: ignore[arg-type]
     assert sentence in str(refused.value)
@@ -532,7 +532,7 @@ def test_gpipe_refuses_a_limit_that_it_could_not_keep() -> None:
         make_schedule(plan, in_flight={0: 1})
 
 
-# ---- check itself must be able to say no
+# ---- check() rejects invalid schedules
 
 
 PLAN = grid_plan(units=4, stages=4, replicas=1, microbatches=6)
@@ -557,9 +557,9 @@ def with_reap(schedule: Schedule, rank: int, before: int, *sent: int) -> Schedul
 
 
 def test_check_refuses_a_lost_and_a_doubled_action() -> None:
-    with pytest.raises(AssertionError, match="not each action once"):
+    with pytest.raises(AssertionError, match="each action must occur exactly once"):
         check(PLAN, with_actions(3, *range(11)))
-    with pytest.raises(AssertionError, match="not each action once"):
+    with pytest.raises(AssertionError, match="each action must occur exactly once"):
         check(PLAN, with_actions(3, *range(11), 0))
 
 
@@ -581,7 +581,7 @@ def test_check_refuses_messages_out_of_order() -> None:
 
 
 def test_check_finds_a_deadlock_in_orders_that_do_not_fit() -> None:
-    # Rank 0 wants B0 before it sends F3, rank 1 wants F3 before it runs B0.
+    # Rank 0 waits for B0 before it sends F3, and rank 1 waits for F3 before it runs B0.
     order = (0, 1, 2, 4, 3, *range(5, 12))
     mine = (replace(with_actions(rank, *order).ranks[rank], peak_in_flight=4) for rank in (0, 1))
     with pytest.raises(AssertionError, match=r"deadlock: rank 0 at B0\.0, rank 1 at F3\.1"):

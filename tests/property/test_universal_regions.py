@@ -1,4 +1,4 @@
-"""Regions of tensors, however they are cut and stored, against numpy doing the same on the whole tensor."""
+"""Checks regions of tensors, for any sharding and storage layout, against numpy slices of the full tensor."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def regions(draw: st.DrawFn, shape: tuple[int, ...]) -> object:
 
 
 def taken(array: np.ndarray, region: object) -> bytes:
-    """What numpy says the region is."""
+    """The bytes of the region according to numpy."""
     if region is None:
         return array.tobytes()
     if len(region) == 2 and isinstance(region[0], int):  # type: ignore[arg-type,index]
@@ -76,7 +76,7 @@ def cut(draw: st.DrawFn, shape: tuple[int, ...]) -> list[tuple[tuple[int, int], 
 
 
 def stored(array: np.ndarray, draw: st.DataObject, path: Path) -> TensorState:
-    """The array in a file as boxes, transposed boxes or flat ranges, with gaps between them."""
+    """Store the array in a file as boxes, transposed boxes or flat ranges, with gaps between them."""
     dtype = draw.draw(st.sampled_from(sorted(SIZES)), label="dtype")
     array = array.astype(f"u{SIZES[dtype]}")
     data = bytearray()
@@ -107,7 +107,7 @@ def stored(array: np.ndarray, draw: st.DataObject, path: Path) -> TensorState:
 
 @COMMON
 @given(st.data())
-def test_any_region_of_any_cut_reads_as_numpy_slices_it(draw: st.DataObject) -> None:
+def test_any_region_of_any_sharding_matches_the_numpy_slice(draw: st.DataObject) -> None:
     shape = draw.draw(shapes())
     array = np.arange(1, int(np.prod(shape)) + 1).reshape(shape)
     with tempfile.TemporaryDirectory() as folder:
@@ -152,7 +152,7 @@ def test_a_flat_range_is_boxes_of_its_elements_in_order(draw: st.DataObject) -> 
 
 @COMMON
 @given(st.data())
-def test_a_cover_is_accepted_and_one_box_less_or_twice_is_not(draw: st.DataObject) -> None:
+def test_a_cover_is_accepted_unless_a_box_is_missing_or_duplicated(draw: st.DataObject) -> None:
     shape = draw.draw(shapes(least=1))
     boxes = draw.draw(cut(shape))
     flat = draw.draw(st.booleans()) and len(boxes[0]) > 0
@@ -179,7 +179,7 @@ def test_a_cover_is_accepted_and_one_box_less_or_twice_is_not(draw: st.DataObjec
 
 @COMMON
 @given(st.data())
-def test_slab_and_region_share_what_numpy_says_both_ways(draw: st.DataObject) -> None:
+def test_copies_between_a_slab_and_a_region_match_numpy_in_both_directions(draw: st.DataObject) -> None:
     shape = draw.draw(shapes())
     array = np.arange(1, int(np.prod(shape)) + 1, dtype=np.uint16).reshape(shape)
     one, other = draw.draw(regions(shape)), draw.draw(regions(shape))
@@ -198,12 +198,12 @@ def test_slab_and_region_share_what_numpy_says_both_ways(draw: st.DataObject) ->
     inside = np.isin(np.frombuffer(held, np.uint16), np.frombuffer(taken(array, other), np.uint16))
     assert (back == np.where(inside, np.frombuffer(held, np.uint16), 0)).all()
     if flat and other is None:
-        assert len(geometry.taken(slab, other, shape)) <= 1, "what lies side by side is one run"
+        assert len(geometry.taken(slab, other, shape)) <= 1, "contiguous elements need only one copy"
 
 
 @COMMON
 @given(st.data())
-def test_a_copy_clipped_at_any_cuts_is_the_copy(draw: st.DataObject) -> None:
+def test_the_clipped_parts_of_a_copy_add_up_to_the_full_copy(draw: st.DataObject) -> None:
     shape = draw.draw(shapes(least=1))
     array = np.arange(1, int(np.prod(shape)) + 1, dtype=np.uint16).reshape(shape)
     slab = Slab(Span("f", 0, array.size * 2), "BF16", box=tuple((0, n) for n in shape))
@@ -253,6 +253,6 @@ def test_every_box_of_a_small_tensor_clipped_at_every_cut_is_exactly_its_part() 
             assert (out == np.where((wanted >= low) & (wanted < high), wanted, 99)).all(), (box, low, high)
 
 
-def test_dense_knows_a_transposed_block_from_one_with_holes() -> None:
+def test_dense_distinguishes_a_transposed_block_from_one_with_gaps() -> None:
     assert dense(((4, 1, 3), (3, 4, 1)), 2)
     assert not dense(((4, 1, 4), (3, 4, 1)), 2)

@@ -1,4 +1,4 @@
-"""A state owner that is kept as in a job, and gets its state back, without an agent.
+"""Snapshots and restores a state owner as a job does, but without an agent.
 
 Keeper(owner, rank, world_size, smp).keep() ──▶ snapshot manager ──▶ save(smp, folder): a universal checkpoint
 Keeper(another, ...).from_memory(step)  ◀──┘                              └──▶ .from_disk(step, folder)
@@ -26,7 +26,7 @@ from support.protected import JOB, TOKEN
 
 
 class Keeper:
-    """Of one rank."""
+    """Snapshots and restores the state of one rank."""
 
     def __init__(self, owner: StateOwner, rank: int, world_size: int, smp: str, folder: Path | str = "") -> None:
         identity = Identity(
@@ -38,28 +38,28 @@ class Keeper:
         self.snapshots.reserve()
 
     def keep(self) -> None:
-        """The owner's state is in memory."""
+        """Snapshot the owner's state and wait for the copy."""
         self.snapshots.begin(self.owner.step, must=True)
         self.snapshots.fence()
-        assert self.owner.step in self.snapshots.steps(), "the copy failed: the log says why"
+        assert self.owner.step in self.snapshots.steps(), "the snapshot copy failed; see the log"
 
     def _formed(self, step: int, source: Source) -> Form:
         identity = self.session.identity
         return Form(2, tuple(Participant(rank, 1, 0, source) for rank in range(identity.world_size)), step)
 
     def from_memory(self, step: int) -> list[Fetched]:
-        """Restore what is in memory, whoever kept it."""
+        """Restore the snapshot of `step`, which another Keeper may have taken."""
         memory = Memory(self.owner, self.snapshots, self.session)  # type: ignore[arg-type]
         return memory.restore(self._formed(step, Source("snapshot")))
 
     def from_disk(self, step: int) -> list[Fetched]:
-        """Restore the checkpoint in the folder, whoever wrote it."""
+        """Restore the checkpoint of `step` from the folder, regardless of which job wrote it."""
         checkpoints = Checkpoints(self.owner, self.session)  # type: ignore[arg-type]
         return checkpoints.restore(self._formed(step, Source("disk")))
 
 
 def save(smp: str, step: int, world_size: int, folder: Path) -> Path:
-    """What the saver does once all ranks hold `step`."""
+    """Write a checkpoint as the saver does once all ranks hold `step`."""
     with SmpClient(smp, job=JOB, token=TOKEN, role="rank", timeout_s=60) as client:
         taken = take(client, step, client.list(), range(world_size))
     composed = compose(taken, job=JOB, time_s=0.0)

@@ -28,7 +28,7 @@ MODULES = {
 
 
 class LoopbackJob:
-    """A context manager: no process of the job is left afterwards."""
+    """A context manager that kills all processes of the job on exit."""
 
     def __init__(self, folder: Path, hosts: int) -> None:
         self.folder, self.hosts, self.name = folder, hosts, f"loopback-{secrets.token_hex(4)}"
@@ -62,7 +62,7 @@ class LoopbackJob:
         return sorted((event for event in found if event["event"] == name), key=lambda event: event["monotonic_ns"])
 
     def processes(self, host: int, what: str) -> list[psutil.Process]:
-        """`what`: "host" for all of them, "agent", or a key of MODULES."""
+        """The host's processes. `what` is "host" for all of them, "agent", or a key of MODULES."""
         with contextlib.suppress(psutil.Error):
             agent = psutil.Process(self.agents[host].pid)
             if what in ("host", "agent"):
@@ -71,7 +71,7 @@ class LoopbackJob:
         return []
 
     def send(self, processes: Sequence[psutil.Process], number: signal.Signals) -> None:
-        """All are stopped first, so that none sees another die."""
+        """Signal the processes. All are stopped first, so that none can observe another's exit."""
         self._signalled += processes
         for one in (signal.SIGSTOP, number):
             for process in processes:
@@ -82,7 +82,7 @@ class LoopbackJob:
         try:
             return [self.agents[host].wait(deadline_s) for host in hosts]
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"no end within {deadline_s:.0f} s\n{self.output()[-6000:]}") from None
+            raise AssertionError(f"the job did not exit within {deadline_s:.0f} s\n{self.output()[-6000:]}") from None
 
     def __enter__(self) -> LoopbackJob:
         return self

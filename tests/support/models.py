@@ -1,4 +1,4 @@
-"""Checkpoints of small made-up models, from numpy arrays by name and state; and what a reader reads of them."""
+"""Writes and reads checkpoints of small synthetic models, given as numpy arrays keyed by (name, state)."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ DTYPES = {
     "uint8": "U8",
     "bool": "BOOL",
 }
-"""numpy has no bfloat16: its bits as uint16 stand for it."""
+"""numpy has no bfloat16, so uint16 holds its bits."""
 NUMPY = {name: dtype for dtype, name in DTYPES.items()}
 
 
 def save(target: Path, tensors: Tensors, details: Details | None = None) -> Checkpoint:
-    """Write the arrays as one checkpoint of our format."""
+    """Write the arrays as a universal checkpoint."""
     parts = []
     for (name, state), array in tensors.items():
         role = "buffer" if state == "buffer" else "optim" if state.startswith("exp_avg") else "param"
@@ -42,7 +42,7 @@ def save(target: Path, tensors: Tensors, details: Details | None = None) -> Chec
 
 
 def load(reader: Reader) -> dict[tuple[str, str], Array]:
-    """Every tensor, read whole."""
+    """Read every tensor in full."""
     found = {}
     for (name, state), tensor in reader.checkpoint.states.items():
         data = bytes(reader.read(name, state))
@@ -51,7 +51,7 @@ def load(reader: Reader) -> dict[tuple[str, str], Array]:
 
 
 def same(one: Tensors, other: Tensors) -> bool:
-    """Equal names, dtypes, shapes and bits."""
+    """Whether names, dtypes, shapes and bits are equal."""
     return one.keys() == other.keys() and all(
         one[key].dtype == other[key].dtype
         and one[key].shape == other[key].shape
@@ -61,7 +61,7 @@ def same(one: Tensors, other: Tensors) -> bool:
 
 
 def states(name: str, shape: tuple[int, ...], seed: int = 0, scale: float = 1.0) -> dict[tuple[str, str], Array]:
-    """A parameter as mixed-precision training has it: bf16 weight, fp32 master, two moments."""
+    """The states of one parameter in mixed-precision training: bf16 weight, fp32 master weight and two moments."""
     chance = np.random.default_rng([seed, *name.encode()])
     master = (chance.standard_normal(shape) * scale).astype(np.float32)
     bits = np.atleast_1d(master).view(np.uint32)
@@ -77,7 +77,7 @@ def states(name: str, shape: tuple[int, ...], seed: int = 0, scale: float = 1.0)
 def llama(
     seed: int = 0, *, layers: int = 2, hidden: int = 16, heads: int = 4, kv_heads: int = 2
 ) -> dict[tuple[str, str], Array]:
-    """A Llama under Hugging Face's names, with optimizer states."""
+    """A Llama with Hugging Face parameter names and optimizer state."""
     dim = hidden // heads
     found: dict[tuple[str, str], Array] = states("model.embed_tokens.weight", (24, hidden), seed)
     for layer in range(layers):
@@ -99,7 +99,7 @@ def llama(
 
 
 def details(tensors: Tensors, step: int = 7, **metadata: Any) -> Details:
-    """Two groups, matrices and the rest, and steps for all."""
+    """Details with two parameter groups (matrices and the rest) and a step count for every parameter."""
     names = list(dict.fromkeys(name for name, state in tensors if state != "buffer"))
     shapes = {name: array.shape for (name, _), array in tensors.items()}
     matrices = tuple(name for name in names if len(shapes[name]) > 1)

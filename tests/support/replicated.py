@@ -1,9 +1,9 @@
-"""Replicas played by a test: every host's rank has the state of all slots, and delivers parity of it.
+"""Simulated replicas: the rank on every host has the state of all slots and delivers parity computed from it.
 
-    Replicated(sizes, hosts)  a Cluster whose slots form one replica set, with a Meter before each protector
-    write(step, …)            announce ▸ fill ▸ copied ▸ deliver, as a rank does; `flip` damages one rank's replica
+    Replicated(sizes, hosts)  a Cluster whose slots form one replica set, with a Meter in front of each parity service
+    train(step)               announce ▸ write ▸ deliver, as a rank does
 
-A Meter stands between protectors and counts the bytes that cross, so a claim about traffic is no counter of ours.
+A Meter counts the bytes between parity services, so that tests of traffic do not rely on Holdfast's own counters.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from support.protected import Cluster, content, entries_of
 
 
 class Meter:
-    """Forwards connections to an address, and counts."""
+    """A TCP proxy that counts the bytes it forwards."""
 
     def __init__(self, target: str) -> None:
         host, _, port = target.rpartition(":")
@@ -57,14 +57,14 @@ class Meter:
                 end.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End it."""
+        """Close the listener and all connections."""
         self._listener.close()
         for end in self._open:
             end.close()
 
 
 class Replica:
-    """A slot's image after a step, as bytes; `flip` is a byte of it that this replica has wrong."""
+    """A slot's image after a step. `flip` is the offset of a byte to corrupt, or -1."""
 
     def __init__(self, seed: int, slot: int, step: int, nbytes: int, flip: int = -1) -> None:
         entries = entries_of(slot, nbytes)[:-1]
@@ -112,11 +112,11 @@ class Replicated(Cluster):
         super().tell(placement, hosts)
 
     def crossed(self) -> int:
-        """Bytes between protectors so far."""
+        """The number of bytes sent between parity services so far."""
         return sum(meter.count for meter in self.meters.values())
 
     def announce(self, slot: int, step: int) -> ParityWork | None:
-        """What the slot's rank says before it copies."""
+        """Announce the step, as the slot's rank does before it copies."""
         if slot not in self.deliveries:
             self.clients[slot] = self.hosts[self.home[slot]].client(role="rank")
             self.deliveries[slot] = Delivery(self.clients[slot], slot)
@@ -124,7 +124,7 @@ class Replicated(Cluster):
         return self.deliveries[slot].announce(step, self.placement.number)
 
     def deliver(self, slot: int, work: ParityWork | None, flip: dict[int, int] | None = None) -> int:
-        """What the slot's rank does after it has copied. `flip`: by slot, the byte that its replica has wrong."""
+        """Deliver parity, as the slot's rank does after it copies. `flip` maps a slot to the byte to corrupt."""
         if work is None:
             return 0
         flips = flip or {}
@@ -132,13 +132,13 @@ class Replicated(Cluster):
         return self.deliveries[slot].deliver(work, images)
 
     def train(self, step: int) -> int:
-        """Every live host's ranks keep `step` and deliver; the bytes of parity that they made."""
+        """Snapshot `step` and deliver parity on every live host. Return the number of parity bytes produced."""
         slots = [slot for slot, home in self.home.items() if self.hosts[home].alive]
         made = 0
         for slot in slots:
             work = self.announce(slot, step)
             self.write(step, [slot])
-            with contextlib.suppress(SnapshotError):  # refused: a rank goes on without, too
+            with contextlib.suppress(SnapshotError):  # a real rank also continues if delivery is rejected
                 made += self.deliver(slot, work)
         return made
 

@@ -35,7 +35,7 @@ def group(*names: str, **settings: Any) -> dict[str, Any]:
 
 
 def fill(shelf: Shelf, half: int, step: int, *, generations: tuple[int, int] = (1, 1), **where: Any) -> None:
-    """Both ranks hold `step`."""
+    """Write sealed snapshots of `step` for both ranks."""
     for slot, (name, value) in enumerate([("0.w", A), ("1.w", B)]):
         home = origin(hosted=[slot], generation=generations[slot], **where)
         shelf.fill(slot, half, step, weights(name, value, step), groups=[group(name)], scalars={}, origin=home)

@@ -1,4 +1,4 @@
-"""Proves the invariants of runtime/pipeline/schedule.py for a given schedule, without any of its code."""
+"""Checks the invariants of runtime/pipeline/schedule.py for a given schedule, independently of its algorithms."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def consumer(action: Action) -> Action:
 
 
 def send_order(plan: Plan, schedule: Schedule, a: int, b: int) -> tuple[Action, ...]:
-    """The actions whose results go from rank a to rank b, in the order of sending, and so of receiving.
+    """The actions whose results go from rank a to rank b, in the order in which they are sent.
 
-    Holds for every plan and is asserted here: a transport without tags would otherwise hand an activation
-    to whoever waits for a gradient of the same shape.
+    Asserts that they are received in the same order, which must hold for every plan. Otherwise a transport without tags
+    could deliver an activation to a receive that expects a gradient of the same shape.
     """
     sent = tuple(action for action in schedule.ranks[a].actions if sends(plan, a, action) == b)
     received = [action for action in schedule.ranks[b].actions if receives(plan, b, action) == a]
@@ -46,21 +46,21 @@ def send_order(plan: Plan, schedule: Schedule, a: int, b: int) -> tuple[Action, 
 def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
     """Raise AssertionError unless the schedule is complete, ordered, and cannot deadlock.
 
-    Deadlocks are looked for by running the lists, on no clock: once with sends that never block, and once
-    where reaping waits and a send completes only when its receiver has come within `lookahead` actions.
+    Deadlocks are detected by simulating the action lists without timing, twice. In the first run, sends never block. In
+    the second, reaping a send blocks until its receiver is within `lookahead` actions of the receive.
     """
     visits = [(m, hop) for m, path in enumerate(plan.paths) for hop in range(len(path.hops))]
     every = {Action("F", *visit) for visit in visits} | {Action("B", *visit) for visit in visits}
-    assert len(schedule.ranks) == plan.world_size, "one list a rank is needed"
+    assert len(schedule.ranks) == plan.world_size, "each rank needs one action list"
     place = {a: (rank, i) for rank, mine in enumerate(schedule.ranks) for i, a in enumerate(mine.actions)}
-    assert place.keys() == every, "not each action once"
-    assert sum(len(mine.actions) for mine in schedule.ranks) == len(every), "not each action once"
+    assert place.keys() == every, "each action must occur exactly once"
+    assert sum(len(mine.actions) for mine in schedule.ranks) == len(every), "each action must occur exactly once"
     pairs: set[tuple[int, int]] = set()
     for rank, mine in enumerate(schedule.ranks):
         targets = [sends(plan, rank, action) for action in mine.actions]
         pairs |= {(rank, target) for target in targets if target is not None}
         reaped = [(i, j) for i, sent in enumerate(mine.reap) for j in sent]
-        assert len(mine.reap) == len(mine.actions), f"rank {rank}: one tuple to reap for each action"
+        assert len(mine.reap) == len(mine.actions), f"rank {rank}: `reap` needs one tuple for each action"
         assert len({j for _, j in reaped}) == len(reaped), f"rank {rank} reaps a send twice"
         assert all(0 <= j < i and targets[j] is not None for i, j in reaped), f"rank {rank} reaps what it did not send"
         held = accumulate(1 if action.kind == "F" else -1 for action in mine.actions)
@@ -72,8 +72,8 @@ def check(plan: Plan, schedule: Schedule, *, lookahead: int = 1) -> None:
 
 
 def _run_dry(plan: Plan, schedule: Schedule, place: Mapping[Action, tuple[int, int]], lookahead: int | None) -> None:
-    """Run the lists until nothing moves; lookahead None means that no send is ever waited for."""
-    reached = [0] * plan.world_size  # actions whose reaping is over
+    """Simulate the action lists until no rank can advance. With `lookahead` None, sends never block."""
+    reached = [0] * plan.world_size  # per rank, the number of actions whose reaping has finished
     done = [0] * plan.world_size
 
     def needs(action: Action) -> Iterator[Action]:

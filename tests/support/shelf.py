@@ -1,4 +1,4 @@
-"""A snapshot manager's shelf without a manager: real arenas, filled by hand, behind the calls that the saver makes."""
+"""A fake snapshot manager client for the checkpoint saver, backed by real buffers that the test fills."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Parts = Mapping[tuple[str, str], tuple[tuple[int, ...], int]]
 
 
 def origin(**changed: Any) -> dict[str, Any]:
-    """Where a state comes from: one rank with two units, unless said otherwise."""
+    """A snapshot's origin metadata, by default for rank 0 of a job with two ranks and two layers."""
     return {
         "generation": 1,
         "world_size": 2,
@@ -45,7 +45,7 @@ def origin(**changed: Any) -> dict[str, Any]:
 
 
 class Shelf:
-    """Stands for SmpClient. `lost`: every call raises PeerLost."""
+    """Replaces SmpClient. While `lost` is set, connect(), list() and watch() raise PeerLost."""
 
     def __init__(self) -> None:
         self.lost = False
@@ -54,7 +54,10 @@ class Shelf:
         self._held: dict[tuple[int, int], MappedHalf] = {}
 
     def fill(self, slot: int, half: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any) -> None:
-        """As a rank and its manager would: begun, copied, sealed. `parts`: shape, first element of what is one."""
+        """Copy and seal a snapshot, as a rank and its manager do.
+
+        `parts` gives the full shape and the first element for each tensor that is a shard.
+        """
         self.copy(slot, half, step, tensors, parts, **meta)
         arena = self._held[slot, half].half
         judged = arena.judge()
@@ -63,7 +66,7 @@ class Shelf:
         arena.seal(judged[0], judged[1])
 
     def copy(self, slot: int, half: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any) -> None:
-        """As a rank does, before its manager has looked."""
+        """Copy a snapshot as a rank does, without sealing it."""
         generators = np.arange(4, dtype=np.uint8) + slot
         value = {
             "step": step,
@@ -125,7 +128,7 @@ class Shelf:
         return True
 
     def close(self) -> None:
-        """Nothing is held open."""
+        """Do nothing, because there is no connection."""
 
     def free(self) -> None:
         for mapped in self._held.values():

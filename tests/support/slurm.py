@@ -1,7 +1,8 @@
-"""A real Slurm on emulated hosts (hosts.py): slurmd on host0..host3, two to a switch; slurmctld and munged on host4.
+"""A real Slurm cluster on emulated hosts (hosts.py).
 
-Each node has its own address and name, and can lose its power. proctrack/linuxproc sends Slurm's signals to every
-process of a task, which is the harder case. The programs are those that tests/cluster/unpack_slurm.sh has unpacked.
+slurmd runs on host0 to host3, with two hosts per switch. slurmctld and munged run on host4. Each node has its own
+address and name, and can be powered off. proctrack/linuxproc sends Slurm's signals to every process of a task, which is
+the harder case. The binaries come from tests/cluster/unpack_slurm.sh.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Slurm:
 
     def __init__(self, hosts: Hosts, shared: Path) -> None:
         self.hosts, self._shared, self._head = hosts, shared, hosts[NODES]
-        folder = Path(self._head.environment()["TMPDIR"])  # short: sockets lie here
+        folder = Path(self._head.environment()["TMPDIR"])  # a short path, because it holds Unix sockets
         (plugins,) = UNPACKED.glob("lib/*/slurm-wlm")
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, plugins=plugins))
         (folder / "topology.conf").write_text(TOPOLOGY)
@@ -72,22 +73,22 @@ class Slurm:
         wait_for(lambda: self("sinfo", "-hN", "-p", "train", "-o", "%t").split() == ["idle"] * NODES, 60.0, "nodes")
 
     def __call__(self, *command: object) -> str:
-        """What one of Slurm's commands prints."""
-        # Jobs inherit this environment, and the registry of running jobs is to be each node's own.
+        """Run a Slurm command and return its output."""
+        # Jobs inherit this environment, and each node needs its own registry of running jobs.
         return self._head.run(
             ["env", "-C", str(self._shared), "XDG_RUNTIME_DIR=/dev/shm", *map(str, command)], env=self._env
         )
 
     def submit(self, *arguments: object) -> str:
-        """sbatch; the job's number."""
+        """Run sbatch and return the job ID."""
         return self("sbatch", "--parsable", *arguments).strip()
 
     def running(self) -> dict[str, str]:
-        """Node -> its task."""
+        """Map each node to the ID of the job that runs on it."""
         return dict(line.split() for line in self("squeue", "-h", "-t", "R", "-o", "%N %i").splitlines())
 
     def is_idle(self) -> bool:
-        return not self("sh", "-c", "sleep 0.3; squeue -h")  # paced: each question is a process
+        return not self("sh", "-c", "sleep 0.3; squeue -h")  # the sleep limits polling: each query starts a process
 
     def ends(self, job: str) -> list[str]:
         """State and exit code of each task, such as "COMPLETED 0"."""

@@ -1,9 +1,9 @@
-"""What may happen to a checkpoint's files, seeded: damage, pickles that would run code, bytes that a fuzzer makes.
+"""Seeded corruption of checkpoint files: damage, pickles that would execute code, and fuzzed bytes.
 
-    spoil(home, kind, chance, other) ─▶ Spoilt: which file, which byte, whose tensor
-    bomb(chance, canary)             ─▶ a pickle that makes the file `canary` if anything in it is ever called
-    mutated(data, chance)            ─▶ bytes changed, removed, doubled, put in; numbers made enormous
-    small_disk(work, megabytes)      ─▶ a file system that fills up
+    spoil(home, kind, chance, other) ─▶ Spoilt: the damaged file, byte and tensor
+    bomb(chance, canary)             ─▶ a pickle that creates the file `canary` if it is ever executed
+    mutated(data, chance)            ─▶ bytes changed, removed, duplicated or inserted; numbers made huge
+    small_disk(work, megabytes)      ─▶ a small file system that can be filled
 
 Shared by tests and by tests/long/checkpoint_faults.py.
 """
@@ -38,7 +38,7 @@ def owner(path: Path, file: str, offset: int) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Spoilt:
-    """What was done to which file; `at`: to which byte, -1 for the file as a whole; `tensor`: that has this byte."""
+    """The damaged file. `at` is the damaged byte, or -1 for the entire file. `tensor` contains that byte."""
 
     file: str
     at: int = -1
@@ -46,7 +46,7 @@ class Spoilt:
 
 
 def spoil(home: Path, kind: str, chance: random.Random, other: Path) -> Spoilt:
-    """Break something in the checkpoint `home`; `other`: of the same plan, from another step."""
+    """Damage the checkpoint `home`. `other` is a checkpoint with the same layout from another step."""
     files = sorted(path.relative_to(home).as_posix() for path in home.rglob("*") if path.is_file())
     payload = [name for name in files if name.endswith(".safetensors")]
     name = chance.choice(files if kind in ("flip", "truncate", "missing") else payload)
@@ -72,7 +72,7 @@ def spoil(home: Path, kind: str, chance: random.Random, other: Path) -> Spoilt:
 
 
 class Call:
-    """Pickles to a call of `function`, which leaves a file if it is ever made."""
+    """Pickles as a call of `function`, which creates a file if it is ever executed."""
 
     def __init__(self, function: Any, *given: Any) -> None:
         self.call = (function, given)
@@ -82,7 +82,7 @@ class Call:
 
 
 def bomb(chance: random.Random, canary: Path) -> bytes:
-    """A pickle that would create the canary, spelt in one of many ways, and perhaps damaged as well."""
+    """A pickle that would create the canary file, in a random encoding and possibly also corrupted."""
     text = f"open({str(canary)!r}, 'w')"
     calls = (Call(os.system, f"touch {canary}"), Call(eval, text), Call(exec, text), Call(open, str(canary), "w"))
     value: Any = chance.choice(calls)
@@ -118,7 +118,7 @@ def zipped(data: bytes) -> bytes:
 
 
 def mutated(data: bytes, chance: random.Random) -> bytes:
-    """Bytes changed, removed, doubled or put in; numbers made enormous."""
+    """Randomly change, remove, duplicate or insert bytes, or make numbers huge."""
     changed = bytearray(data)
     for _ in range(chance.randrange(1, 5)):
         at = chance.randrange(len(changed) or 1)
@@ -141,7 +141,7 @@ def mutated(data: bytes, chance: random.Random) -> bytes:
 
 @contextlib.contextmanager
 def small_disk(work: Path, megabytes: int) -> Iterator[Path | None]:
-    """A file system of that size; None where none can be mounted."""
+    """Mount a file system of the given size. Yields None if mounting is not possible."""
     place = work / "small"
     place.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", str(place)]

@@ -1,6 +1,6 @@
-"""One microbatch through a split model, stage after stage in one thread; and through the plain model, as the oracle.
+"""Runs one microbatch through a split model, stage by stage in one thread, and through the unsplit model for reference.
 
-Each stage has its own copy of the model with only its own weights, and gets nothing from the others but tensors.
+Each stage has its own copy of the model with only its own weights, and receives only tensors from the other stages.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def split(model, sample, **options):
 
 
 def staged(model, sample, batch, cuts=None, **options):
-    """(loss, gradients by name) of `batch`. `cuts`: the layers at which stages begin; default: all."""
+    """Return (total loss, count, gradients by name). `cuts` lists each stage's first layer, by default every layer."""
     stages, crossing = [], ()
     part, config = split(model, sample, **options)
     layers = part.trace.layers
@@ -71,7 +71,7 @@ def staged(model, sample, batch, cuts=None, **options):
 
 
 def plain(model, batch, count, layers, **defaults):
-    """(loss times `count`, gradients by name) of the model as it is, seeded where its layers begin."""
+    """Return (loss times `count`, gradients by name) for the unsplit model, reseeded at the start of each layer."""
     model, calls = copy.deepcopy(model).train(), []
 
     def before(*_):
@@ -92,7 +92,7 @@ def plain(model, batch, count, layers, **defaults):
 
 
 def assert_same_as_plain(model, sample, batch, cuts=None, *, oracle=None, **options):
-    """The split model gives the loss and every gradient of the plain one, or of `oracle`, to the bit."""
+    """Assert that the split model's loss and gradients are bitwise equal to those of the unsplit model or `oracle`."""
     total, count, gradients = staged(model, sample, batch, cuts, **options)
     layers = split(model, sample, **options)[0].trace.layers
     defaults = {"use_cache": False} if getattr(getattr(model, "config", None), "use_cache", False) else {}

@@ -1,4 +1,4 @@
-"""A checkpoint that says how its parameters are split over tensor-parallel ranks; numbered elements, made by hand."""
+"""A handwritten checkpoint with numbered elements and metadata on how to split it over tensor-parallel ranks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ TRAINED = tuple(name for name in SHAPES if not name.startswith("frozen"))
 
 
 def numbers(name: str, state: str = "fp32") -> np.ndarray[Any, Any]:
-    """Element i of the tensor is i, and something of its own."""
+    """A tensor whose element i is i plus an offset that is unique to the name and state."""
     own = 1000.0 * (list(SHAPES).index(name) + 1) + {"fp32": 0.0, "exp_avg": 0.25, "exp_avg_sq": 0.5}[state]
     return (np.arange(math.prod(SHAPES[name]), dtype=np.float32) + np.float32(own)).reshape(SHAPES[name])
 
@@ -52,7 +52,7 @@ def rounded(values: np.ndarray[Any, Any]) -> bytes:
 
 
 def saved(folder: Path) -> Reader:
-    """Of one rank, and it says how its parameters are to be split."""
+    """Save a single-rank checkpoint with tensor-parallel metadata, and open it."""
     held = []
     for name, shape in SHAPES.items():
         elements, role = math.prod(shape), "param" if name in TRAINED else "frozen"
@@ -77,7 +77,7 @@ def affine(shape: list[int], *ranks: tuple[list[int], list[dict[str, Any]]]) -> 
 
 
 def rewritten(folder: Path, name: str, change: Callable[[dict[str, Any]], None], *, dtype: str = "BF16") -> None:
-    """A model file with something changed; its tensors are read and written as they are."""
+    """Rewrite a model file with `change` applied. Tensor data is copied unchanged."""
     value = dict(read_torch(folder, name, names=NAMES))
 
     def tensor(stored: Any) -> Tensor:

@@ -1,4 +1,4 @@
-"""Small universal checkpoints for tests: known tensors, and a disk that counts, fails or dies at a chosen call."""
+"""Small universal checkpoints with known tensors, and a disk that fails or kills the process at a chosen call."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def save(
     disk: Disk | None = None,
     piece: int = 50_000,
 ) -> Checkpoint:
-    """Write tensors(seed) in pieces of `piece` elements, skipping what a resumed write has."""
+    """Write tensors(seed) in pieces of `piece` elements. A resumed write skips the pieces that are already stored."""
     found = tensors(seed, scale)
     with Writer(target, options or WriteOptions(fsync=False), disk) as writer:
         writer.begin(plans(found))
@@ -77,7 +77,7 @@ def save(
 
 
 class FaultyDisk(Disk):
-    """Counts the calls that change something; at call `at` it dies, or fails as a full disk does from then on."""
+    """Counts modifying calls. From call `at` on it raises ENOSPC, or kills the process if `die` is set."""
 
     def __init__(self, at: int = -1, *, die: bool = False) -> None:
         self.calls = 0
@@ -89,7 +89,7 @@ class FaultyDisk(Disk):
         if self._at < 0 or self.calls < self._at:
             return
         if self._die:
-            if data is not None:  # torn: half of it got there
+            if data is not None:  # a torn write: only half of the data is stored
                 os.pwrite(fd, data[: len(data) // 2], offset)
             os.kill(os.getpid(), signal.SIGKILL)
         raise OSError(errno.ENOSPC, "No space left on device")

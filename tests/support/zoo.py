@@ -40,7 +40,7 @@ class Cell(nn.Module):
 
 
 class Handwritten(nn.Module):
-    """Loose parameters, skip connections between blocks, a loss in an attribute, buffers, and a tie by function."""
+    """A model with top-level parameters, skip connections, a loss in an attribute, buffers and a functional tie."""
 
     def __init__(self, dropout=0.1):
         super().__init__()
@@ -61,7 +61,7 @@ class Handwritten(nn.Module):
 
 
 def build(name, dropout=0.1):
-    """The model of that name, with the weights of one seed."""
+    """Build the named model with weights from a fixed seed."""
     torch.manual_seed(11)
     if name == "handwritten":
         return Handwritten(dropout)

@@ -1,4 +1,4 @@
-"""What a campaign of lost hosts says that it has shown, over several interrupted runs."""
+"""The host-loss campaign's log tracks which combinations were verified, across interrupted runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def result(lost: list[list[int]], wrong: list[str] | None = None, policy: str = 
     return {"code": "2+1", "policy": policy, "lost": lost, "wrong": wrong or [], **whole}
 
 
-def test_a_combination_is_shown_only_by_a_job_of_its_policy_that_ended_right(tmp_path: Path) -> None:
+def test_a_combination_is_verified_only_by_a_successful_job_with_the_same_policy(tmp_path: Path) -> None:
     log = Log("wait", tmp_path / "out", False, Clock(time.monotonic()))
     log.add(result([[0]]))
     log.add(result([[1]], ["w differs"]))
@@ -26,7 +26,7 @@ def test_a_combination_is_shown_only_by_a_job_of_its_policy_that_ended_right(tmp
     assert log.says("2+1") == "1 of 3 combinations shown, 1 jobs wrong"
 
 
-def test_a_resumed_campaign_knows_what_was_shown_and_a_new_one_forgets(tmp_path: Path) -> None:
+def test_a_resumed_campaign_keeps_earlier_results_and_a_new_one_discards_them(tmp_path: Path) -> None:
     out, clock = tmp_path / "out", Clock(time.monotonic())
     Log("wait", out, False, clock).add(result([[0], [2]]))
     resumed = Log("wait", out, True, clock)

@@ -1,17 +1,17 @@
-"""The house rules that a reader relies on, read from the source with ast: nothing is imported or run.
+"""Structural rules for the source. They are checked with ast, so nothing is imported or run.
 
-    launcher ─┬─▶ ckpt ─▶ proto                 an import may point right, or stay; never left, nor from
-    runtime  ─┘                                 launcher to runtime: it starts ranks, it does not load them
-    launcher: cli ─▶ agent, coordinator         a folder is a process; what lies beside them is for all
-    pure modules                                reach no torch, grpc, socket, time, os, threading, subprocess
-    all modules                                 have no circle of imports, also not for types
-    every module                                opens with a docstring; 600 lines, functions 60
-    where a tensor lies                         is known to two modules
-    the packages                                no time.sleep, no handler that hides any error; pickle in one module;
-                                                no class name for two things
+    launcher ─┬─▶ ckpt ─▶ proto             imports follow the arrows or stay inside a package;
+    runtime  ─┘                             the launcher starts ranks but never imports the runtime
+    launcher: cli ─▶ agent, chaos           each of these folders, and coordinator, is a process; the rest is shared
+    pure modules                            do not reach torch, grpc, socket, time, os, threading or subprocess
+    all modules                             have no import cycles, including type-only imports
+    every module                            starts with a docstring; at most 600 lines, and 60 per function
+    accelerator APIs                        are used in only two modules
+    the packages                            have no time.sleep, no handler that hides every error, pickle in only
+                                            one module, and unique class names
 
-Each rule is a function of one module that lists what breaks it. The first half of this file shows each rule
-a module that breaks it, so that a rule which finds nothing any more is itself found.
+Each rule is a function that takes a module and lists its violations. The first tests give each rule a module that
+violates it, so that a rule that stops detecting anything is noticed.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ ROOT: Final = Path(__file__).parents[3]
 BELOW: Final = {"launcher": ("ckpt", "proto"), "runtime": ("ckpt", "proto"), "ckpt": ("proto",), "proto": ()}
 """What each package may import besides itself."""
 PROCESSES: Final = {"cli": ("agent", "chaos"), "agent": (), "chaos": (), "coordinator": ()}
-"""What a process of the launcher may import besides itself and what is shared; `holdfast run` becomes the agent."""
+"""What each launcher process may import besides itself and shared modules. `holdfast run` becomes the agent."""
 PUBLIC: Final = "runtime/public/"
-LINES_MAX: Final = 600  # a file ends where one can stop reading: at 400, pieces were cut off that belong together
+LINES_MAX: Final = 600  # a limit of 400 forced related code into separate files
 FUNCTION_LINES_MAX: Final = 60
 IMPURE: Final = frozenset({"torch", "grpc", "socket", "time", "os", "threading", "subprocess"})
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
-UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # which lets it make plain values only
-SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.group"})  # who knows accelerators
+UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # restricted to plain values
+SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.group"})  # may use accelerator APIs
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
 RUNTIME: Final = "holdfast.runtime"
-"""Every import of a module of ranks runs its __init__ first, and with it torch: that is no impurity of the module."""
+"""Importing any runtime module runs this package's __init__, which imports torch. That does not count as impure."""
 PURE: Final = (
     *sorted(f"holdfast.proto.{path.stem}" for path in (ROOT / "proto").glob("[!_]*.py")),
     *sorted(f"holdfast.proto.recovery.{path.stem}" for path in (ROOT / "proto" / "recovery").glob("[!_]*.py")),
@@ -113,7 +113,7 @@ Names = list[tuple[str, ast.AST]]
 
 @dataclass(frozen=True)
 class Module:
-    """One source file: its import name, whether it is a package's __init__, its text."""
+    """One source file. `name` is its import name, and `package` is true for an __init__.py."""
 
     name: str
     text: str
@@ -126,7 +126,7 @@ class Module:
 
     @property
     def root(self) -> str:
-        """`runtime` of holdfast.runtime.x; empty for an example."""
+        """The top-level package, such as `runtime` for holdfast.runtime.x. Empty for an example."""
         parts = self.name.split(".")
         return parts[1] if parts[0] == "holdfast" and len(parts) > 1 else ""
 
@@ -141,12 +141,12 @@ def nodes_of(tree: ast.AST) -> list[ast.AST]:
 
 @cache
 def _parsed(text: str) -> ast.Module:
-    """Nearly every rule asks for the same trees."""
+    """Parse with a cache, because nearly every rule needs the same trees."""
     return ast.parse(text)
 
 
 def packages() -> list[Module]:
-    """Every module of the four packages; generated code is not ours to judge."""
+    """Every module of the four packages, except generated code."""
     return [
         _read(path, f"holdfast.{'.'.join(path.relative_to(ROOT).with_suffix('').parts)}")
         for root in BELOW
@@ -185,7 +185,7 @@ def imported(module: Module, nodes: Iterator[ast.AST] | None = None) -> Names:
 
 
 def _resolved(module: Module, node: ast.ImportFrom) -> str:
-    """What `from ..x` stands for in this module."""
+    """The absolute module name that `from ..x` refers to in this module."""
     if not node.level:
         return node.module or ""
     parts = module.name.split(".")
@@ -210,7 +210,7 @@ def at_import(module: Module) -> Iterator[ast.AST]:
 
 
 def points_left(module: Module) -> list[str]:
-    """Imports of a package that the module's own does not stand on, type-only ones included."""
+    """Imports of a package that BELOW does not allow, including type-only imports."""
     found = []
     for name, node in imported(module):
         parts = name.split(".")
@@ -221,7 +221,7 @@ def points_left(module: Module) -> list[str]:
 
 
 def other_processes(module: Module) -> list[str]:
-    """Imports, in the launcher, of what runs in another process; what is shared imports of none."""
+    """Launcher imports of another process's code. Shared modules must not import the code of any process."""
 
     def folder(name: str) -> str:
         parts = [*name.split("."), "", "", ""]
@@ -265,7 +265,7 @@ def crossed_imports(module: Module) -> list[str]:
 
 
 def spelt_wrong(module: Module) -> list[str]:
-    """Imports not relative inside a package and absolute across: mypy would see two of each class."""
+    """Imports that are absolute inside a package or relative across packages, which make mypy see classes twice."""
     if module.path.startswith(PUBLIC):
         return []  # installed as `holdfast` itself, one level up
     found = []
@@ -279,12 +279,12 @@ def spelt_wrong(module: Module) -> list[str]:
 
 
 def impurities(module: Module) -> list[str]:
-    """Imports, anywhere in the module, of what a pure module does without."""
+    """Imports of IMPURE modules anywhere in the module."""
     return [module.at(node, f"imports {name}") for name, node in imported(module) if name.split(".")[0] in IMPURE]
 
 
 def reached_impurities(start: Module, known: dict[str, Module]) -> list[str]:
-    """Impure modules that importing `start` runs into through ours, packages' __init__ included."""
+    """Impure modules that importing `start` loads through Holdfast's modules, including package __init__ files."""
     waiting, seen, found = [start.name], set(), []
     while waiting:
         name = waiting.pop()
@@ -301,7 +301,7 @@ def reached_impurities(start: Module, known: dict[str, Module]) -> list[str]:
 
 
 def needs(modules: Iterable[Module]) -> dict[str, set[str]]:
-    """Module -> those of the others that it imports anywhere, for types only too."""
+    """Map each module to the other given modules that it imports anywhere, including type-only imports."""
     listed = {module.name: module for module in modules}
     return {
         module.name: {
@@ -314,7 +314,7 @@ def needs(modules: Iterable[Module]) -> dict[str, set[str]]:
 
 
 def circles(modules: Iterable[Module]) -> list[str]:
-    """Modules that need each other, however far around."""
+    """Modules that are part of an import cycle of any length, or depend on one."""
     left = needs(modules)
     while free := {name for name, needed in left.items() if not needed & left.keys()}:
         left = {name: needed for name, needed in left.items() if name not in free}
@@ -367,18 +367,18 @@ def sleeps(module: Module) -> list[str]:
 
 
 def selects(module: Module) -> list[str]:
-    """select() refuses descriptors above 1023: holdfast.ckpt.ipc.sockets.readable does not."""
+    """Calls of select(), which fails for descriptors above 1023. Use holdfast.ckpt.ipc.sockets.readable instead."""
     called = [node for node in nodes_of(module.tree) if isinstance(node, ast.Call)]
     return [module.at(node, "select.select") for node in called if ast.unparse(node.func) == "select.select"]
 
 
 def knows_accelerators(module: Module) -> list[str]:
-    """Words of torch for where a tensor lies, but for the two modules that may ask."""
+    """Uses of torch's accelerator APIs outside the two modules in SEAM."""
     found = []
     for node in nodes_of(module.tree) if module.name not in SEAM else ():
         word = node.attr if isinstance(node, ast.Attribute) else node.arg if isinstance(node, ast.keyword) else ""
         if word in ACCELERATORS or (isinstance(node, ast.Constant) and node.value == "cuda"):
-            found.append(module.at(node, f"{word or node.value}: what lies where is device.py's"))
+            found.append(module.at(node, f"{word or node.value}: use runtime/device/backend.py instead"))
     return found
 
 
@@ -389,7 +389,7 @@ def pickles(module: Module) -> list[str]:
 
 
 def named_twice(modules: Iterable[Module]) -> dict[str, list[str]]:
-    """Class names of several modules; what begins with an underscore is its own module's."""
+    """Public class names that are defined in more than one module."""
     found: dict[str, list[str]] = {}
     for module in modules:
         for node in module.tree.body:
@@ -398,7 +398,7 @@ def named_twice(modules: Iterable[Module]) -> dict[str, list[str]]:
     return {name: places for name, places in found.items() if len(places) > 1}
 
 
-# ---- each rule finds what it is for -----------------------------------------------------------------------
+# ---- each rule detects a violation - -----------------------------------------------------------------------
 
 Rule = Callable[[Module], list[str]]
 
@@ -412,7 +412,7 @@ def test_the_launcher_may_name_the_program_of_a_rank_but_not_import_it() -> None
     assert len(points_left(_broken("from holdfast.runtime import rng", "holdfast.launcher.agent"))) == 1
 
 
-def test_in_the_launcher_a_folder_is_a_process() -> None:
+def test_launcher_processes_import_only_allowed_folders() -> None:
     text = "from ..agent import loop"
     assert other_processes(_broken(text, "holdfast.launcher.cli.run")) == []
     assert len(other_processes(_broken(text, "holdfast.launcher.coordinator.job"))) == 1
@@ -475,11 +475,11 @@ def test_a_module_that_breaks_a_rule_is_found(rule: Rule, text: str) -> None:
         (pickles, "import json"),
     ],
 )
-def test_a_module_that_keeps_a_rule_is_not_found(rule: Rule, text: str) -> None:
+def test_a_module_that_follows_a_rule_is_not_reported(rule: Rule, text: str) -> None:
     assert rule(_broken(text)) == []
 
 
-def test_an_impurity_behind_another_module_is_found_but_not_one_that_importing_does_not_run() -> None:
+def test_indirect_impure_imports_are_found_only_if_they_run_on_import() -> None:
     pure = _broken("from .other import f", "holdfast.ckpt.pieces")
     other = _broken("def f():\n    import torch\n", "holdfast.ckpt.other")
     package = Module("holdfast.ckpt", "from typing import TYPE_CHECKING\n", package=True)
@@ -493,27 +493,27 @@ def test_an_impurity_behind_another_module_is_found_but_not_one_that_importing_d
     assert len(reached_impurities(pure, known)) == 2
 
 
-def test_modules_that_need_each_other_are_found_also_if_only_for_types() -> None:
+def test_import_cycles_are_found_including_type_only_imports() -> None:
     one = _broken("if TYPE_CHECKING:\n    from .b import B", "holdfast.runtime.a")
     two, three = _broken("from . import c", "holdfast.runtime.b"), _broken("from .a import A", "holdfast.runtime.c")
     assert len(circles([one, two, three])) == 3
     assert circles([one, two, _broken("import torch", "holdfast.runtime.c")]) == []
 
 
-def test_a_class_name_for_two_things_is_found() -> None:
+def test_a_duplicate_class_name_is_found() -> None:
     one, two = _broken("class Part: ..."), _broken("class _Own: ...\nclass Part: ...")
     assert list(named_twice([one, two, _broken("class _Own: ...")])) == ["Part"]
 
 
-# ---- the house keeps them ---------------------------------------------------------------------------------
+# ---- the source follows the rules--------------------------------------------------------------------------
 
 
-def test_no_modules_need_each_other() -> None:
+def test_there_are_no_import_cycles() -> None:
     _nothing(circles(packages()))
 
 
-def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:
-    """A script that does not use our Trainer can be one."""
+def test_snapshot_and_recovery_modules_do_not_import_the_engine() -> None:
+    """Snapshots and recovery must also work for a script that does not use Trainer."""
     needed, seen = needs(packages()), set[str]()
     waiting = [f"holdfast.runtime.{name}" for name in SERVE_ANY_OWNER]
     while waiting:
@@ -523,7 +523,7 @@ def test_what_serves_any_owner_of_a_state_knows_no_engine() -> None:
     assert "holdfast.runtime.trainer.engine" not in seen
 
 
-def test_no_class_name_stands_for_two_things() -> None:
+def test_class_names_are_unique() -> None:
     _nothing([place for places in named_twice(packages()).values() for place in places])
 
 
@@ -537,7 +537,7 @@ def test_the_source_is_found() -> None:
     [points_left, other_processes, spelt_wrong, hidden_errors, sleeps, selects, knows_accelerators, pickles],
     ids=lambda r: r.__name__,
 )
-def test_the_packages_keep(rule: Rule) -> None:
+def test_the_packages_follow(rule: Rule) -> None:
     _nothing([line for module in packages() for line in rule(module)])
 
 
@@ -558,7 +558,7 @@ def test_tests_benchmarks_and_examples_follow(rule: Rule, hint: str) -> None:
 
 
 @pytest.mark.parametrize("rule", [undocumented, too_long], ids=lambda r: r.__name__)
-def test_the_packages_and_examples_keep(rule: Rule) -> None:
+def test_the_packages_and_examples_follow(rule: Rule) -> None:
     _nothing([line for module in packages() + examples() for line in rule(module)])
 
 
@@ -566,7 +566,7 @@ def test_the_packages_and_examples_keep(rule: Rule) -> None:
 def test_a_pure_module_stays_pure(name: str) -> None:
     known = {module.name: module for module in packages()}
     if name not in known:
-        pytest.fail(f"{name} is listed as pure and not there; if it was renamed, rename it here", pytrace=False)
+        pytest.fail(f"{name} is listed in PURE but does not exist; if it was renamed, update PURE", pytrace=False)
     _nothing(impurities(known[name]) + reached_impurities(known[name], known))
 
 
