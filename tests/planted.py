@@ -215,7 +215,7 @@ blind, moving layers: a rank that takes over a layer always gets the first repli
     among[new.index(rank) % len(among)] ─▶ among[0]
 blind, TCP transport: connections keep the 30 s timeout of their handshake
     runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
-    sock.settimeout(None)  # whatever default the script has set ─▶ pass
+    sock.settimeout(None)  # override any default that the script has set ─▶ pass
 blind, in-memory snapshots: buffers are copied during the next step without being cloned first
     runtime/snapshot/writer.py ─▶ unit/runtime/state/test_owner.py
     self._captured(clone=True) ─▶ self._captured()
