@@ -100,7 +100,7 @@ LONG_soak = $(call WITHIN,8,60) $(CAMPAIGN)soak $(call SIZED,--minutes 1 --layou
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/holdfast bench goodput $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
-	-k 'not (test_smoke or other_world or other_ranks or master_copy or tied_models or its_universal or holds_deepspeeds)'
+	-k 'not (test_smoke or other_world or master_copy or tied_models or its_universal or loads_deepspeeds_state)'
 LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
 	$(call SIZED,$(INTEROP_SAMPLE)) tests/interop
 CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_jobset or sigterm_to_the_driver'

@@ -176,8 +176,7 @@ class Half:
         """Start a fill. The caller must then write every piece and call finish().
 
         All checks precede the first store, so an error leaves the previous snapshot intact. From the FILLING store
-        until
-        finish(), the buffer holds nothing that can be restored.
+        until finish(), the buffer holds nothing that can be restored.
 
         Args:
             step: The step of the snapshot.
@@ -429,8 +428,7 @@ class Half:
         """Yield the STATE word of a complete, uncorrupted fill, and raise if it changes during the block.
 
         If a writer overwrites the buffer during the block, that replaces any error that the block raised, because a
-        table that
-        is partly from the next fill is not corruption.
+        table that is partly from the next fill is not corruption.
         """
         word = self._words[HeaderWord.STATE]
         state = _state(word, self._words[HeaderWord.VERDICT])

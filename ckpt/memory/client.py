@@ -62,8 +62,7 @@ class SmpClient(Client):
     """A connection to the host's snapshot manager.
 
     Methods identify a buffer by `slot`, the rank whose state it holds, and `half`, its index within the slot. Every
-    method
-    raises PeerLost if the manager is gone or misses the deadline.
+    method raises PeerLost if the manager is gone or misses the deadline.
 
     Args:
         socket_name: The name of the manager's abstract Unix socket.

@@ -234,9 +234,9 @@ def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
     """Read rank pids from the agent's pipe until it closes, then kill the ranks that are still running.
 
     Any program can be a rank, so this needs no cooperation from it. A line with 0 announces a rank whose pid will
-    follow
-    once it has started. If the agent dies before sending that pid, the rank is found by its environment: `name` is this
-    manager's socket name, and `agent` is the agent's own environment. After an orderly shutdown no ranks remain.
+    follow once it has started. If the agent dies before sending that pid, the rank is found by its environment: `name`
+    is this manager's socket name, and `agent` is the agent's own environment. After an orderly shutdown no ranks
+    remain.
     """
     ranks: dict[int, int] = {}
     announced = False

@@ -89,8 +89,7 @@ class ArenaStore:
         """Raise SnapshotError unless all declared memory fits. After one success, the check is not repeated.
 
         Waits up to `parity_wait_s` for the parity service to declare its memory. Returns a line for the user to the
-        first
-        caller that passes `report`, and an empty string to all others.
+        first caller that passes `report`, and an empty string to all others.
         """
         with self.changed:
             self.changed.wait_for(lambda: PARITY_SLOT in self._expected or self._budget is not None, parity_wait_s)
@@ -167,10 +166,8 @@ class ArenaStore:
         """Take over memory that a rank still maps. The store owns `fd` from this call on.
 
         Returns True if the store now holds this memory. Returns False if it holds a newer step in other memory, or a
-        complete
-        snapshot while the offer has none; the rank must then request that memory. Raises SnapshotCorrupt if the memory
-        is not a
-        buffer of this job or its size is not sealed.
+        complete snapshot while the offer has none; the rank must then request that memory. Raises SnapshotCorrupt if
+        the memory is not a buffer of this job or its size is not sealed.
         """
         with self.changed:
             held = self._held.get((slot, half))
@@ -310,8 +307,7 @@ class ArenaStore:
         """Seal `fill` with the digest that the parity service computed over `memory`, without reading it again.
 
         Returns False if the fill was overwritten or already sealed with another digest. Raises SnapshotIncomplete if
-        the memory
-        was replaced, because fill numbers restart in new memory.
+        the memory was replaced, because fill numbers restart in new memory.
         """
         with self._use(slot, half) as held, self.changed:
             buffer = held.mapped.half
@@ -323,7 +319,7 @@ class ArenaStore:
                 self._change()
             return buffer.holds(fill) and buffer.state is HalfState.SEALED and buffer.sealed_digest() == digest
 
-    # ---- queries ----- ------------------------------------------------------------------------------------
+    # ---- queries ------------------------------------------------------------------------------------------
 
     def holds(self) -> bool:
         """Whether any buffer holds a restorable snapshot."""

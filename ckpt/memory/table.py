@@ -119,8 +119,7 @@ def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
     """Compute the size that a snapshot buffer needs.
 
     The table's share is an upper bound rounded to 64 KiB, so that a step number or a scheduler state that grows by a
-    digit
-    does not require a new buffer.
+    digit does not require a new buffer.
 
     Args:
         entries: The tensor pieces.

@@ -74,7 +74,7 @@ class Peers:
         self._records: dict[tuple[int, int, int, int, int], Sealed] = {}
         self._wanted: tuple[frozenset[int], int] = frozenset(), -1
 
-    # ---- membership -- -----------------------------------------------------------------------------------
+    # ---- membership --------------------------------------------------------------------------------------
 
     def set_hosts(self, addresses: Mapping[int, str]) -> None:
         """Set the addresses of the other hosts, by number, and close connections to any other address."""

@@ -118,7 +118,7 @@ class ParityStore:
         self.gather: Callable[[int, int], None] = lambda number, step: None
         """Calls open() once the step's records have arrived. Raises SnapshotIncomplete if they do not arrive."""
 
-    # ---- state --------- ----------------------------------------------------------------------------------
+    # ---- state --------------------------------------------------------------------------------------------
 
     def set_placement(self, placement: Placement | None, me: int) -> None:
         """Switch to a new placement, abandoning an open fill of the previous one."""

@@ -150,7 +150,7 @@ class Attempt:
         """Wait before the next poll."""
         self._left.wait(POLL_S)
 
-    # ---- context manager - -----------------------------------------------------------------------------
+    # ---- context manager -------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         if self.leader == self._host:

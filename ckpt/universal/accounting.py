@@ -149,11 +149,9 @@ def evened(checkpoint: Checkpoint) -> Checkpoint:
     """Return the checkpoint as stored by formats that use one flat tensor per state, and one step, for each group.
 
     Every parameter of a group gets all of the group's states (zeros where it had none) and a master copy, in a dtype
-    that
-    represents every value, and the group's latest step. States are omitted if their shape differs from their
-    parameter's
-    or their dtypes have no common dtype. An ungrouped parameter keeps its master copy only if it has no weight. The new
-    tensors have no slabs.
+    that represents every value, and the group's latest step. States are omitted if their shape differs from their
+    parameter's or their dtypes have no common dtype. An ungrouped parameter keeps its master copy only if it has no
+    weight. The new tensors have no slabs.
     """
     grouped = {name for group in checkpoint.groups for name in group.params}
     own: dict[str, dict[str, TensorState]] = {name: {} for name in grouped}
@@ -314,7 +312,7 @@ def notes_of(checkpoint: Checkpoint) -> list[str]:
     return [str(note) for note in notes] if isinstance(notes, list) else []
 
 
-# ---- losses - -------------------------------------------------------------------------------------------------
+# ---- losses ---------------------------------------------------------------------------------------------------
 
 
 def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:

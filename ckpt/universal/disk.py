@@ -181,10 +181,8 @@ def write_back(fd: int, offset: int, nbytes: int) -> None:
     """Ask the kernel to start writing a range to disk, without waiting for it.
 
     With only a final fsync, the disk is idle during the computation and the process is idle during the write. The
-    kernel
-    also throttles a writer that has many dirty pages, to a fifth of the disk's speed in one measurement. This call is
-    only
-    a hint, and does nothing where `sync_file_range` is unavailable.
+    kernel also throttles a writer that has many dirty pages, to a fifth of the disk's speed in one measurement. This
+    call is only a hint, and does nothing where `sync_file_range` is unavailable.
     """
     call = _sync_file_range()
     if call is not None:

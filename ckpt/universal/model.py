@@ -87,8 +87,7 @@ class Slab:
 
     Exactly one of `box` and `flat` is set. Elements are stored in row-major order unless a box has `strides`, as a
     transposed or sliced tensor in another framework's file does. There is one non-negative stride per dim, in elements,
-    and
-    element [0, ...] is at the start of the span.
+    and element [0, ...] is at the start of the span.
     """
 
     span: Span

@@ -161,7 +161,7 @@ class Foreign:
             mapped = client.arena(PARITY_SLOT - 1 - self._rank, 0, HEADER_BYTES + PAGE_BYTES)
         return LeasePage(memoryview(mapped.half.memory)[HEADER_BYTES:])
 
-    # ---- the resume step and snapshot retention --- --------------------------------------------------
+    # ---- the resume step and snapshot retention ------------------------------------------------------
 
     def resume_step(self, steps: Collection[int]) -> int:
         """Return the newest step that all ranks can restore, or 0. `steps` are this rank's. Waits for all ranks."""

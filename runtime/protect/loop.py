@@ -221,7 +221,7 @@ class ProtectedLoop:
         if self._batches is not None:
             self._session.refuse(
                 ConfigError(
-                    "run.batches() was already called: a script can have only one training loop and one loader. For"
+                    "run.batches() was already called: a script can have only one training loop and one loader. For "
                     "epochs, write `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
                 )
             )
@@ -280,7 +280,7 @@ class ProtectedLoop:
             self._uncommitted += 1
             if self._uncommitted == UNCOMMITTED:
                 self.notify(
-                    f"nothing is protected: no step was committed in {UNCOMMITTED} optimizer updates. Loop over"
+                    f"nothing is protected: no step was committed in {UNCOMMITTED} optimizer updates. Loop over "
                     "run.batches(), or call run.commit() after each step"
                 )
 

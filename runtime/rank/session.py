@@ -323,7 +323,7 @@ class Session:
         sys.stdout.flush()
         raise SystemExit(2)
 
-    # ---- entering a generation ---- ------------------------------------------------------------------
+    # ---- entering a generation -----------------------------------------------------------------------
 
     def rejoin(self, rank: StatefulRank, error: Fenced | PeerLost | SnapshotError) -> None:
         """Join the newest generation and resume `rank` in it. Returns once its state is restored."""

@@ -275,9 +275,8 @@ class Engine:
         """Start training over `group` once all ranks agree on their position. Raises ConfigError if they do not.
 
         The ranks also exchange their parameter names, to find tied weights, and their snapshot holdings. `left` has
-        OptimizerOverrides.parting() of the ranks that have left. Returns why the run is inexact from here on (empty
-        if it is
-        exact), and the holdings of all ranks.
+        OptimizerOverrides.parting() of the ranks that have left. Returns why the run is inexact from here on (empty if
+        it is exact), and the holdings of all ranks.
         """
         self._group, self._tied = group, TiedGradients()
         self._executor.attach(group)
@@ -492,7 +491,7 @@ class Engine:
         schedule = getattr(self.state.scheduler, "last_epoch", None)
         return {"step": self.step, "loss scale": self.scaler.scale, "position of the schedule": schedule}
 
-    # ---- StateOwner (state/owner.py) ---- --------------------------------------------------------------
+    # ---- StateOwner (state/owner.py) -------------------------------------------------------------------
 
     @property
     def partition(self) -> int:

@@ -127,7 +127,7 @@ def _chunk_bytes(groups: Sequence[HostGroup], longest: int, align: int) -> int:
     return max(chunk for chunk, cost in costs.items() if cost <= 1.01 * least)
 
 
-# ---- warnings for the operator ------------------------- ---------------------------------------------------
+# ---- warnings for the operator -----------------------------------------------------------------------------
 
 
 def _weakest(rows: Sequence[Row], hosts: Sequence[HostInfo], redundancy: Redundancy) -> list[str]:
@@ -209,7 +209,7 @@ def _check(slots: Sequence[SlotInfo], hosts: Sequence[HostInfo], number: int) ->
         raise ConfigError(f"placement {number}: its number must be 0..{NUMBER_MAX}")
 
 
-# ---- after a host loss - -----------------------------------------------------------------------------------
+# ---- after a host loss -------------------------------------------------------------------------------------
 
 
 def survivable(placement: Placement, lost: Collection[int]) -> dict[int, int]:

@@ -205,7 +205,7 @@ class Placement:
                 [[number for chunk in stripe.data for number in (chunk.slot, chunk.start // self.chunk)], stripe.parity]
                 for stripe in self.stripes
             ],
-            "warnings": self.warnings,
+            "warnings": self.warnings,  # hashed into digest(), so all hosts must word them alike
         }
         return json.dumps(value, separators=(",", ":"))
 
@@ -278,7 +278,7 @@ def replica_sets(slots: tuple[SlotInfo, ...]) -> Sets:
     return {replicas: frozenset(of) for replicas, of in hosts.items()}
 
 
-# ---- parsing and validation -- -----------------------------------------------------------------------------
+# ---- parsing and validation --------------------------------------------------------------------------------
 
 
 def _stripes(

@@ -100,7 +100,7 @@ def is_stacked(checkpoint: Checkpoint, layout: MappingFile) -> bool:
     return made and not any(found.get(rule.over, "").isdigit() for rule, found in taken)
 
 
-# ---- resolving ----- -------------------------------------------------------------------------------------------
+# ---- resolving -------------------------------------------------------------------------------------------------
 
 
 class _Resolver:

@@ -153,8 +153,7 @@ class Merged(View):
         """Order the sources by weight and contents only, so that the sum does not depend on the argument order.
 
         Tensors are ordered by the digest of a sample, and ties are broken by the digest of all bytes. Tensors that
-        still tie
-        are identical, so their order does not matter.
+        still tie are identical, so their order does not matter.
         """
         with self._order_lock:
             known = self._order.get(tensor.key)

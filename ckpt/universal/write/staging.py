@@ -81,10 +81,8 @@ class SlabProgress:
     """Tracks the written chunks of one slab and their digests. Callers hold a lock around everything but `fresh`.
 
     A chunk that arrives complete is digested from memory while it is still in the CPU cache. A chunk that arrives in
-    parts
-    is hashed incrementally if the parts are in order, and is otherwise read back once complete, so it needs only one
-    hash
-    state. A finished chunk never changes: data that arrives for it again is skipped or compared.
+    parts is hashed incrementally if the parts are in order, and is otherwise read back once complete, so it needs only
+    one hash state. A finished chunk never changes: data that arrives for it again is skipped or compared.
     """
 
     def __init__(self, index: int, file: int, tensor: TensorState, slab: Slab) -> None:
@@ -257,7 +255,7 @@ class StagedFiles:
             self._disk.allocate(fd, file.nbytes)
             self._disk.pwrite(fd, memoryview(file.header), 0)
 
-    # ---- resuming an interrupted write - -------------------------------------------------------------------
+    # ---- resuming an interrupted write ---------------------------------------------------------------------
 
     def _reuse_chunks(self, chunks: Mapping[tuple[int, int], str]) -> None:
         """Read back the journaled chunks. Those whose digests do not match are written again."""

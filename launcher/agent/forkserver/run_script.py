@@ -38,7 +38,7 @@ HEADER: Final = struct.Struct("!I")
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
 
-# ---- start-up ----- ---------------------------------------------------------------------------------------
+# ---- start-up ---------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

@@ -398,7 +398,7 @@ def named_twice(modules: Iterable[Module]) -> dict[str, list[str]]:
     return {name: places for name, places in found.items() if len(places) > 1}
 
 
-# ---- each rule detects a violation - -----------------------------------------------------------------------
+# ---- each rule detects a violation -------------------------------------------------------------------------
 
 Rule = Callable[[Module], list[str]]
 

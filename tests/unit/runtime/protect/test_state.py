@@ -325,7 +325,7 @@ def test_a_step_costs_less_than_a_millisecond_for_a_thousand_parameters() -> Non
     assert min(took) < 2e-3, "twice the goal: a busy machine is slower"
 
 
-# ---- unsupported state - --------------------------------------------------------------------------------------
+# ---- unsupported state ----------------------------------------------------------------------------------------
 
 
 class Holds:

@@ -83,7 +83,7 @@ def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], da
     assert steps[choose_half(steps, keep)] in (NO, *(step for step in steps if step != keep))
 
 
-# ---- reports at the barrier ---- ---------------------------------------------------------------------------
+# ---- reports at the barrier --------------------------------------------------------------------------------
 
 
 def told(*ranks: tuple[int, ...]) -> list[Holdings]:

@@ -30,7 +30,7 @@ from support.crew import Crew, FakeSession, assert_equal  # noqa: E402
 from support.protected import JOB, TOKEN, Host  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 
-# ---- a script without a Trainer -- -----------------------------------------------------------------------
+# ---- a script without a Trainer --------------------------------------------------------------------------
 
 
 class Plain(StateOwner):
@@ -262,7 +262,7 @@ def test_a_reported_step_is_snapshotted_even_if_the_next_steps_data_cannot_be_re
     assert torch.equal(second.state()["0.weight@weight"], whole.state()["0.weight@weight"])
 
 
-# ---- a step pending on some ranks -- --------------------------------------------------------------------
+# ---- a step pending on some ranks -----------------------------------------------------------------------
 
 
 def test_a_snapshot_copied_after_a_recovery_is_marked_as_owed(host: Host) -> None:

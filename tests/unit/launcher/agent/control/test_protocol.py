@@ -159,7 +159,7 @@ def test_a_coordinator_without_a_quorum_keeps_its_agents_but_renews_no_lease() -
         assert agent.patience_ns() > SILENT_NS
 
 
-# ---- promises ------- ---------------------------------------------------------------------------------------------
+# ---- promises -----------------------------------------------------------------------------------------------------
 
 
 def test_an_agent_acknowledges_promises_and_cluster_states() -> None:
@@ -187,7 +187,7 @@ def test_the_cluster_state_of_the_newer_coordinator_is_kept() -> None:
     assert agent.cluster is told[1], "from one coordinator, the last state wins"
 
 
-# ---- reconnecting ----- -------------------------------------------------------------------------------------------
+# ---- reconnecting -------------------------------------------------------------------------------------------------
 
 
 def test_a_new_stream_starts_with_live_ranks_then_unsent_messages_then_finished_ranks() -> None:
