@@ -430,7 +430,7 @@ def test_a_job_that_does_not_end_is_killed_and_fails_with_the_output_of_all_host
         for index in range(2):
             job.start(index)
         hosts[1].wait_for("I am 1", WITHIN_S)
-        with pytest.raises(AssertionError, match=r"(?s)no end within.*I am 0.*I am 1"):
+        with pytest.raises(AssertionError, match=r"(?s)did not finish within.*I am 0.*I am 1"):
             job.wait(0.5)
         assert [host.pids() for host in hosts] == [[], []]
 
