@@ -34,7 +34,7 @@ export PYTHONSAFEPATH := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: help venv demo demo-neighbours test test-jobs try docs test-long interop test-interop interop-smoke check format types proto links chaos bench \
+.PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke check format types proto links chaos bench \
 	bench-checkpoints gpu clean cluster test-cluster
 .DEFAULT_GOAL := help
 
@@ -59,6 +59,9 @@ test: venv  ## run the unit, property and simulator tests, and one real job for 
 
 test-jobs: venv  ## run the remaining multi-process tests
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
+
+test-simulated-gpu: venv  ## run the device code on a simulated GPU; needs g++
+	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m support.simulated_gpu $(PYTEST) -n 3 tests/gpu $(ARGS)
 
 docs: venv links  ## build the manual into build/site; a broken link is an error
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/mkdocs build --strict --quiet

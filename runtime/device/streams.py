@@ -1,0 +1,55 @@
+"""Streams and events of any accelerator. On a CPU, where operations are synchronous, all of this does nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+Mark = torch.Event | None
+"""A point in a stream; None on a CPU."""
+
+
+def current_stream(device: torch.device) -> torch.Stream | None:
+    """This thread's current stream on the device; None for a CPU."""
+    return None if device.type == "cpu" else torch.accelerator.current_stream(device)
+
+
+def mark(device: torch.device) -> Mark:
+    """The point after everything that this thread's current stream has queued on the device."""
+    stream = current_stream(device)
+    return stream.record_event() if stream is not None else None
+
+
+def adopt(stream: torch.Stream | None) -> None:
+    """Make this stream and its device current in one of Holdfast's own threads, for the rest of its life.
+
+    A new thread is on device 0. Even restoring that device at the end of a `with` block would create a context on it.
+    """
+    if stream is not None:
+        torch.accelerator.set_device_index(stream.device)
+        torch.accelerator.set_stream(stream)
+
+
+def used_here(tensor: torch.Tensor) -> torch.Tensor:
+    """Keep the allocator from reusing a tensor of another stream before the current stream has finished with it."""
+    if (stream := current_stream(tensor.device)) is not None:
+        tensor.record_stream(stream)
+    return tensor
+
+
+class SideStream:
+    """A stream for work that runs beside the training kernels."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.stream = None if device.type == "cpu" else torch.Stream(device)
+
+    @contextmanager
+    def after(self, ready: Mark) -> Iterator[None]:
+        """Order the block's work after `ready`, and wait for it to finish. The thread must have adopted the stream."""
+        if self.stream is not None and ready is not None:
+            self.stream.wait_event(ready)
+        yield
+        if self.stream is not None:
+            self.stream.synchronize()
