@@ -2,24 +2,35 @@
 
     engine ── choose_device() ──▶ device ── lock(), mark(), copy_to_host() ──▶ snapshots
 
-Only this module and the data plane (comm/group.py) depend on the device type. All other code must work with tensors on
-any device, and read values with `tolist()` or `cpu()`. The CUDA code has never been run (docs/design/fault-model.md).
+Only this package and the data plane (comm/) depend on the device type. All other code must work with tensors on any
+device, and read values with `tolist()` or `cpu()`. Every accelerator runs the same code, on `torch.accelerator`. It is
+tested on a simulated GPU and has never run on hardware.
+
+Invariant: except for choose_device(), nothing here changes the caller's current device or stream, or creates a context
+on a device that holds none of the state.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import logging
 import os
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 import torch
 
 from holdfast.ckpt.util.madvise import enlarge
 from holdfast.proto.errors import ConfigError
 
+from . import streams
+
 log = logging.getLogger(__name__)
+
+Devices = torch.device | Sequence[torch.device]
+"""One device, or all devices of a rank whose state is on several."""
+_REGISTER_PORTABLE: Final = 1  # cudaHostRegisterPortable: the memory is page-locked for every device
 
 
 class CpuDevice:
@@ -27,6 +38,7 @@ class CpuDevice:
 
     def __init__(self) -> None:
         self.device = torch.device("cpu")
+        self.devices: tuple[torch.device, ...] = (self.device,)
 
     def lock(self, memory: memoryview) -> None:
         """Nothing to do: the CPU can copy into any memory."""
@@ -44,45 +56,65 @@ class CpuDevice:
             torch._foreach_copy_(list(destinations), list(sources))
 
 
-class CudaDevice:
-    """One GPU. Copies run on a low-priority side stream into page-locked arenas. Untested on real hardware."""
+class GpuDevice:
+    """The GPUs that hold a rank's state, usually one. Copies run on a side stream of each into page-locked arenas."""
 
-    def __init__(self, index: int) -> None:
-        self.device = torch.device("cuda", index)
-        torch.cuda.set_device(self.device)
-        self._stream = torch.cuda.Stream(self.device, priority=0)
+    def __init__(self, *devices: torch.device) -> None:
+        self.device, self.devices = devices[0], devices
+        self._streams = {device: torch.Stream(device) for device in devices}
+        self._locked: set[int] = set()
 
     def lock(self, memory: memoryview) -> None:
         """Page-lock an arena before the first copy into it. If that fails, copies are slower but still correct."""
-        runtime = torch.cuda.cudart()
-        if error := int(runtime.cudaHostRegister(_address(memory), memory.nbytes, 0)):
-            runtime.cudaGetLastError()  # Clear the error, or the next training kernel would raise it.
-            log.warning(
-                "a snapshot arena of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
-                memory.nbytes,
-                error,
-            )
+        runtime = getattr(torch.get_device_module(self.device), "cudart", None)
+        if runtime is None:
+            return
+        with torch.accelerator.device_index(self.device.index):
+            error = int(runtime().cudaHostRegister(_address(memory), memory.nbytes, _REGISTER_PORTABLE))
+            if not error:
+                self._locked.add(_address(memory))
+                return
+            # This thread's next kernel launch raises the error again, and torch has no other call that clears it.
+            with contextlib.suppress(RuntimeError):
+                torch.ones(1, device=self.device)
+        log.warning(
+            "a snapshot arena of %d bytes is not page-locked, so copies will be slower: CUDA error %d",
+            memory.nbytes,
+            error,
+        )
 
     def unlock(self, memory: memoryview) -> None:
         """Undo `lock`, before the memory is unmapped."""
-        torch.cuda.cudart().cudaHostUnregister(_address(memory))
+        if (address := _address(memory)) in self._locked:
+            self._locked.remove(address)
+            with torch.accelerator.device_index(self.device.index):
+                torch.get_device_module(self.device).cudart().cudaHostUnregister(address)
 
     def mark(self) -> Any:
-        """Record an event after the optimizer step, for the copy stream to wait on."""
-        event = torch.cuda.Event()
-        event.record()
-        return event
+        """Record an event on each device after the optimizer step, for its copy stream to wait on."""
+        return {device: streams.mark(device) for device in self.devices}
 
     def copy_to_host(self, destinations: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
-        """Copy on the side stream after `mark`; returns when the bytes are in host memory."""
-        with torch.cuda.stream(self._stream):
-            self._stream.wait_event(mark)
-            for destination, source in zip(destinations, sources, strict=True):
-                destination.copy_(source, non_blocking=True)
-        self._stream.synchronize()
+        """Copy on the side streams after `mark`, and return when the bytes are in host memory. Any thread."""
+        pairs: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+        for destination, source in zip(destinations, sources, strict=True):
+            pairs.setdefault(source.device, []).append((destination, source))
+        with contextlib.ExitStack() as copies:  # Also after an error, no copy may outlive this call.
+            for device in filter(pairs.__contains__, self.devices):
+                stream = self._streams[device]
+                copies.callback(stream.synchronize)
+                with streams.using(stream):
+                    stream.wait_event(mark[device])
+                    for destination, source in pairs.pop(device):
+                        destination.copy_(source, non_blocking=True)
+            for device, unmarked in pairs.items():  # Host tensors, and any that have moved to another device.
+                if device.type != "cpu":
+                    torch.accelerator.synchronize(device)
+                for destination, source in unmarked:
+                    destination.copy_(source)
 
 
-Device = CpuDevice | CudaDevice
+Device = CpuDevice | GpuDevice
 
 
 def _address(memory: memoryview) -> int:
@@ -103,30 +135,73 @@ def prefer_huge_pages(tensor: torch.Tensor) -> None:
         enlarge(memoryview((ctypes.c_char * span[1]).from_address(span[0])))
 
 
+def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
+    """An uninitialized, contiguous, page-locked host tensor with the shape and dtype of a tensor on an accelerator."""
+    with torch.accelerator.device_index(tensor.device.index):
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+
+
+def device_count() -> int:
+    """The number of accelerators that this process can see. It creates no context."""
+    return torch.accelerator.device_count()
+
+
+def _accelerator_type() -> str | None:
+    """The type of accelerator that torch was built for, whether or not this host has one."""
+    accelerator = torch.accelerator.current_accelerator()
+    return None if accelerator is None else accelerator.type
+
+
 def choose_device(name: str | None, local_rank: int) -> Device:
-    """Select the device for `name`: "cpu", "cuda", or None for a GPU if there is one. Raises ConfigError.
+    """Select a Trainer's device and make it current. Raises ConfigError.
 
-    If a host has more ranks than GPUs, the ranks share them.
+    `name` is "cpu", the accelerator's type such as "cuda", or None for the accelerator if there is one. If a host has
+    more ranks than GPUs, the ranks share them.
     """
-    if name not in (None, "cpu", "cuda"):
+    kind = _accelerator_type()
+    if name not in (None, "cpu", "cuda", kind):
         raise ConfigError(f"device must be 'cpu' or 'cuda', got {name!r}")
-    available = torch.cuda.device_count() if name != "cpu" and torch.cuda.is_available() else 0
-    if name == "cuda" and not available:
-        raise ConfigError("device is 'cuda', but this host has no GPU that torch can use")
-    return CudaDevice(local_rank % available) if available else CpuDevice()
+    available = device_count() if name in (None, kind) and torch.accelerator.is_available() else 0
+    if kind is None or not available:
+        if name not in (None, "cpu"):
+            raise ConfigError(f"device is {name!r}, but this host has no GPU that torch can use")
+        return CpuDevice()
+    device = torch.device(kind, local_rank % available)
+    torch.accelerator.set_device_index(device)
+    return GpuDevice(device)
 
 
-def generators(device: torch.device) -> dict[str, torch.Generator]:
-    """The generators that modules on `device` may draw from, by their names in snapshots."""
+def device_of(tensors: Iterable[torch.Tensor]) -> Device:
+    """The devices of a script that chooses its own: those that hold `tensors`, in the order of their first use.
+
+    State that is offloaded to the host is computed on the current device, if the script has used the accelerator.
+    """
+    kind = _accelerator_type()
+    if kind is None or not uses_gpu():
+        return CpuDevice()
+    found = dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind)
+    return GpuDevice(*found or [torch.device(kind, torch.accelerator.current_device_index())])
+
+
+def generators(devices: Devices) -> dict[str, torch.Generator]:
+    """The generators that modules on `devices` may draw from, by their names in snapshots.
+
+    A name has the device's position and not its index, which may differ after a restart.
+    """
     found = {"torch": torch.default_generator}
-    if device.type == "cuda":
-        found["cuda"] = torch.cuda.default_generators[device.index or 0]
+    for position, device in enumerate([devices] if isinstance(devices, torch.device) else devices):
+        if device.type == _accelerator_type():
+            module = torch.get_device_module(device)
+            module.init()  # The tuple of generators is empty until then.
+            index = module.current_device() if device.index is None else device.index
+            found[f"{device.type}{position or ''}"] = module.default_generators[index]
     return found
 
 
 def uses_gpu() -> bool:
-    """Whether this process has initialized CUDA, after which a forked child cannot use it."""
-    return bool(torch.cuda.is_initialized())
+    """Whether this process has initialized its accelerator, after which a forked child cannot use it."""
+    kind = _accelerator_type()
+    return kind is not None and bool(torch.get_device_module(kind).is_initialized())
 
 
 def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str:
@@ -136,7 +211,7 @@ def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str
         f"threads {torch.get_num_threads()}",
         f"cpu {torch.backends.cpu.get_cpu_capability()}",
         f"autocast {autocast}",
-        torch.cuda.get_device_name(device) if device.type == "cuda" else device.type,
+        "cpu" if device.type == "cpu" else torch.get_device_module(device).get_device_name(device),
     ]
     if mkl := os.environ.get("MKL_CBWR"):
         parts.append(f"mkl {mkl}")

@@ -32,6 +32,21 @@ def adopt(stream: torch.Stream | None) -> None:
         torch.accelerator.set_stream(stream)
 
 
+@contextmanager
+def using(stream: torch.Stream) -> Iterator[None]:
+    """Make this stream and its device current for the block, in any thread.
+
+    Unlike `with stream`, this creates no context on the device that it returns to.
+    """
+    with torch.accelerator.device_index(stream.device.index):
+        previous = torch.accelerator.current_stream()
+        torch.accelerator.set_stream(stream)
+        try:
+            yield
+        finally:
+            torch.accelerator.set_stream(previous)
+
+
 def used_here(tensor: torch.Tensor) -> torch.Tensor:
     """Keep the allocator from reusing a tensor of another stream before the current stream has finished with it."""
     if (stream := current_stream(tensor.device)) is not None:

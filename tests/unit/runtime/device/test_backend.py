@@ -16,7 +16,7 @@ from torch import nn
 
 HELPERS = Path(__file__).resolve().parents[3] / "support"
 
-from holdfast.runtime.device.backend import CudaDevice, Device  # noqa: E402
+from holdfast.runtime.device.backend import Device, choose_device  # noqa: E402
 from holdfast.runtime.trainer import engine  # noqa: E402
 
 from support.crew import Crew, assert_equal  # noqa: E402
@@ -28,7 +28,7 @@ from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 Make = Callable[[], Device]
 
 
-@pytest.fixture(params=[Imagined, pytest.param(lambda: CudaDevice(0), marks=pytest.mark.gpu)], ids=["imagined", "gpu"])
+@pytest.fixture(params=[Imagined, pytest.param(lambda: choose_device("cuda", 0), marks=pytest.mark.gpu)], ids=["imagined", "gpu"])
 def make(request: pytest.FixtureRequest) -> Make:
     """Makes a rank's device."""
     made: Make = request.param
