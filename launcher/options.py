@@ -68,6 +68,7 @@ class JobOptions:
     budget: int = MANAGED_BUDGET
     faults: str = ""
     zero: str = ""
+    transport: str = "auto"
     limits: Limits = field(default_factory=Limits)
     recovering: Recovering = field(default_factory=Recovering)
 

@@ -19,6 +19,7 @@ SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the sa
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
 PROTECTOR: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
+TRANSPORT: Final = "HOLDFAST_TRANSPORT"  # how a Trainer's tensors travel; unset: auto
 ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: shard optimizer state over replicas; unset: the script decides
 RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: the script decides

@@ -7,15 +7,24 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+import torch
+
+from .device.streams import adopt, current_stream
+
 T = TypeVar("T")
 
 
-def in_background(work: Callable[[], T], name: str) -> Future[T]:
-    """Run `work` in a daemon thread: an executor's thread would keep the process alive while it waits for a peer."""
+def in_background(work: Callable[[], T], name: str, device: torch.device | None = None) -> Future[T]:
+    """Run `work` in a daemon thread: an executor's thread would keep the process alive while it waits for a peer.
+
+    With a `device`, the thread uses the caller's current stream on it, so that its kernels follow the caller's.
+    """
+    stream = current_stream(device) if device is not None else None
     future: Future[T] = Future()
 
     def run() -> None:
         try:
+            adopt(stream)
             future.set_result(work())
         except BaseException as error:  # re-raised in the main thread
             future.set_exception(error.with_traceback(None))

@@ -61,6 +61,8 @@ class RankEnvironment:
             variables[env.MIN_RANKS] = str(options.min_ranks)
         if self.max_ranks > site.world_size:
             variables[env.MAX_RANKS] = str(self.max_ranks)
+        if options.transport != "auto":
+            variables[env.TRANSPORT] = options.transport
         if options.zero:
             variables[env.ZERO] = options.zero
         return variables

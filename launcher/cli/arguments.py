@@ -73,6 +73,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     add("--metrics", default="", metavar="[HOST:]PORT", help="serve /metrics for Prometheus and /healthz over HTTP")
     add("--snapshots", choices=("on", "off"), default="on", help="take in-memory snapshots (default on)")
+    add(
+        "--transport",
+        choices=("auto", "nccl", "gloo", "sockets"),
+        default="auto",
+        help="how tensors travel between a Trainer's ranks; auto is nccl on GPUs and sockets on CPUs",
+    )
     add("--zero", choices=("0", "1"), default="", help="1 shards the optimizer state across replicas (ZeRO-1)")
     _add_recovery(add)
     checkpoint_options.add_options(parser)
@@ -244,6 +250,7 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         budget=MANAGED_BUDGET if arguments.max_restarts is None else arguments.max_restarts,
         faults=arguments.faults,
         zero=arguments.zero,
+        transport=arguments.transport,
         limits=Limits(
             lease_min_ns=int(arguments.lease_min * 1e9),
             start_ns=int(arguments.lease_start * 1e9),

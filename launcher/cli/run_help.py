@@ -50,7 +50,7 @@ GROUPS: Final = {
         "--resume --redundancy --max-restarts --help"
     ),
     "checkpoints": "--checkpoint-keep --checkpoint-keep-best --checkpoint-grace",
-    "snapshots and recovery": "--snapshots --recovery --stale-every --zero --standbys --preload",
+    "snapshots and recovery": "--snapshots --recovery --stale-every --zero --transport --standbys --preload",
     "several hosts": (
         "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"
     ),

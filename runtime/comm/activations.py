@@ -26,7 +26,8 @@ import torch
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Path, Plan
 
-from .group import Group, Work
+from .group import Group
+from .mailbox import Work
 from .tags import STEP
 
 HEADER_TENSORS: Final = 8
@@ -189,7 +190,7 @@ class Wire:
                 body = torch.cat([body, body.new_zeros(size - len(body))])
             for part, direction in ((body, _FORWARD), (rest, _REST)):
                 if len(part):
-                    works.append(self._group.isend(part, dst, self._tag(step, microbatch, hop, direction)))
+                    works.append(self._group.tensors.isend(part, dst, self._tag(step, microbatch, hop, direction)))
                     payload.append(part)
         return Pending(works, tuple(payload))
 
@@ -227,7 +228,9 @@ class Wire:
     def _receive(self, sizes: Sequence[tuple[int, torch.dtype]], incoming: Incoming, direction: int) -> Pending:
         buffers = tuple(torch.empty(size, dtype=dtype, device=self._device) for size, dtype in sizes)
         tag = self._tag(incoming.step, incoming.microbatch, incoming.hop, direction)
-        return Pending([self._group.irecv(buffer, incoming.src, tag) for buffer in buffers if len(buffer)], buffers)
+        return Pending(
+            [self._group.tensors.irecv(buffer, incoming.src, tag) for buffer in buffers if len(buffer)], buffers
+        )
 
     def send_backward(
         self, gradients: Gradients, like: Tensors, dst: int, step: int, microbatch: int, hop: int
@@ -235,10 +238,11 @@ class Wire:
         """Send the gradients of `like`, the inputs of `hop`, to the rank of the previous hop."""
         filled = [torch.zeros_like(t) if g is None else g for g, t in zip(gradients, like, strict=True)]
         payload = tuple(g.permute(order_in_memory(t)).contiguous() for g, t in zip(filled, like, strict=True))
-        if payload:
-            payload += (torch.tensor([g is not None for g in gradients]),)
         tag = self._tag(step, microbatch, hop, _BACKWARD)
-        return Pending([self._group.isend(tensor.view(-1), dst, tag) for tensor in payload], payload)
+        works = [self._group.tensors.isend(tensor.view(-1), dst, tag) for tensor in payload]
+        if payload:
+            works.append(self._group.isend(torch.tensor([g is not None for g in gradients]), dst, tag))
+        return Pending(works, payload)
 
     def receive_backward(self, like: Tensors, src: int, step: int, microbatch: int, hop: int) -> Pending:
         """Post the receive for the gradients of this rank's outputs `like`, from the rank of `hop`."""
@@ -246,7 +250,8 @@ class Wire:
         fresh = [torch.empty_like(t.permute(order)) for t, order in zip(like, orders, strict=True)]
         used = [torch.empty(len(like), dtype=torch.bool)] if like else []
         tag = self._tag(step, microbatch, hop, _BACKWARD)
-        works = [self._group.irecv(tensor.view(-1), src, tag) for tensor in (*fresh, *used)]
+        works = [self._group.tensors.irecv(tensor.view(-1), src, tag) for tensor in fresh]
+        works += [self._group.irecv(flags, src, tag) for flags in used]
         return Pending(works, (*map(unpermute, fresh, orders), *used))
 
     def wait_backward(self, pending: Pending) -> Gradients:

@@ -1,22 +1,20 @@
 """All communication of one rank in one generation, which can be aborted and discarded as a unit.
 
     form(ranks, addresses)    set the members
-    isend, irecv, wait        tagged, asynchronous transfers of tensors on any device
+    tensors                   the data plane (data_plane.py), for activations, gradients and weights on any device
+    isend, irecv              tagged, asynchronous control messages in host memory, over the sockets
+    wait(work)                complete an operation of either kind
     allgather, reduce         collectives for control data in host memory
     abort(fenced)             called by the session's thread; wakes all waiting threads immediately
-    close()                   discard everything except the connections (endpoint.py)
+    close()                   discard everything except the connections (endpoint.py) and idle communicators
 
 Receive only into new memory: a message that was in transit when its generation ended may still be written there.
-
-GPU tensors are staged in pinned host memory. A GPU therefore never waits for another rank, and aborting works the same
-way with and without GPUs. docs/adr/0003-one-group.md explains why this does not use NCCL.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -25,22 +23,12 @@ from holdfast.ckpt.memory.digest import digest_of
 from holdfast.proto.errors import Fenced
 
 from ..state.tensor_views import bytes_of
-from .endpoint import Endpoint
-from .mailbox import Mailbox, Message
+from .communicator import Communicators
+from .data_plane import DataPlane, SocketPlane
+from .endpoint import CLOSE_S, Endpoint
+from .mailbox import Mailbox, Message, Work, complete
 from .tags import GATHER, REDUCE
-
-
-@dataclass(frozen=True, slots=True)
-class _Landing:
-    """A receive into host memory, for a tensor on another device."""
-
-    message: Message
-    room: torch.Tensor
-    target: torch.Tensor
-
-
-Work = Message | _Landing
-"""The handle that isend() and irecv() return. Pass it to wait()."""
+from .torch_dist import DistributedPlane
 
 
 class Group:
@@ -53,10 +41,12 @@ class Group:
         *,
         links: Collection[int] = (),
         ask: Callable[[tuple[int, ...]], None] = lambda ranks: None,
+        communicators: Communicators | None = None,
     ) -> None:
         """Create a group that contains only this rank until form() is called.
 
         `links` are the previous group's links. `ask` requests unknown addresses, which arrive through deliver().
+        With `communicators`, tensors travel over torch.distributed instead of the sockets.
         """
         self.generation = generation
         self.rank = endpoint.rank
@@ -65,6 +55,9 @@ class Group:
         self._mailbox = Mailbox(generation)
         self._before = set(links)
         self._talked: set[int] = set()
+        self._sockets = SocketPlane(self)
+        self._distributed = DistributedPlane(self, self._mailbox, communicators) if communicators else None
+        self.tensors: DataPlane = self._distributed or self._sockets
         endpoint.begin(self._mailbox, links, ask)
 
     @property
@@ -76,35 +69,37 @@ class Group:
         """Set the generation's members. `ranks` is sorted, includes this rank, and may have gaps."""
         self.ranks = tuple(ranks)
         self._endpoint.form(ranks, addresses)
+        if self._distributed is not None:
+            self._distributed.form(ranks)
 
     def deliver(self, generation: int, addresses: Mapping[int, bytes]) -> None:
         """Record addresses of other ranks that were requested in `generation`."""
         self._endpoint.learn(generation, addresses)
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
-        """Start sending a contiguous tensor on any device. Raises Fenced or PeerLost."""
-        sent = tensor if tensor.is_cpu else _host_memory(tensor).copy_(tensor)  # waits until the GPU has computed it
-        message = Message(bytes_of(sent.resolve_conj() if sent.is_conj() else sent))
+    def plane_for(self, device_type: str) -> DataPlane:
+        """The plane for a tensor that may be in host memory even in a GPU job, where it then uses the sockets."""
+        return self._sockets if device_type == "cpu" != self.tensors.device.type else self.tensors
+
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Message:
+        """Start sending a contiguous tensor in host memory over the sockets. Raises Fenced or PeerLost."""
+        message = Message(bytes_of(tensor.resolve_conj() if tensor.is_conj() else tensor))
         self._talked.add(dst)
         self._endpoint.send(self._mailbox, message, dst, tag)
         return message
 
-    def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Work:
-        """Start receiving into a contiguous tensor of exactly the sent size."""
-        room = tensor if tensor.is_cpu else _host_memory(tensor)
-        message = Message(bytes_of(room), src)
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Message:
+        """Start receiving into a contiguous tensor in host memory, of exactly the sent size."""
+        message = Message(bytes_of(tensor), src)
         self._talked.add(src)
         self._mailbox.post(message, tag)
-        return message if room is tensor else _Landing(message, room, tensor)
+        return message
 
     def wait(self, work: Work, *, forever: bool = False) -> None:
         """Wait for an operation. Pass `forever` for a message that may never be sent.
 
         Raises Fenced if the coordinator ended the generation, or PeerLost if a connection failed.
         """
-        self._mailbox.wait(work.message if isinstance(work, _Landing) else work, forever=forever)
-        if isinstance(work, _Landing):  # copy in this thread, whose stream uses the tensor
-            work.target.copy_(work.room, non_blocking=True)
+        complete(work, lambda message: self._mailbox.wait(message, forever=forever))
 
     def allgather(self, vector: torch.Tensor) -> list[torch.Tensor]:
         """Return every rank's `vector`, in the order of `ranks`. All ranks must pass the same shape and dtype."""
@@ -180,14 +175,20 @@ class Group:
 
     def abort(self, fenced: Fenced) -> None:
         """Wake all waiting threads with `fenced`. It is idempotent, and may be called at any time."""
-        self._mailbox.fail(fenced)
+        self._fail(fenced)
 
     def close(self) -> None:
         """Cancel all transfers in progress."""
-        self._mailbox.fail("the group is closed")
+        self._fail("the group is closed")
         self._endpoint.leave()
 
+    def shut_down(self) -> None:
+        """Close the rank's last group, and wait for its threads."""
+        self.close()
+        if self._distributed is not None:
+            self._distributed.join(CLOSE_S)
 
-def _host_memory(like: torch.Tensor) -> torch.Tensor:
-    """Allocate a host buffer shaped like `like`. For a GPU it is pinned, which avoids a second copy."""
-    return torch.empty(like.shape, dtype=like.dtype, pin_memory=like.is_cuda)
+    def _fail(self, why: Fenced | str) -> None:
+        self._mailbox.fail(why)
+        if self._distributed is not None:
+            self._distributed.abort()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
@@ -36,6 +37,33 @@ class Message:
     done: bool = False
     error: str = ""
 
+    @staticmethod
+    def signal(source: int = -1) -> Message:
+        """A message without data, which stands for an operation that does not use the sockets."""
+        return Message(np.empty(0, np.uint8), source)
+
+
+@dataclass(frozen=True, slots=True)
+class Compound:
+    """Several operations, and what remains to be done when all of them have completed."""
+
+    parts: Sequence[Work]
+    finish: Callable[[], object] = lambda: None
+    """Runs in the waiting thread, whose stream is the one that uses the data."""
+
+
+Work = Message | Compound
+"""An operation in progress. Pass it to `Group.wait`."""
+
+
+def complete(work: Work, wait: Callable[[Message], None]) -> None:
+    """Call `wait` for each message of an operation, and finish it."""
+    if not isinstance(work, Compound):
+        return wait(work)
+    for part in work.parts:
+        complete(part, wait)
+    work.finish()
+
 
 class Mailbox:
     """The pending messages and receives of one generation. Thread-safe."""
@@ -49,8 +77,13 @@ class Mailbox:
         self._fenced: Fenced | None = None
         self._broken = ""
         self._ended: dict[int, str] = {}
+        self._listeners: dict[int, Callable[[int, Bytes], None]] = {}
 
     # ---- called by senders and receivers --------------------------------------------------------------
+
+    def listen(self, tag: int, listener: Callable[[int, Bytes], None]) -> None:
+        """Pass the source and data of each message with this tag to `listener`, in the connection's thread."""
+        self._listeners[tag] = listener
 
     def post(self, receive: Message, tag: int) -> None:
         """Post a receive for the next message from its source with this tag."""
@@ -99,6 +132,8 @@ class Mailbox:
 
     def deliver(self, source: int, tag: int, data: Bytes) -> None:
         """Deliver a complete message for which claim() found no receive."""
+        if tag in self._listeners and not self.over:
+            return self._listeners[tag](source, data)
         with self._lock:
             receive = _first(self._posted, (source, tag))
             if receive is None:

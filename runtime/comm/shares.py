@@ -4,8 +4,8 @@
     add          the caller sums its own share, in an order that only it decides
     all-gather   each replica sends its finished share to all others
 
-A transport over torch.distributed implements `ShareTransport` with `all_to_all` and `all_gather`: calls come from one
-thread, in the same order on every rank, and carry no tags that it would need. The bits are the same over any transport.
+Calls come from one thread, in the same order on every rank. torch_dist.py implements `ShareTransport` with collectives.
+The bits are the same over any transport.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Protocol
 import torch
 
 from .endpoint import INLINE_BYTES
-from .group import Group, Work
+from .mailbox import Work
 from .tags import EXCHANGE
 
 ByRank = Mapping[int, Sequence[torch.Tensor]]
@@ -46,10 +46,16 @@ class ShareTransport(Protocol):
         """Wait for every all-gather that was started. Raises Fenced or PeerLost."""
 
 
+class _Messages(Protocol):
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work: ...
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Work: ...
+    def wait(self, work: Work) -> None: ...
+
+
 class SocketShares:
     """A ShareTransport over the sockets of one generation."""
 
-    def __init__(self, group: Group, *, eager_bytes: int = INLINE_BYTES) -> None:
+    def __init__(self, group: _Messages, *, eager_bytes: int = INLINE_BYTES) -> None:
         """Up to `eager_bytes` are sent without waiting until the peer has posted its receive."""
         self._group, self._eager_bytes = group, eager_bytes
         self._gathering: list[Work] = []

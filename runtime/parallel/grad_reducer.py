@@ -107,7 +107,9 @@ class GradientReducer:
             entry.expected = Counter(entry.leaf_of.values())
         if len(self._shared) > 1:
             self._reducing = in_background(
-                partial(self._reduce, transport, self._ready, self._scratch), "holdfast-reduce"
+                partial(self._reduce, transport, self._ready, self._scratch),
+                "holdfast-reduce",
+                self._shared[0].bucket.parameters[0].device,
             )
 
     @contextmanager

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import nn
@@ -26,7 +25,7 @@ from torch import nn
 from holdfast.proto.plan import Plan
 
 from ..comm.group import Group
-from ..comm.tags import ZERO
+from ..comm.mailbox import Work
 from .zero1_check import prove, stand_in
 from .zero1_ranges import BLOCKED, Range, shard_layer
 
@@ -48,7 +47,7 @@ class _Unit:
 class _Swap:
     """One layer's transfers in progress."""
 
-    works: tuple[Any, ...]
+    work: Work
     outgoing: torch.Tensor
     incoming: Mapping[int, torch.Tensor]
 
@@ -154,16 +153,13 @@ def _start(group: Group, unit: _Unit) -> _Swap:
     outgoing = torch.cat(unit.parts[unit.me])
     others = [index for index in range(len(unit.holders)) if index != unit.me]
     sizes = {index: sum(part.numel() for part in unit.parts[index]) for index in others}
-    incoming = {i: torch.empty(size, dtype=torch.uint8, device=outgoing.device) for i, size in sizes.items() if size}
-    works = [group.irecv(buffer, unit.holders[index], ZERO[unit.unit]) for index, buffer in incoming.items()]
-    if outgoing.numel():
-        works += [group.isend(outgoing, unit.holders[index], ZERO[unit.unit]) for index in others]
-    return _Swap(tuple(works), outgoing, incoming)
+    incoming = {i: torch.empty(size, dtype=torch.uint8, device=outgoing.device) for i, size in sizes.items()}
+    work = group.tensors.all_gather(outgoing, {unit.holders[index]: buffer for index, buffer in incoming.items()})
+    return _Swap(work, outgoing, incoming)
 
 
 def _end(group: Group, unit: _Unit, swap: _Swap) -> None:
-    for work in swap.works:
-        group.wait(work)
+    group.wait(swap.work)
     for index, buffer in swap.incoming.items():
         parts = unit.parts[index]
         for part, data in zip(parts, buffer.split([part.numel() for part in parts]), strict=True):

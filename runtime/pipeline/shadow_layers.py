@@ -17,7 +17,8 @@ import torch
 
 from holdfast.proto.plan import Plan
 
-from ..comm.group import Group, Work
+from ..comm.group import Group
+from ..comm.mailbox import Work
 from ..comm.tags import SHADOWS
 from ..layers.state import ModelState
 
@@ -104,13 +105,17 @@ def cross(
         if group.rank == link.source:
             sent = [tensor.detach().contiguous() for tensor in own]
             works += [
-                group.isend(tensor, link.target, SHADOWS[at + i]) for i, tensor in enumerate(sent) if tensor.numel()
+                group.tensors.isend(tensor, link.target, SHADOWS[at + i])
+                for i, tensor in enumerate(sent)
+                if tensor.numel()
             ]
             held += sent
         elif group.rank == link.target and own:
             fresh = [torch.empty_like(tensor, memory_format=torch.contiguous_format) for tensor in own]
             works += [
-                group.irecv(tensor, link.source, SHADOWS[at + i]) for i, tensor in enumerate(fresh) if tensor.numel()
+                group.tensors.irecv(tensor, link.source, SHADOWS[at + i])
+                for i, tensor in enumerate(fresh)
+                if tensor.numel()
             ]
             received[link.unit] = fresh
     for work in works:

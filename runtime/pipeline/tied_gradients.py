@@ -19,7 +19,8 @@ from torch import nn
 
 from holdfast.proto.plan import Plan
 
-from ..comm.group import Group, Work
+from ..comm.group import Group
+from ..comm.mailbox import Work
 from ..comm.tags import TIES
 from ..layers.state import Key
 from ..layers.tied_weights import Tie
@@ -103,7 +104,8 @@ class TiedGradients:
 
     def _receive(self, room: list[torch.Tensor], source: int, tag: int) -> _Receive:
         flags = torch.empty(len(room), dtype=torch.uint8)
-        return _Receive([self._group.irecv(tensor, source, tag) for tensor in (flags, *room)], flags, room)
+        works: list[Work] = [self._group.irecv(flags, source, tag)]
+        return _Receive([*works, *(self._group.tensors.irecv(tensor, source, tag) for tensor in room)], flags, room)
 
     def _pass(
         self,
@@ -118,8 +120,9 @@ class TiedGradients:
         if clients := [target for target, source in sources.items() if source == group.rank]:
             flags = torch.tensor([value is not None for value in values], dtype=torch.uint8)
             filled = [torch.zeros_like(p) if v is None else v for v, p in zip(values, like, strict=True)]
-            sent = [flags, *(value.detach().contiguous() for value in filled)]
-            works = [*works, *(group.isend(tensor, client, tag) for client in clients for tensor in sent)]
+            sent = [value.detach().contiguous() for value in filled]
+            works = [*works, *(group.isend(flags, client, tag) for client in clients)]
+            works = [*works, *(group.tensors.isend(tensor, client, tag) for client in clients for tensor in sent)]
         for work in works:
             group.wait(work)
         if coming is None:

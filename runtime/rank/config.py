@@ -29,6 +29,10 @@ class Identity:
     checkpoints: str = ""
     resume: str = ""
     zero: str = ""
+    transport: str = "auto"
+    """The value of --transport."""
+    local_ranks: int = 1
+    """The number of ranks that started on this host."""
     recovery: Mode = "exact"
     snapshot_every: int = 0
     """Steps between snapshots. 0 uses the script's setting."""

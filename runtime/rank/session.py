@@ -23,6 +23,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn, Protocol, TypeVar
 
+import torch
+
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
@@ -45,8 +47,11 @@ from holdfast.proto.messages import (
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 
+from ..comm.backends import SOCKETS, backends_of, choose_transport
+from ..comm.communicator import Communicators
 from ..comm.endpoint import Endpoint
 from ..comm.group import Group
+from ..device.backend import device_count
 from . import excepthook
 from .client import AgentLink, Member
 from .config import Identity
@@ -106,6 +111,8 @@ def identity_from_environment(*, together: bool = False) -> Identity:
         checkpoints=get(env.CHECKPOINTS, ""),
         resume=get(env.RESUME, ""),
         zero=get(env.ZERO, ""),
+        transport=get(env.TRANSPORT, "auto"),
+        local_ranks=int(get("LOCAL_WORLD_SIZE", "1")),
         recovery=_mode(get(env.RECOVERY, "exact")),
         snapshot_every=int(get(env.SNAPSHOT_EVERY, "0")),
         preloaded=int(get(env.PRELOADED, "0")),
@@ -184,6 +191,9 @@ class Session:
         self._member = member
         self._group: Group | None = None
         self._links: tuple[int, ...] = ()  # of the last group
+        self._communicators: Communicators | None = None
+        self.transport_note = ""
+        """Names the transport unless it is the sockets. All ranks must have the same."""
         self._endpoint = Endpoint(identity.address, identity.rank)
 
     @staticmethod
@@ -203,6 +213,18 @@ class Session:
         # A process is not a replacement for a trainer that no rank has run yet, even if it was for an earlier one.
         own = identity if seat.late else replace(identity, incarnation=0)
         return Session(own, seat.member, seat.lease, seat.injector, seat)
+
+    def use_device(self, device: torch.device) -> None:
+        """Choose the transport for a Trainer's tensors, before its first generation. Raises ConfigError."""
+        identity = self.identity
+        shared = device.type != "cpu" and identity.local_ranks > device_count()
+        name = choose_transport(identity.transport, device, shared_device=shared)
+        if name != SOCKETS and identity.places > 1:
+            self._communicators = Communicators(backends_of(name, identity.address), device)
+            self.transport_note = f" over {name}"
+        elif device.type != "cpu" and identity.transport == "auto" and identity.places > 1 and not identity.rank:
+            why = "the ranks seem to share GPUs (if not, pass --transport nccl)" if shared else "torch has no NCCL"
+            log.warning("tensors travel through host memory, which is slow, because %s", why)
 
     def check_faults(self) -> None:
         """Raise ConfigError for a scripted fault that could never fire."""
@@ -305,6 +327,8 @@ class Session:
             self._seat.late = self.solo and self._overtaken
         if self._member is not None:
             self._member.goodbye(step, ledger)
+        if self._group is not None:
+            self._group.shut_down()
         self._drop_group()
         self._endpoint.close()
 
@@ -382,7 +406,11 @@ class Session:
         if self.identity.places > 1:
             self._endpoint.listen()
         self._group = Group(
-            self._endpoint, generation, links=self._links, ask=lambda who: member.say(WhereAre(generation, who))
+            self._endpoint,
+            generation,
+            links=self._links,
+            ask=lambda who: member.say(WhereAre(generation, who)),
+            communicators=self._communicators,
         )
         member.attach(self._group)
         return self._group

@@ -18,7 +18,6 @@ from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import SnapshotIncomplete
 
 from ..state.owner import MODEL_STATES
-from ..state.tensor_views import TORCH
 from .remap import Old, Ref
 
 Region = tuple[int, int] | None
@@ -100,7 +99,7 @@ class Pieces:
         if len(parts) == 1:
             found = parts[0][0].elements(*parts[0][1:])
             return found if found.shape == shape else found.reshape(shape)
-        made = torch.empty(stop - start, dtype=TORCH[self._pieces(name, state)[0][1].dtype])
+        made = parts[0][0].elements(*parts[0][1:]).new_empty(stop - start)
         for keeper, piece, part in parts:
             made[part.start - start : part.stop - start].copy_(keeper.elements(piece, part).reshape(-1))
         return made.view(shape)

@@ -19,7 +19,8 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.messages import Fetched, Form
 
-from ..comm.group import Group, Work
+from ..comm.group import Group
+from ..comm.mailbox import Work
 from ..comm.tags import PARCELS
 from ..state.owner import StateOwner
 
@@ -52,12 +53,14 @@ def send_parcel(group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[s
     """Send metadata and tensors to `dst`, and return once they are in transit. Raises Fenced or PeerLost."""
     meta, extra = blob.encode(metadata, is_tensor=lambda value: isinstance(value, torch.Tensor))
     listed = [*tensors, *((path, "extra", tensor) for path, tensor in extra)]
-    kinds = [(name, state, str(t.dtype).removeprefix("torch."), list(t.shape)) for name, state, t in listed]
+    kinds = [
+        (name, state, str(t.dtype).removeprefix("torch."), list(t.shape), t.device.type) for name, state, t in listed
+    ]
     for work in send_json(group, {"metadata": meta, "tensors": kinds}, dst, PARCELS[0]):
         group.wait(work)
     for index, (_, _, tensor) in enumerate(listed):
         if tensor.numel():
-            group.wait(group.isend(tensor.contiguous(), dst, PARCELS[1 + index]))
+            group.wait(group.plane_for(tensor.device.type).isend(tensor.contiguous(), dst, PARCELS[1 + index]))
 
 
 def send_json(group: Group, value: Any, dst: int, tag: int) -> list[Work]:
@@ -75,16 +78,20 @@ def receive_json(group: Group, src: int, tag: int) -> Any:
     return json.loads(text.numpy().tobytes())
 
 
-def receive_parcel(group: Group, src: int) -> Parcel:
-    """Receive a parcel sent with send_parcel(). Raises Fenced or PeerLost."""
+def receive_parcel(group: Group, src: int, *, to_host: bool = False) -> Parcel:
+    """Receive a parcel sent with send_parcel(). Raises Fenced or PeerLost.
+
+    Tensors stay on the device on which the data plane delivers them, unless `to_host` moves each one on arrival.
+    """
     header = receive_json(group, src, PARCELS[0])
     received: dict[tuple[str, str], torch.Tensor] = {}
     extra: list[Any] = []
     size = 0
-    for index, (name, state, dtype, shape) in enumerate(header["tensors"]):
-        tensor = torch.empty(shape, dtype=getattr(torch, dtype))
+    for index, (name, state, dtype, shape, device_type) in enumerate(header["tensors"]):
+        plane = group.plane_for(device_type)
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu" if to_host else plane.device)
         if tensor.numel():
-            group.wait(group.irecv(tensor, src, PARCELS[1 + index]))
+            group.wait(plane.irecv(tensor, src, PARCELS[1 + index]))
         size += tensor.numel() * tensor.element_size()
         if state == "extra":
             extra.append(tensor)

@@ -27,7 +27,6 @@ from holdfast.proto.plan import INITIAL_PARTITION, Partition, Plan, Stage, stage
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group
-from ..comm.shares import SocketShares
 from ..data.microbatch import parameters_of
 from ..device import rng
 from ..device.backend import choose_device, numerics_identity
@@ -339,7 +338,7 @@ class Engine:
         before = Undo(self.state, self.device.device)
         self.adjustments.begin(step)
         gradients: Gradients | None = None
-        self._reducer.begin(SocketShares(group))
+        self._reducer.begin(group.tensors.shares())
         self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
         try:
             outcome = self._executor.run(step, self.feed.source, self._reducer, loss_scale=self.scaler.scale)

@@ -48,6 +48,7 @@ class Worker:
         self.until = 0
         """The last step that the script requested."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
+        session.use_device(engine.device.device)
         self.checkpoints = Checkpoints(engine, session)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
         self.snapshots.reserve()
@@ -178,7 +179,7 @@ class Worker:
             ready_step=engine.roll_forward.ready_step,
             told_step=engine.roll_forward.told_step,
             units=engine.kinds() if lossy.allowed else {},
-            plan=engine.signature(),
+            plan=engine.signature() + self.session.transport_note,
             compute=engine.compute_identity,
             until=self.until,
             image_bytes=snapshots.image_bytes(),
@@ -241,7 +242,8 @@ class Worker:
         """Switch to the generation's partition. Returns the sources of this rank's state if it was migrated."""
         engine, step = self.engine, formed.resume_step
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
-        own = Live(engine) if moves and (engine.step, engine.partition) == (step, formed.kept.number) else None
+        is_live = moves and (engine.step, engine.partition) == (step, formed.kept.number)
+        own = Live(engine, group.tensors) if group is not None and is_live else None
         if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
             self.snapshots.invalidate_size()
         if group is None or not moves:

@@ -29,6 +29,8 @@ from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Fetched, Form, Join, Participant, Restored, Source
 from holdfast.proto.recovery.fallback import Mode, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume
+from holdfast.runtime.comm.data_plane import SocketPlane
+from holdfast.runtime.comm.mailbox import complete
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.rank.heartbeat import Lease
 from holdfast.runtime.trainer.config import TrainerConfig
@@ -74,6 +76,10 @@ class PostGroup:
         self._post, self.rank, self.ranks, self.generation = post, rank, post.ranks, generation
         self._gathered = 0
         self.sent = 0
+        self.tensors = SocketPlane(self)
+
+    def plane_for(self, device_type: str) -> SocketPlane:
+        return self.tensors
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Callable[[], None]:
         self.sent += tensor.numel() * tensor.element_size()
@@ -95,7 +101,7 @@ class PostGroup:
         return receive
 
     def wait(self, work: Callable[[], None], *, forever: bool = False) -> None:
-        work()
+        complete(work, lambda message: message())
 
     def allgather(self, vector: torch.Tensor) -> list[torch.Tensor]:
         self.sent += vector.numel() * vector.element_size()

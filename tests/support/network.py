@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from holdfast.runtime.comm.communicator import Communicators
 from holdfast.runtime.comm.endpoint import Endpoint
 from holdfast.runtime.comm.group import Group
 
@@ -9,7 +12,9 @@ from holdfast.runtime.comm.group import Group
 class Network:
     """Ranks on loopback."""
 
-    def __init__(self, ranks: int) -> None:
+    def __init__(self, ranks: int, communicators: Callable[[int], Communicators] | None = None) -> None:
+        self._communicators = communicators or (lambda rank: None)
+        self.pools: dict[int, Communicators | None] = {}
         self.ends: dict[int, Endpoint] = {}
         self.groups: dict[int, Group] = {}
         self.generation = 0
@@ -23,13 +28,17 @@ class Network:
             self.ends[rank].close()
         self.ends[rank] = Endpoint("127.0.0.1", rank)
         self.ends[rank].listen()
+        self.pools[rank] = self._communicators(rank)
 
     def form(self) -> list[Group]:
         """The next generation; each rank is told the addresses that are new to it."""
         self.generation += 1
         for group in self.groups.values():
             group.close()
-        self.groups = {rank: Group(end, self.generation, links=self.ends) for rank, end in self.ends.items()}
+        self.groups = {
+            rank: Group(end, self.generation, links=self.ends, communicators=self.pools[rank])
+            for rank, end in self.ends.items()
+        }
         since = {rank: end.address_since or self.generation for rank, end in self.ends.items()}
         for rank, group in self.groups.items():
             new = {other: end.address for other, end in self.ends.items() if since[other] > self.ends[rank].last_form}
@@ -39,6 +48,6 @@ class Network:
     def close(self) -> None:
         """All end."""
         for group in self.groups.values():
-            group.close()
+            group.shut_down()
         for end in self.ends.values():
             end.close()

@@ -22,7 +22,7 @@ class Post:
 
 class _Group:
     def __init__(self, post: Post, rank: int) -> None:
-        self.post, self.rank = post, rank
+        self.post, self.rank, self.tensors = post, rank, self
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> None:
         assert tensor.is_contiguous()

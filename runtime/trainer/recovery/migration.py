@@ -34,7 +34,9 @@ from holdfast.proto.messages import Fetched, Form
 from holdfast.proto.plan import Plan
 
 from ...background import in_background
-from ...comm.group import Group, Work
+from ...comm.data_plane import DataPlane
+from ...comm.group import Group
+from ...comm.mailbox import Work
 from ...comm.tags import MOVES
 from ...rank.heartbeat import Lease
 from ...recovery.assemble import Keeper, Pieces, Region, old_of
@@ -73,7 +75,8 @@ def givers(
 class Live(Keeper):
     """This rank's own state from before the repartition."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, plane: DataPlane) -> None:
+        self._send_from = plane.device
         encoded, extra = blob.encode(engine.metadata(), is_tensor=lambda value: isinstance(value, torch.Tensor))
         tied = {name for tie in engine.ties for name in tie.names}
         # The script's modules may share memory with incoming layers, which are first set to their initial values.
@@ -91,10 +94,12 @@ class Live(Keeper):
         self._checksums: dict[Piece, int] = {}
 
     def set_aside(self, staying: Collection[int]) -> None:
-        """Before the engine builds new layers, move outgoing ones to host memory and checksum the remaining weights."""
+        """Before the engine builds new layers, checksum the remaining weights and put outgoing layers where they
+        are sent from: in host memory for the sockets, which frees the device, and on the device for NCCL.
+        """
         for piece, tensor in self._tensors.items():
             if piece.state != "extra" and _unit(piece.name) not in staying:
-                self._tensors[piece] = tensor.cpu()
+                self._tensors[piece] = tensor.cpu() if self._send_from.type == "cpu" else tensor
             elif piece.state == "weight":
                 self._checksums[piece] = _checksum(tensor)
 
@@ -125,9 +130,10 @@ class _Remote(Keeper):
         self.asked: dict[Piece, tuple[Piece, torch.Tensor]] = {}
         """The sender's piece -> the requested part, and its receive buffer."""
 
-    def ask(self, piece: Piece, part: Piece) -> None:
-        """Add `part` to the request, and allocate its receive buffer."""
-        self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype])
+    def ask(self, piece: Piece, part: Piece, device: torch.device) -> None:
+        """Add `part` to the request, and allocate its receive buffer. Metadata and scalars belong on the host."""
+        where = device if part.shape and part.state != "extra" else "cpu"
+        self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype], device=where)
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
         """Return the receive buffer of `piece`."""
@@ -143,8 +149,14 @@ class _Shipment:
         self._incoming: dict[int, tuple[list[torch.Tensor], torch.Tensor, list[Work]]] = {}
         for giver, tensors in incoming.items():
             chunks, digest = _chunks(tensors), torch.empty(DIGEST_BYTES, dtype=torch.uint8)
-            works = [group.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
+            works = [group.tensors.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
             self._incoming[giver] = chunks, digest, [*works, group.irecv(digest, giver, MOVES[_DIGEST])]
+
+    def _digest(self, chunk: torch.Tensor) -> bytes:
+        """A hash in host memory. Between GPUs it is the sum of the bytes, which the device can compute itself."""
+        if self._group.tensors.device.type == "cpu":
+            return digest_of(bytes_of(chunk).data)
+        return int(chunk.sum(dtype=torch.int64)).to_bytes(8)
 
     def send(self) -> None:
         """Send all outgoing tensors. Raises Fenced or PeerLost."""
@@ -152,9 +164,11 @@ class _Shipment:
         while self.outgoing:
             taker, tensors = self.outgoing.popitem()
             digests = []
-            for chunk in (chunk for tensor in tensors for chunk in _chunks([tensor.cpu().contiguous()])):
-                work = group.isend(chunk, taker, MOVES[_DATA])
-                digests.append(digest_of(bytes_of(chunk).data))
+            for chunk in (
+                chunk for tensor in tensors for chunk in _chunks([tensor.to(group.tensors.device).contiguous()])
+            ):
+                work = group.tensors.isend(chunk, taker, MOVES[_DATA])
+                digests.append(self._digest(chunk))
                 group.wait(work)
             group.wait(group.isend(_joined(digests), taker, MOVES[_DIGEST]))
 
@@ -165,7 +179,7 @@ class _Shipment:
             digests = []
             for chunk, work in zip(chunks, works, strict=False):
                 group.wait(work)
-                digests.append(digest_of(bytes_of(chunk).data))
+                digests.append(self._digest(chunk))
             group.wait(works[-1])
             if not digest.equal(_joined(digests)):
                 raise PeerLost(f"checksum mismatch in the layers received from rank {giver}", rank=group.rank)
@@ -208,7 +222,7 @@ class Migration:
         parts = self._choose(keepers, sources) if self.takes else []
         for keeper, piece, part in parts:
             if isinstance(keeper, _Remote):
-                keeper.ask(piece, part)
+                keeper.ask(piece, part, group.tensors.device)
         weights, self._moments = (_Shipment(group, _coming(others, late=late)) for late in (False, True))
         asked = {one.slot: [(astuple(p), astuple(part)) for p, (part, _) in one.asked.items()] for one in others}
         requests = [send_json(group, rows, giver, MOVES[_REQUEST]) for giver, rows in asked.items()]
@@ -283,7 +297,11 @@ class Migration:
     def start(self) -> None:
         """Start moving the optimizer state. Call it after all ranks have switched, so it does not delay the weights."""
         self._engine.injector.at("move", self._formed.resume_step)
-        self._under_way = in_background(self._moments.send, _THREAD), in_background(self._receive, _THREAD)
+        device = self._engine.device.device
+        self._under_way = (
+            in_background(self._moments.send, _THREAD, device),
+            in_background(self._receive, _THREAD, device),
+        )
 
     def _receive(self) -> dict[Key, torch.Tensor]:
         self._moments.receive()
@@ -346,7 +364,7 @@ def _coming(others: Iterable[_Remote], *, late: bool) -> dict[int, list[torch.Te
 
 
 def _chunks(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    flat = [torch.from_numpy(bytes_of(tensor)) for tensor in tensors if tensor.numel()]
+    flat = [tensor.detach().view(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
     return [chunk for tensor in flat for chunk in tensor.split(CHUNK_BYTES)]
 
 

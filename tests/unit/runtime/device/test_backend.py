@@ -28,7 +28,9 @@ from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 Make = Callable[[], Device]
 
 
-@pytest.fixture(params=[Imagined, pytest.param(lambda: choose_device("cuda", 0), marks=pytest.mark.gpu)], ids=["imagined", "gpu"])
+@pytest.fixture(
+    params=[Imagined, pytest.param(lambda: choose_device("cuda", 0), marks=pytest.mark.gpu)], ids=["imagined", "gpu"]
+)
 def make(request: pytest.FixtureRequest) -> Make:
     """Makes a rank's device."""
     made: Make = request.param

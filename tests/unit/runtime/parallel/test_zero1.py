@@ -25,6 +25,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
 from holdfast.proto.planner import grid_plan
 from holdfast.proto.recovery.resume_step import Resume, decide_resume
+from holdfast.runtime.comm.data_plane import SocketPlane
+from holdfast.runtime.comm.mailbox import complete
 from holdfast.runtime.layers.state import ModelState, build_unit
 from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
 from holdfast.runtime.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
@@ -147,7 +149,7 @@ class Joined:
     """One rank's group on a Wire."""
 
     def __init__(self, wire: Wire, rank: int) -> None:
-        self.wire, self.rank = wire, rank
+        self.wire, self.rank, self.tensors = wire, rank, SocketPlane(self)
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Any:
         self.wire.queue(self.rank, dst, tag).put(tensor.clone())
@@ -156,6 +158,9 @@ class Joined:
         return tensor, self.wire.queue(src, self.rank, tag)
 
     def wait(self, work: Any) -> None:
+        complete(work, self._wait)
+
+    def _wait(self, work: Any) -> None:
         if work is not None:
             received = work[1].get(timeout=20)
             assert received.numel() == work[0].numel()

@@ -1,0 +1,135 @@
+"""Creates and aborts torch.distributed backends, and chooses the transport of a job."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, Final, Protocol
+
+import torch
+import torch.distributed as dist
+
+from holdfast.proto.errors import ConfigError
+
+from .mailbox import WAIT_S
+
+SOCKETS: Final = "sockets"
+TIMEOUT: Final = timedelta(seconds=2 * WAIT_S)
+"""Longer than Holdfast's own limit: the coordinator detects failures, and a backend never has to."""
+_UNUSED_TAG: Final = 1
+
+
+def choose_transport(requested: str, device: torch.device, *, shared_device: bool) -> str:
+    """The name of the torch.distributed backend that carries a job's tensors, or "sockets".
+
+    Args:
+        requested: The value of `--transport`. "nccl" stands for the device's own backend on other accelerators too.
+        device: The rank's device.
+        shared_device: Whether the host has more ranks than this one sees accelerators. NCCL refuses two ranks on one
+        GPU.
+
+    Raises:
+        ConfigError: The requested transport cannot carry this device's tensors.
+    """
+    on_cpu = device.type == "cpu"
+    if requested == SOCKETS or (requested == "auto" and (on_cpu or shared_device)):
+        return SOCKETS
+    if requested == "gloo" and not on_cpu:
+        raise ConfigError(f"--transport gloo sends CPU tensors, but the model is on {device.type}; use nccl or sockets")
+    if requested == "nccl" and on_cpu:
+        raise ConfigError("--transport nccl sends GPU tensors, but the model is on the CPU; use gloo or sockets")
+    name = dist.Backend.default_device_backend_map.get(device.type, "")
+    if name and dist.is_backend_available(name) and (name in ("gloo", "nccl") or name.upper() in dist.Backend._plugins):
+        return name
+    if requested == "auto":
+        return SOCKETS
+    raise ConfigError(f"this build of torch has no {requested} backend for {device.type}; use --transport sockets")
+
+
+class Backends(Protocol):
+    """One kind of torch.distributed backend."""
+
+    name: str
+
+    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+        """A new backend. It may connect to the other ranks now or at its first operation."""
+
+    def abort(self, backends: Sequence[Any]) -> None:
+        """End the operations in progress and free the backends' resources, whether or not their peers are alive."""
+
+
+def backends_of(name: str, address: str) -> Backends:
+    """The backend of this name. `address` is the one at which other hosts reach this one."""
+    return NcclBackends() if name == "nccl" else GlooBackends(address) if name == "gloo" else PluginBackends(name)
+
+
+class NcclBackends:
+    """NCCL. This class has never run on hardware."""
+
+    name = "nccl"
+
+    def __init__(self) -> None:
+        # torchrun's default makes torch's watchdog abort a failed communicator, and end the process only later. In
+        # between, an operation would appear to have completed. torch reads this when a backend is created.
+        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+
+    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+        """See Backends."""
+        options = dist.ProcessGroupNCCL.Options()
+        options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
+        options._timeout = TIMEOUT
+        return dist.ProcessGroupNCCL(store, rank, size, options)
+
+    def abort(self, backends: Sequence[Any]) -> None:
+        """See Backends. As one NCCL group, because each abort can otherwise wait for another communicator's kernel."""
+        backends[0]._group_start()
+        try:
+            for backend in backends:
+                backend.abort()
+        finally:
+            backends[0]._group_end()
+
+
+class GlooBackends:
+    """gloo, for tensors in host memory."""
+
+    name = "gloo"
+
+    def __init__(self, address: str) -> None:
+        self._device = dist.ProcessGroupGloo.create_device(hostname=address)  # one I/O thread for all backends
+
+    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+        """See Backends."""
+        options = dist.ProcessGroupGloo._Options()
+        options._devices, options._threads, options._timeout = [self._device], 1, TIMEOUT
+        return dist.ProcessGroupGloo(store, rank, size, options)
+
+    def abort(self, backends: Sequence[Any]) -> None:
+        """See Backends. gloo's abort() does nothing, but a receive that times out closes all of its connections."""
+        for backend in backends:
+            for peer in set(range(backend.size())) - {backend.rank()}:  # the first peers may be disconnected already
+                with contextlib.suppress(RuntimeError):
+                    backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+
+
+class PluginBackends:
+    """A backend that an accelerator's package has registered with `torch.distributed.Backend.register_backend`."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._plugin = dist.Backend._plugins[name.upper()]
+
+    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+        """See Backends."""
+        if not self._plugin.extended_api:
+            return self._plugin.creator_fn(store, rank, size, TIMEOUT)
+        options = torch._C._distributed_c10d._DistributedBackendOptions()
+        options.store, options.group_rank, options.group_size, options.timeout = store, rank, size, TIMEOUT
+        return self._plugin.creator_fn(options, None)
+
+    def abort(self, backends: Sequence[Any]) -> None:
+        """See Backends."""
+        for backend in backends:
+            backend.abort()
