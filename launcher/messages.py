@@ -75,6 +75,10 @@ class Host:
     held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it; only ranks report them otherwise
     notice: Notice = ""
     drained_ranks: frozenset[int] = frozenset()  # ranks that had the drained places; they may run elsewhere by now
+    gpus: int = 0  # 0 if it has none, or they cannot be counted
+    device: str = ""  # what its ranks train on: "cpu" or "gpu"; empty until one has chosen
+    blocked: bool = local(False, compare=False)  # these two are from its last heartbeat
+    stalls: tuple[tuple[int, int], ...] = local((), compare=False)
 
     @property
     def answers(self) -> bool:

@@ -24,6 +24,7 @@ class Limits:
     lease_min_ns: int = 2_000_000_000
     start_ns: int = 600_000_000_000
     user_ns: int = 300_000_000_000
+    device_ns: int = 120_000_000_000
     stop_grace_ns: int = 500_000_000
 
 

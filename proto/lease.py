@@ -4,7 +4,7 @@ Each incarnation of a rank has one page, which the agent owns and the rank maps.
 with one writer, so a reader sees the old or the new value, never a mix.
 
     training thread ── renew() at each microbatch boundary ──▶ PROGRESS_NS PHASE STEP ACTION LONGEST_NS
-    monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND
+    monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND DEVICE_STALL_NS DEVICE_STEP
     agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (shutdown)
 
 The words are followed by a ring of the newest commits, from which the agent writes the step record, and by room for the
@@ -106,8 +106,13 @@ class Word(IntEnum):
     LAST_LAYER = 23
     STACK_ASKED = 24  # id of a request for the training thread's stack; 0: none; written by the agent
     STACK_GIVEN = 25  # id of the last answered request; written by the monitor thread
+    DEVICE = 26  # ON_CPU, or ON_GPU plus the index of the rank's GPU; 0: not chosen yet
+    DEVICE_STALL_NS = 27  # how long the GPU has had work and finished none; written by the monitor thread
+    DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
 
 
+ON_CPU: Final = 1
+ON_GPU: Final = 2
 HELD: Final = 1
 """Value of Word.HOLD: do not begin or report another step."""
 LET_GO: Final = 2

@@ -29,6 +29,7 @@ from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
+from .gpus import gpu_count
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.folder import MemoryFolder
@@ -224,6 +225,7 @@ class HostServices:
             coordinator=daemons.coordinator.address,
             protector=daemons.protector.address if daemons.protector is not None else "",
             capacity=site.capacity,
+            gpus=gpu_count(),
             domain=self.run.options.domain,
         )
         hooks = Hooks(

@@ -149,4 +149,5 @@ def _template(
         stderr=os.path.join(logs, "stderr.log") if logs else "",
         error_file=os.path.join(arguments.log_dir, "spare", "0", "error.json"),
         python=python,
+        virtual_local_rank=config.virtual_local_rank,
     )

@@ -155,6 +155,7 @@ class HoldfastAgent(LocalElasticAgent):
             stderr=context.stderrs[local_rank],
             error_file=context.error_files[local_rank],
             python=python,
+            virtual_local_rank=self._worker_group.spec.virtual_local_rank,
         )
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:

@@ -125,6 +125,9 @@ def _add_hang_detection(add: Callable[..., object]) -> None:
         "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is busy",
     )
     _add_seconds(
+        add, "--lease-device", defaults.device_ns / 1e9, "kill a rank whose GPU has work and finishes none this long"
+    )
+    _add_seconds(
         add, "--stop-grace", defaults.stop_grace_ns / 1e9, "replace a rank that is stopped (SIGSTOP) this long"
     )
 
@@ -255,6 +258,7 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
             lease_min_ns=int(arguments.lease_min * 1e9),
             start_ns=int(arguments.lease_start * 1e9),
             user_ns=int(arguments.lease_user * 1e9),
+            device_ns=int(arguments.lease_device * 1e9),
             stop_grace_ns=int(arguments.stop_grace * 1e9),
         ),
         recovering=plan_recovering(arguments),
@@ -281,7 +285,7 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
 
 
 def _check(arguments: argparse.Namespace) -> None:
-    for name in ("lease_min", "lease_start", "lease_user", "stop_grace", "host_wait", "host_lease"):
+    for name in ("lease_min", "lease_start", "lease_user", "lease_device", "stop_grace", "host_wait", "host_lease"):
         if not getattr(arguments, name) > 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
     if arguments.host_lease < LEASE_LEAST_S:

@@ -55,7 +55,7 @@ GROUPS: Final = {
         "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"
     ),
     "preemption": "--preemption-file --preemption-command",
-    "hang detection (docs/design/fault-model.md)": "--lease-min --lease-user --lease-start --stop-grace",
+    "hang detection (docs/design/fault-model.md)": "--lease-min --lease-user --lease-start --lease-device --stop-grace",
     "monitoring and testing": "--job-id --events --metrics --faults",
 }
 """The title and the options of each group, in the order in which they are shown."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from holdfast.proto.messages import HeldBefore, StopJob
+from holdfast.proto.messages import Beat, HeldBefore, StopJob
 
 from ..messages import Host
 from .actions import Action, Probe, Record, StepDown
@@ -77,6 +77,19 @@ class HostEvents:
             missing.remove(rank)
             assignment.unassign(now_ns, rank)
         return self._restart.start_orders(missing) if together else assignment.start_orders(missing)
+
+    def on_beat(self, now_ns: int, index: int, beat: Beat) -> list[Action]:
+        """Record what a heartbeat says about the host's devices. Ranks that waited for a GPU may not need one."""
+        host = self._book.all.get(index)
+        if host is None:
+            return []
+        host.blocked, host.stalls = beat.blocked, tuple(beat.stalls.items())
+        if beat.device in ("", host.device):
+            return []
+        host.device = beat.device
+        if beat.device == "cpu" and host.gpus and self._assignment.waiting:
+            return [*self._starter.place_waiting(now_ns), self._publisher.publish()]
+        return []
 
     # ---- an agent reports a failure -----------------------------------------------------------------
 

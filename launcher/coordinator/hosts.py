@@ -40,14 +40,35 @@ def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collecti
     return 2 * len(heard_ranks) > len(counted)
 
 
+def furthest_behind(hosts: Collection[Host]) -> dict[int, int]:
+    """Rank -> step, for the stalled GPUs that have finished the fewest steps. Empty while any rank makes progress.
+
+    A GPU that is stalled in a collective may only be waiting for a slow rank.
+    """
+    if not all(host.blocked and host.answers for host in hosts):
+        return {}
+    stalls = {rank: step for host in hosts for rank, step in host.stalls}
+    first = min(stalls.values(), default=0)
+    return {rank: step for rank, step in stalls.items() if step == first}
+
+
+def _may_overload(host: Host, load: int, device: str) -> bool:
+    """Whether a host with `load` ranks may take one beyond its capacity. A rank that had its own GPU needs a free one.
+
+    Until a rank has chosen its `device`, a host with one rank for each GPU is assumed to use them.
+    """
+    own_gpus = host.capacity <= host.gpus if device == "gpu" else not device and host.capacity == host.gpus
+    return not (own_gpus and host.gpus) or load + host.drained < host.gpus
+
+
 def assign(
-    lost: Collection[int], holders: Mapping[int, int], hosts: Mapping[int, Host], *, spread: bool
+    lost: Collection[int], holders: Mapping[int, int], hosts: Mapping[int, Host], *, spread: bool, device: str = ""
 ) -> dict[int, int]:
     """Choose a host for each of the `lost` ranks. Ranks for which there is no place are left out of the result.
 
     `holders` maps all other ranks to their hosts. A host with room for all lost ranks (a spare, or one that has
     returned) is preferred, then any host with room, and then, with `spread`, the host with the least load for its
-    capacity.
+    capacity. `device` is what the job trains on, as in `Host.device`.
     """
     load = {index: 0 for index in hosts}
     for host in holders.values():
@@ -63,8 +84,8 @@ def assign(
             chosen = min(fitting, key=lambda index: (room[index], index))
         elif free:
             chosen = max(free, key=lambda index: (room[index], -index))
-        elif spread and hosts:
-            chosen = min(hosts, key=lambda index: (load[index] / max(1, hosts[index].capacity), index))
+        elif spread and (able := [index for index in hosts if _may_overload(hosts[index], load[index], device)]):
+            chosen = min(able, key=lambda index: (load[index] / max(1, hosts[index].capacity), index))
         else:
             break
         placed[rank] = chosen
@@ -84,6 +105,11 @@ class HostBook:
     def live(self) -> dict[int, Host]:
         """The hosts that have not been declared lost."""
         return {index: host for index, host in self.all.items() if not host.lost}
+
+    def device(self) -> str:
+        """What the job trains on: "gpu" if any rank does, otherwise "cpu", or empty if no rank has chosen yet."""
+        reported = {host.device for host in self.all.values()}
+        return next((device for device in ("gpu", "cpu") if device in reported), "")
 
     def same(self, indices: Collection[int]) -> set[int]:
         """`indices`, plus all other host numbers that the same agents have or had."""

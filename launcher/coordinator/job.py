@@ -30,6 +30,7 @@ from typing import Any
 from holdfast.proto.messages import (
     Address,
     Announce,
+    Beat,
     Committed,
     Fence,
     Fingerprint,
@@ -249,6 +250,10 @@ class Job:
     def on_probe(self, now_ns: int, index: int, *, refused: bool) -> list[Action]:
         """A probe of a host's liveness port has returned."""
         return self._hosts.on_probe(now_ns, index, refused=refused)
+
+    def on_beat(self, now_ns: int, index: int, beat: Beat) -> list[Action]:
+        """A host's heartbeat has arrived."""
+        return self._hosts.on_beat(now_ns, index, beat)
 
     def on_leaving(self, now_ns: int, index: int) -> list[Action]:
         """A host has a stop notice."""

@@ -59,7 +59,7 @@ from holdfast.proto.messages import (
 
 from ..messages import BEAT_NS, FIRST, AgentHello, AgentMessage, AgentOrder, ClusterChange, ClusterState, Host, Topology
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
-from .hosts import PROBE_NS
+from .hosts import PROBE_NS, furthest_behind
 from .job import Job
 from .quorum import Ask, Elected, Election, Try
 
@@ -212,9 +212,9 @@ class CoordinatorProtocol:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
             if self.job is not None:
-                self._send_to_hosts(
-                    self.agents, Beat(self.job.is_alone(now_ns), self.job.managed, self.job.membership.together)
-                )
+                job, stalls = self.job, furthest_behind(self.job.book.live().values())
+                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalls=stalls)
+                self._send_to_hosts(self.agents, beat)
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
         return self._take_outputs()
@@ -477,6 +477,8 @@ def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, f
             return job.on_agent_failed(host, reason, waits=waits)
         case Retired(held):
             job.book.all[host].held = held
+        case Beat():
+            return job.on_beat(now_ns, host, message)
         case Leaving():
             return job.on_leaving(now_ns, host)
         case Learnt(term, number):

@@ -142,7 +142,8 @@ class RankAssignment:
             del holders[displaced]
         needless = self.too_late(self.waiting) | (self.workless() if self._may_grow() else self.unused())
         spread = self._spread and not self.min_ranks
-        for rank, index in assign(self.waiting.keys() - needless, holders, able, spread=spread).items():
+        placed = assign(self.waiting.keys() - needless, holders, able, spread=spread, device=self._book.device())
+        for rank, index in placed.items():
             del self.waiting[rank]
             self.coming |= {rank} & absent
             record = self._ranks[rank]

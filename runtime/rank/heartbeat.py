@@ -12,9 +12,12 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 
-from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import HELD, LeasePage, Phase, StepCommit, Word
+import torch
 
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
+
+from .device_progress import DeviceProgress
 from .hang_probe import Witness
 
 
@@ -29,9 +32,17 @@ class Lease:
         self._longest_ns = 0
         self._phase = Phase.STARTING
         self._witness = Witness(page)
+        self._device: DeviceProgress | None = None
         self.own_end: Callable[[], bool] = lambda: False
         self.on_hold: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
+
+    def watch(self, device: torch.device) -> None:
+        """Record the device that the rank trains on. If it is a GPU, follow its progress from now on."""
+        on_cpu = device.type == "cpu"
+        self.page.set(Word.DEVICE, ON_CPU if on_cpu else ON_GPU + (device.index or 0))
+        polled = self.page.get(Word.BEAT_NS)  # without an agent there is no monitor thread
+        self._device = DeviceProgress(self.page, device) if polled and not on_cpu else None
 
     def renew(self, phase: Phase) -> None:
         """Record progress. `phase` is the phase that starts now."""
@@ -41,6 +52,8 @@ class Lease:
             self.page.set(Word.LONGEST_NS, self._longest_ns)
         self._last_ns, self._phase = now_ns, phase
         self.page.renew(now_ns, phase)
+        if self._device is not None:
+            self._device.mark()
         order = self.page.get(Word.FAULT_ORDER)
         if order and self._on_order is not None:
             self.page.set(Word.FAULT_ORDER, 0)
@@ -83,6 +96,10 @@ class Lease:
         if self.page.get(Word.HOLD) == HELD:
             self.on_hold()
         self._witness.look()
+        if (device := self._device) is not None:
+            device.poll(time.monotonic_ns())
+        else:
+            self.page.set(Word.DEVICE_STALL_NS, 0)
         if (request := self.page.get(Word.STACK_ASKED)) not in (0, self.page.get(Word.STACK_GIVEN)):
             # The signal used for hung ranks would interrupt the system calls of a healthy one.
             frames = traceback.walk_stack(sys._current_frames().get(self._thread))

@@ -105,6 +105,7 @@ class Engine:
         self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
         self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
         self.device = choose_device(config.device, identity.local_rank)
+        lease.watch(self.device.device)
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
         self.division = INITIAL_PARTITION

@@ -151,6 +151,12 @@ class CoordinatorSession:
             self._protocol.say(message)
             self._outbox.put(message)
 
+    def report(self, beat: Beat) -> None:
+        """Send `beat` as this host's heartbeat from now on."""
+        with self._changed:
+            self._protocol.own_beat = beat
+            self._protocol.me.device = beat.device or self._protocol.me.device  # for the next leader
+
     def leave(self, drain_s: float, serve_s: float) -> bool:
         """Ask the other hosts to continue without this one. If this returns False, the host must save its own state.
 

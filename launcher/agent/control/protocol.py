@@ -116,6 +116,8 @@ class AgentProtocol:
         """This host has received a stop notice."""
         self.last_beat = Beat()
         """The newest heartbeat from a leader."""
+        self.own_beat = Beat()
+        """The heartbeat that this agent sends."""
         self._world_size = world_size
         self._chance = chance
         self._live: dict[int, RankStarted] = {}
@@ -264,7 +266,7 @@ class AgentProtocol:
 
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Called every BEAT_NS. Send a heartbeat, and leave a coordinator that has become silent."""
-        messages: list[Deed] = [Beat(), Leaving()] if self.leaving else [Beat()]
+        messages: list[Deed] = [self.own_beat, Leaving()] if self.leaving else [self.own_beat]
         if self._several() and self._is_silent(now_ns):
             return [*messages, HangUp()]
         return [*messages, Knock(self.address)] if self._misses_leader() else messages

@@ -16,6 +16,7 @@ still while the process is busy:
     no activity in the process or its descendants                the longest of user_ns (300 s), the cost of a
                                                                  replacement, and 10 x the longest phase so far
     it computes, polls, sleeps or reads a disk                   10 x the above
+    its GPU has work and finishes none (see `_device_hang`)      device_ns (120 s)
     a debugger is attached                                       unlimited
 
 Ages in a Sample count only time during which the watcher was running, so a suspended machine or a starved agent does
@@ -90,6 +91,9 @@ class Sample:
     debugged: bool = False  # another process is tracing it
     longest_ns: int = 0  # its longest phase so far
     cost_ns: int = 0  # the time that a replacement would need to reach its first step
+    device_stall_ns: int = 0  # how long its GPU has had work and finished none
+    together: bool = False  # the script has its own loop, whose collectives run on the training stream
+    furthest_behind: tuple[int, ...] = ()  # if no rank makes progress and this one is to be killed: the suspects
 
     @property
     def silence_ns(self) -> int:
@@ -133,6 +137,8 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
     proof = _proof(sample, limits)
     if proof and sample.idle_ns > limits.lease_min_ns:
         return Verdict(Health.HUNG, _hung(sample, sample.idle_ns), proof, "--lease-min")
+    if evidence := _device_hang(sample, limits):
+        return Verdict(Health.HUNG, f"GPU hung for {_seconds(sample.device_stall_ns)}", evidence, "--lease-device")
     starts = not sample.hello or sample.phase is Phase.STARTING
     patience_ns = max(limits.start_ns if starts else limits.user_ns, PHASES_BEFORE * sample.longest_ns, sample.cost_ns)
     silence_ns = sample.silence_ns
@@ -155,6 +161,30 @@ def _proof(sample: Sample, limits: Limits) -> str:
     if sample.halted and sample.beat_idle_ns > limits.lease_min_ns:
         return "it is waiting for a signal while it holds the GIL, so none of its Python threads can run"
     return ""
+
+
+def _device_hang(sample: Sample, limits: Limits) -> str:
+    """Why the rank's GPU counts as hung, or an empty string if it does not or may be waiting for another rank.
+
+    A Trainer waits for other ranks on the host. Only the user's code can make the training stream wait for one.
+    """
+    if sample.device_stall_ns <= limits.device_ns:
+        return ""
+    if not sample.together and sample.phase is not Phase.USER:
+        return "its GPU finishes no work, and is not waiting for another rank"
+    if len(sample.furthest_behind) > 1:
+        ranks = ", ".join(map(str, sample.furthest_behind[:8])) + (", ..." if sample.furthest_behind[8:] else "")
+        return f"no rank makes progress, and the GPUs of ranks {ranks} stalled in the same step; any may be the cause"
+    return "no rank makes progress, and its GPU is furthest behind" if sample.furthest_behind else ""
+
+
+def all_blocked(samples: Collection[Sample], limits: Limits) -> bool:
+    """Whether none of these ranks makes progress: each has a stalled GPU, or has been waiting for a peer as long."""
+    return all(
+        max(sample.device_stall_ns, sample.idle_ns if sample.phase is Phase.WAITING else 0) > limits.device_ns
+        and not (sample.debugged or sample.finding is Finding.DEBUGGED)
+        for sample in samples
+    )
 
 
 def _hung(sample: Sample, silence_ns: int) -> str:

@@ -25,6 +25,7 @@ from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.run_script import Assignment
 from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
+from ..gpus import place_variables
 from .watcher import Slot
 
 REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
@@ -42,13 +43,15 @@ class Program:
     stderr: str
     error_file: str
     python: tuple[tuple[str, ...], bool] | None  # argv and whether it is a module
+    virtual_local_rank: bool = False
 
     def for_adopted(self, rank: int, local_rank: int) -> Program:
         """How to start another host's rank here, in the slot `local_rank`, with logs in a folder of its own.
 
-        Apart from the rank numbers, torchrun sets the same variables on every host.
+        Apart from the rank numbers and the GPU, torchrun sets the same variables on every host.
         """
-        named = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
+        named = {"RANK": str(rank), "ROLE_RANK": str(rank)}
+        named |= place_variables(local_rank, os.environ, virtual=self.virtual_local_rank)
         error_file = _adopted_log(self.error_file, rank)
         if error_file:
             named["TORCHELASTIC_ERROR_FILE"] = error_file

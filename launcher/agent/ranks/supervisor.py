@@ -326,12 +326,14 @@ class Supervisor:
         with self._lock:
             if self._frozen or not self._managed:
                 return
-            for slot, verdict in list(self.watcher.verdicts()):
+            behind = self._session.last_beat.stalls
+            for slot, verdict in list(self.watcher.verdicts(together=self._replacer.together, behind=behind)):
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
                 if self._status.error is None:
                     self._replacer.on_lost(slot, verdict, now_ns)
             self._replacer.retry_pending()
             self.starter.refill_if_due()
+        self._session.report(self.watcher.beat)
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
             self._fence(f"no coordinator has answered for {silence_s:.1f} s")

@@ -17,7 +17,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
@@ -25,13 +25,13 @@ from typing import Final
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.faults import FaultKind
-from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Phase, Word
-from holdfast.proto.messages import RankExited
+from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.messages import Beat, RankExited
 
 from ...options import Limits
 from ...processes import AdoptedProcess, is_running, kill_group, parse_stat
 from .activity import LOOK_NS, Signs, halted
-from .failure_detector import LOST, Death, Health, Sample, Standing, Verdict, judge, settled
+from .failure_detector import LOST, Death, Health, Sample, Standing, Verdict, all_blocked, judge, settled
 
 TICK_S: Final = 0.01
 JUDGE_NS: Final = 100_000_000
@@ -203,6 +203,12 @@ class Slot:
         return self.page.lease.get(Word.STEP) - 1
 
     @property
+    def gpu(self) -> int | None:
+        """The index of the GPU that the process trains on, among those that it sees."""
+        device = self.page.lease.get(Word.DEVICE)
+        return device - ON_GPU if device >= ON_GPU else None
+
+    @property
     def injected(self) -> bool:
         """Whether a fault was injected into this process."""
         return self.ordered or self.page.lease.get(Word.FIRED_MASK) != self.fired_at_start
@@ -235,6 +241,7 @@ class Slot:
             finding=lease.finding,
             longest_ns=lease.get(Word.LONGEST_NS),
             cost_ns=max(0, marks.committed_at_ns - marks.opened_at_ns),
+            device_stall_ns=lease.get(Word.DEVICE_STALL_NS),
         )
         return sample if status is not None else self._with_signs(sample, clock_ns)
 
@@ -326,6 +333,8 @@ class Watcher:
         self.limits = limits
         self.clock_ns = 0
         self._last_ns = self._due_ns = 0
+        self.beat = Beat()
+        """What the leader needs to know about this host's devices, as of the last full sample."""
 
     def advance(self, now_ns: int) -> None:
         """Advance the watcher's clock, but only by time during which it can have been watching."""
@@ -337,15 +346,31 @@ class Watcher:
         """The slots that hold a process."""
         return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
 
-    def verdicts(self) -> Iterator[tuple[Slot, Verdict]]:
-        """Judge every running slot, and yield those that are not alive."""
+    def verdicts(self, *, together: bool = False, behind: Collection[int] = ()) -> Iterator[tuple[Slot, Verdict]]:
+        """Judge every running slot, and yield those that are not alive.
+
+        `behind` lists the ranks whose GPUs are furthest behind, if the leader has found that no rank makes progress.
+        """
         if due := self.clock_ns >= self._due_ns:
             self._due_ns = self.clock_ns + JUDGE_NS
-        for slot in self.running():
-            if due or not slot.runs():
-                verdict = judge(slot.sample(self.clock_ns), self.limits)
-                if verdict.health is not Health.ALIVE:
-                    yield slot, verdict
+        samples = {slot: slot.sample(self.clock_ns) for slot in self.running() if due or not slot.runs()}
+        if due:
+            self.beat = self._describe_devices(samples)
+        for slot, sample in samples.items():
+            suspects = tuple(sorted(behind)) if slot.rank == min(behind, default=-1) else ()
+            verdict = judge(replace(sample, together=together, furthest_behind=suspects), self.limits)
+            if verdict.health is not Health.ALIVE:
+                yield slot, verdict
+
+    def _describe_devices(self, samples: dict[Slot, Sample]) -> Beat:
+        recovering = any(slot.state in (SlotState.REPLACING, SlotState.LOST) for slot in self.slots.values())
+        stalled = [slot for slot, sample in samples.items() if sample.device_stall_ns > self.limits.device_ns]
+        device = max((slot.page.lease.get(Word.DEVICE) for slot in samples), default=0)
+        return Beat(
+            blocked=not recovering and all_blocked(samples.values(), self.limits),
+            stalls={slot.rank: slot.page.lease.get(Word.DEVICE_STEP) - 1 for slot in stalled},
+            device="gpu" if device >= ON_GPU else "cpu" if device == ON_CPU else "",
+        )
 
     def slow(self) -> Iterator[str]:
         """Yield a log line for each rank that has newly been silent for a long time. No action is taken."""

@@ -18,7 +18,7 @@ from holdfast.launcher.messages import Host, Topology
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
-from holdfast.proto.messages import StopJob
+from holdfast.proto.messages import Beat, StopJob
 from holdfast.runtime.rank.shutdown import Stopping
 
 
@@ -149,7 +149,8 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
 
 def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() -> None:
     supervisor, _, _ = starting()
-    supervisor._session = SimpleNamespace(fenced=lambda held: None)  # type: ignore[assignment]
+    session: Any = SimpleNamespace(fenced=lambda held: None, last_beat=Beat(), report=lambda beat: None)
+    supervisor._session = session
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
     supervisor._managed = True

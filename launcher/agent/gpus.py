@@ -1,0 +1,40 @@
+"""What the agent knows about this host's GPUs. It has never run on hardware.
+
+Invariant: nothing here initialises the driver. NVML reads the GPUs without creating a context.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Final
+
+VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
+
+
+def gpu_count() -> int:
+    """The number of GPUs that this host's ranks can see, or 0 if there are none or they cannot be counted."""
+    import torch
+
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is None:
+        return 0
+    if accelerator.type != "cuda":
+        return int(torch.get_device_module(accelerator).device_count()) if accelerator.type != "xpu" else 0
+    # torch.cuda.device_count() falls back to the driver where the management library fails, as XPU's always does.
+    count = getattr(torch.cuda, "_device_count_amdsmi" if torch.version.hip else "_device_count_nvml", lambda: 0)
+    with warnings.catch_warnings(action="ignore"):
+        return max(0, int(count()))
+
+
+def place_variables(local_rank: int, agent_environment: Mapping[str, str], *, virtual: bool) -> dict[str, str]:
+    """The variables with which torchrun tells the rank in slot `local_rank` its GPU.
+
+    `virtual` is --virtual-local-rank. A slot beyond the visible GPUs exists only in a job that shares or ignores them.
+    """
+    if not virtual:
+        return {"LOCAL_RANK": str(local_rank)}
+    if VISIBLE not in agent_environment:
+        return {"LOCAL_RANK": "0", VISIBLE: str(local_rank)}
+    visible = agent_environment[VISIBLE].split(",")
+    return {"LOCAL_RANK": "0", VISIBLE: visible[local_rank % len(visible)].strip()}

@@ -1,0 +1,83 @@
+"""Measures for how long a rank's GPU has had work and finished none of it. It has never run on hardware.
+
+    training thread ── mark(): an event at each phase change ──▶ poll(), in the monitor thread ──▶ lease page ──▶ agent
+
+Kernels are asynchronous, so a hung one leaves the host waiting with the GIL free and the heartbeat running.
+
+Invariant: the monitor thread only queries. Recording an event blocks, with the GIL held, when the device's launch queue
+is full, which is what a hung kernel leads to.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import sys
+import threading
+from collections import deque
+from typing import Final
+
+import torch
+
+from holdfast.proto.lease import LeasePage, Word
+
+EVENTS_MAX: Final = 1024
+LONGEST_GAP_NS: Final = 1_000_000_000
+"""The most that one poll adds to a stall. A longer gap means that this process was not running."""
+CAPTURE_MODE_RELAXED: Final = 2
+
+
+class DeviceProgress:
+    """Follows the training thread's stream on one GPU. Create it in that thread, and `poll` from the monitor thread."""
+
+    def __init__(self, page: LeasePage, device: torch.device) -> None:
+        self._page = page
+        self._device = device
+        self._thread = threading.get_ident()
+        self._stream = torch.accelerator.current_stream(device)
+        self._pending: deque[tuple[torch.Event, int]] = deque()  # with the value of Word.STEP when each was recorded
+        self._instruction = (0, 0)
+        self._polled_ns = self._stall_ns = 0
+
+    def mark(self) -> None:
+        """Record an event after everything that the training thread has queued."""
+        stream = torch.accelerator.current_stream(self._device)
+        if len(self._pending) < EVENTS_MAX and not stream.is_capturing():
+            self._stream = stream
+            self._pending.append((stream.record_event(), self._page.get(Word.STEP)))
+
+    def poll(self, now_ns: int) -> None:
+        """Publish the length of the current stall, and the newest step that the device has finished."""
+        # A failed device raises. That counts as no progress, in case the training thread never sees the error.
+        progressed = False
+        with contextlib.suppress(RuntimeError):
+            if not self._polled_ns:
+                _prepare_thread(self._device)
+            progressed = self._has_progressed()
+        self._stall_ns = 0 if progressed else self._stall_ns + min(now_ns - self._polled_ns, LONGEST_GAP_NS)
+        self._polled_ns = now_ns
+        self._page.set(Word.DEVICE_STALL_NS, self._stall_ns)
+
+    def _has_progressed(self) -> bool:
+        finished = False
+        while self._pending and self._pending[0][0].query():
+            self._page.set(Word.DEVICE_STEP, self._pending.popleft()[1])
+            finished = True
+        if finished or self._pending:
+            return finished
+        # The work since the last phase change has no event. A long evaluation may keep the stream busy all the time,
+        # but then the training thread does not stay at one instruction.
+        frame = sys._current_frames().get(self._thread)
+        before, self._instruction = self._instruction, (id(frame.f_code), frame.f_lasti) if frame else (0, 0)
+        return self._instruction != before or self._stream.query()
+
+
+def _prepare_thread(device: torch.device) -> None:
+    """Keep this thread's queries from creating a context on GPU 0, and from invalidating a CUDA graph capture."""
+    torch.accelerator.set_device_index(device)
+    if device.type == "cuda":
+        hip = torch.version.hip is not None
+        with contextlib.suppress(OSError, AttributeError):
+            driver = ctypes.CDLL("libamdhip64.so" if hip else "libcuda.so.1")
+            exchange = driver["hipThreadExchangeStreamCaptureMode" if hip else "cuThreadExchangeStreamCaptureMode"]
+            exchange(ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))

@@ -1,0 +1,65 @@
+"""The agent and the coordinator with GPUs: hung kernels in a Trainer, and the ranks of a lost host."""
+
+import json
+import signal
+import time
+from pathlib import Path
+
+import pytest
+import torch
+
+from support import jobs
+from support.loopback import LoopbackJob
+
+SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_hosts.py"
+LEASE = ("--lease-device", "1.5")
+
+
+def train(folder, *arguments):
+    ended = jobs.job(folder, 2, SCRIPT, "trainer", "--out", "out", *arguments, options=LEASE, deadline_s=90)
+    assert ended.code == 0, ended.err
+    return ended
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("uninterrupted"), "--evaluate", "4")
+
+
+def test_a_gpu_that_is_busy_between_steps_is_not_hung(uninterrupted):
+    assert uninterrupted.started() == {0: 1, 1: 1}
+
+
+def test_only_the_rank_with_a_hung_kernel_is_replaced_and_the_result_is_identical(sim, uninterrupted, tmp_path):
+    ended = train(tmp_path, "--hang", "1")
+    assert ended.started() == {0: 1, 1: 2}
+    assert "killing rank 1, GPU hung for" in ended.err
+    torch.testing.assert_close(ended.state(), uninterrupted.state(), rtol=0, atol=0)
+
+
+def wait_for(job, condition):
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline, job.output()
+        time.sleep(0.05)
+
+
+def test_a_lost_hosts_rank_waits_for_a_host_with_a_free_gpu(sim, uninterrupted, tmp_path, monkeypatch):
+    monkeypatch.setenv("SIMULATED_GPU_COUNT", "1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
+    out, resume = tmp_path / "out", tmp_path / "resume"
+    program = ("--virtual-local-rank", str(SCRIPT), "trainer", "--out", str(out), "--until", str(resume))
+    program += ("--stages", "1")  # the surviving replica has the state
+    with LoopbackJob(tmp_path, 2) as job:
+        job.start(0, *program)
+        job.start(1, *program)
+        wait_for(job, lambda: len(list(out.glob("reached-*"))) == 2)
+        job.send(job.processes(1, "host"), signal.SIGKILL)
+        wait_for(job, lambda: job.events("host_lost"))
+        resume.touch()
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "6,7")
+        job.start(2, "--spare", "--node-rank", "1", *program)
+        assert job.wait([0, 2], 90) == [0, 0], job.output()
+        assert [(event["rank"], event["host"]) for event in job.events("rank_moved")] == [(1, 2)]
+    assert json.loads((out / "place-1.json").read_text())[1:] == ["0", "6"]
+    torch.testing.assert_close(jobs.Ended(0, "", "", [], tmp_path).state(), uninterrupted.state(), rtol=0, atol=0)

@@ -1,0 +1,62 @@
+"""The decisions of the agent and the coordinator that concern GPUs."""
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.launcher.agent.gpus import place_variables
+from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, all_blocked, judge
+from holdfast.launcher.coordinator.hosts import assign, furthest_behind
+from holdfast.launcher.messages import Host
+from holdfast.launcher.options import Limits
+from holdfast.proto.lease import Phase
+
+LIMITS = Limits()
+LONG_NS = LIMITS.device_ns + 1
+STALLED = Sample(hello=True, phase=Phase.SCRIPT, together=True, device_stall_ns=LONG_NS)
+
+
+@pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.WAITING, Phase.RECOVERING])
+def test_a_trainers_stalled_gpu_is_hung_after_the_limit(phase):
+    sample = replace(STALLED, phase=phase, together=False)
+    assert (judge(sample, LIMITS).health, judge(sample, LIMITS).option) == (Health.HUNG, "--lease-device")
+    assert judge(replace(sample, device_stall_ns=LIMITS.device_ns), LIMITS).health is Health.ALIVE
+    assert judge(replace(sample, debugged=True), LIMITS).health is Health.ALIVE
+
+
+@pytest.mark.parametrize("sample", [STALLED, replace(STALLED, phase=Phase.USER, together=False)])
+def test_a_gpu_in_the_users_code_is_hung_only_if_it_is_furthest_behind(sample):
+    assert judge(sample, LIMITS).health is Health.ALIVE
+    assert "furthest behind" in judge(replace(sample, furthest_behind=(3,)), LIMITS).proof
+    assert "ranks 3, 5 stalled in the same step" in judge(replace(sample, furthest_behind=(3, 5)), LIMITS).proof
+    assert judge(replace(sample, furthest_behind=(3,), device_stall_ns=0), LIMITS).health is Health.ALIVE
+
+
+def test_a_host_is_blocked_only_if_each_rank_is_stalled_or_waits_for_a_peer():
+    silent = Sample(hello=True, phase=Phase.SCRIPT, idle_ns=LONG_NS)
+    assert all_blocked([STALLED, replace(silent, phase=Phase.WAITING)], LIMITS)
+    assert not all_blocked([STALLED, silent], LIMITS)
+
+
+def test_the_gpu_furthest_behind_is_named_only_if_every_host_is_blocked():
+    first = Host(0, connected=True, blocked=True, stalls=((0, 8), (1, 8)))
+    second = Host(1, connected=True, blocked=True, stalls=((2, 7), (3, 8)))
+    assert furthest_behind([first, second]) == {2: 7}
+    assert furthest_behind([first, replace(second, blocked=False)]) == {}
+    assert furthest_behind([first, replace(second, connected=False)]) == {}
+
+
+@pytest.mark.parametrize(
+    ("gpus", "device", "placed"),
+    [(4, "gpu", 0), (4, "", 0), (6, "gpu", 2), (8, "gpu", 4), (2, "gpu", 4), (4, "cpu", 4), (0, "", 4), (0, "gpu", 4)],
+)
+def test_ranks_that_had_their_own_gpus_are_spread_only_onto_free_ones(gpus, device, placed):
+    hosts, holders = {0: Host(0, capacity=4, gpus=gpus)}, dict.fromkeys(range(4), 0)
+    assert len(assign(range(4, 8), holders, hosts, spread=True, device=device)) == placed
+
+
+def test_each_place_gets_its_own_gpu():
+    visible = {"CUDA_VISIBLE_DEVICES": "4, GPU-ab"}
+    assert place_variables(1, visible, virtual=False) == {"LOCAL_RANK": "1"}
+    assert place_variables(1, visible, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "GPU-ab"}
+    assert place_variables(3, {}, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "3"}
