@@ -35,7 +35,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
 .PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke check format types proto links chaos bench \
-	bench-checkpoints gpu clean cluster test-cluster
+	bench-checkpoints gpu cuda clean cluster test-cluster
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -74,7 +74,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster
+LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -109,6 +109,7 @@ LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/
 CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_jobset or sigterm_to_the_driver'
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
+LONG_cuda = $(call WITHIN,5,5) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda
 
 test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
 	@failed=; summary=; begun=$$(date +%s); \
@@ -123,6 +124,7 @@ test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG=
 
 long-interop: interop
 long-cluster: cluster
+long-cuda: cuda
 long-%: venv
 	$(or $(LONG_$*),$(error $* is not a part of test-long; the parts are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
 
@@ -141,6 +143,12 @@ interop-smoke: venv  ## convert each framework's own checkpoint to the universal
 	$(VENV)/smoke/bin/pip install -q 'setuptools>=77'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q tests/interop/test_smoke.py $(ARGS)
+
+# The CUDA build of torch imports without a driver. It takes about 6 GB.
+CUDA_TORCH ?= torch==2.14.1
+cuda:
+	$(MAKE) $(VENV)/cuda/.package VENV=$(VENV)/cuda TORCH='$(CUDA_TORCH)'
+	$(VENV)/cuda/bin/pip install -q pytest hypothesis
 
 # Slurm is unpacked from Debian's packages, not installed: no service, user or configuration appears on this machine.
 CLUSTER_PIP ?= ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0

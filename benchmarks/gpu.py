@@ -1,95 +1,171 @@
-"""Run the tests that need a GPU, and measure GPU-to-host copy rates. This takes under ten minutes.
+"""Run the tests and measurements that only a real GPU can provide, and write them to one file.
 
-Run it in a checkout. One GPU is enough, because the ranks share it. The tests run jobs with ranks as threads, then jobs
-whose processes are killed. The copies go into pageable and into page-locked memory. The results are written to
-benchmarks/results/gpu.jsonl. The exit code is 1 if a test fails or times out, and 0 on a machine without a GPU.
+Run it in a checkout, on a host with at least two GPUs; four also cover a pipeline with replicas. It runs tests/gpu:
+NCCL with killed ranks under a Trainer, DDP and FSDP2, and attention. It then measures the time to page-lock memory,
+copy
+rates, the time to create a communicator and to free a killed process's memory, and looks for contexts on other GPUs.
+The results go to benchmarks/results/gpu.jsonl. The exit code is 1 if anything fails, and 0 on a machine without a GPU.
 """
 
 from __future__ import annotations
 
 import argparse
 import mmap
-import os
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
 import torch
+import torch.distributed as dist
 
+from holdfast.runtime.comm.backends import backends_of, choose_transport
+from holdfast.runtime.device.backend import choose_device
 from holdfast.runtime.testing.report import BenchmarkReport, find_checkout
 
-FEATURES = "tests/multiprocess/test_features.py"
-TESTS = (
-    "tests/unit/runtime/device/test_backend.py",
-    f"{FEATURES}::test_tuples_buffers_dropout_streams_and_user_state_survive_kills_in_every_stage",
-    f"{FEATURES}::test_epochs_augmentation_counted_losses_clipping_and_validation_are_the_same_over_replicas",
-)
-TESTS_S = 540.0
-ARENA_BYTES, COPIES = 1 << 30, 5
+TESTS_S = 1800.0
+COPIES = 5
+FREED_S = 60.0
+ALLOCATE = """
+import sys, torch
+kept = torch.ones(int(sys.argv[1]), dtype=torch.uint8, device="cuda:0")
+torch.cuda.synchronize()
+print(flush=True)
+sys.stdin.read()
+"""
 
 
-def run_tests(checkout: Path) -> dict[str, Any]:
-    """Return each test's outcome and duration."""
+def run_tests(checkout: Path, selection: str) -> dict[str, Any]:
+    """Return each test's outcome and duration, and the end of its error message."""
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder) / "report.xml"
-        command = [sys.executable, "-m", "pytest", "-q", f"--junitxml={report}", *TESTS]
-        # cuBLAS is deterministic only if each stream has its own workspace.
-        env = {**os.environ, "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
-        subprocess.run(command, cwd=checkout, env=env, timeout=TESTS_S, check=False)
-        cases = ElementTree.parse(report).iter("testcase")
-        return {
-            case.attrib["name"]: {
-                "outcome": next((found.tag for found in case if found.tag != "properties"), "passed"),
-                "s": float(case.attrib["time"]),
-            }
-            for case in cases
-        }
+        command = [sys.executable, "-m", "pytest", "-q", f"--junitxml={report}", "-k", selection, "tests/gpu"]
+        subprocess.run(command, cwd=checkout, timeout=TESTS_S, check=False)
+        results = {}
+        for case in ElementTree.parse(report).iter("testcase"):
+            found = next((one for one in case if one.tag in ("failure", "error", "skipped")), None)
+            outcome = (
+                {"outcome": "passed"} if found is None else {"outcome": found.tag, "text": (found.text or "")[-2000:]}
+            )
+            results[case.attrib["name"]] = {**outcome, "s": float(case.attrib["time"])}
+        return results
 
 
-def copy_rates() -> dict[str, float]:
-    """Measure copies from the GPU into shared memory, in GB/s."""
-    from holdfast.runtime.device.backend import CudaDevice
-
-    device, memory = CudaDevice(0), memoryview(mmap.mmap(-1, ARENA_BYTES))
+def copies(nbytes: int) -> dict[str, Any]:
+    """Measure page-locking and snapshot copies on the last GPU, and list the other GPUs that got a context from it."""
+    index = torch.accelerator.device_count() - 1
+    device, memory = choose_device(None, index), memoryview(mmap.mmap(-1, nbytes))
     source, target = (
-        torch.ones(ARENA_BYTES, dtype=torch.uint8, device=device.device),
+        torch.ones(nbytes, dtype=torch.uint8, device=device.device),
         torch.frombuffer(memory, dtype=torch.uint8),
     )
-    rates = {}
-    for kind in ("pageable", "page-locked"):
-        if kind == "page-locked":
-            device.lock(memory)
-        device.copy_to_host([target], [source], device.mark())
+    results: dict[str, Any] = {"bytes": nbytes}
+    with ThreadPoolExecutor(1) as copy_thread:  # like the snapshot thread, it starts on GPU 0
+
+        def seconds(work: Callable[[], None], times: int = 1) -> float:
+            started = time.perf_counter()
+            for _ in range(times):
+                copy_thread.submit(work).result()
+            return (time.perf_counter() - started) / times
+
+        copy = partial(device.copy_to_host, [target], [source], device.mark())
+        seconds(copy)
+        results["pageable_gb_per_s"] = nbytes / seconds(copy, COPIES) / 1e9
+        results["page_lock_s"] = seconds(partial(device.lock, memory))
+        results["page_locked_gb_per_s"] = nbytes / seconds(copy, COPIES) / 1e9
+        seconds(partial(device.unlock, memory))
+    if device.device.type == "cuda":
+        results["stray_contexts"] = [other for other in range(index) if torch._C._cuda_hasPrimaryContext(other)]
+    return results
+
+
+def communicator() -> dict[str, Any]:
+    """Measure the time to create a link between two GPUs and send a first message over it."""
+    if torch.accelerator.device_count() < 2:
+        return {"skipped": "needs two GPUs"}
+    store = dist.HashStore()
+
+    def connect(rank: int) -> float:
+        device = choose_device(None, rank).device
+        backends = backends_of(choose_transport("nccl", device, shared_device=False), "127.0.0.1")
+        tensor, started = torch.zeros(1, device=device), time.perf_counter()
+        backend = backends.create(store, rank, 2)
+        (backend.recv if rank else backend.send)([tensor], 1 - rank, 0).wait()
+        torch.accelerator.synchronize(device)
+        took_s = time.perf_counter() - started
+        backends.abort([backend])
+        return took_s
+
+    with ThreadPoolExecutor(2) as threads:
+        return {"first_message_s": max(threads.map(connect, range(2)))}
+
+
+def freeing(nbytes: int) -> dict[str, Any]:
+    """Measure the time from SIGKILL until the driver has freed the process's memory."""
+    if not torch.cuda.is_available():
+        return {"skipped": "needs CUDA"}
+    before = torch.cuda.mem_get_info(0)[0]
+    command = [sys.executable, "-c", ALLOCATE, str(nbytes)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        if child.stdout is None or not child.stdout.readline():
+            raise RuntimeError("the process that allocates GPU memory failed")
         started = time.perf_counter()
-        for _ in range(COPIES):
-            device.copy_to_host([target], [source], device.mark())
-        rates[kind] = COPIES * ARENA_BYTES / (time.perf_counter() - started) / 1e9
-    device.unlock(memory)
-    return rates
+        child.kill()
+        while torch.cuda.mem_get_info(0)[0] < before - nbytes // 2:
+            if time.perf_counter() - started > FREED_S:
+                raise RuntimeError(f"the memory was not freed within {FREED_S:.0f} s")
+            time.sleep(0.001)
+        return {"bytes": nbytes, "freed_after_s": time.perf_counter() - started}
 
 
 def main(argv: Sequence[str] = ()) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.parse_args(argv)
-    if not torch.cuda.is_available():
+    parser.add_argument(
+        "-k", default="", metavar="EXPRESSION", help="run only these tests, as pytest's -k selects them"
+    )
+    parser.add_argument("--mib", type=int, default=1024, help="memory to page-lock, copy and free (1024)")
+    parser.add_argument("--results", type=Path, metavar="FILE", help="write the results here instead")
+    arguments = parser.parse_args(argv)
+    if not torch.accelerator.is_available():
         print("no GPU here that torch can use: nothing was run")
         return 0
     checkout = find_checkout(Path.cwd())
     if checkout is None:
         parser.error("the GPU tests are not installed; run this in a Holdfast checkout")
-    path = checkout / "benchmarks" / "results" / "gpu.jsonl"
-    report, tests = BenchmarkReport("GPU", results=path), run_tests(checkout)
-    device = {"gpu": torch.cuda.get_device_name(0), "gpus": torch.cuda.device_count(), "torch": torch.__version__}
-    report.line({**device, "tests": tests, "copy into an arena, GB/s": copy_rates()})
+    path = arguments.results or checkout / "benchmarks" / "results" / "gpu.jsonl"
+    report, failed, nbytes = BenchmarkReport("GPU", results=path), [], arguments.mib << 20
+    parts: dict[str, Callable[[], dict[str, Any]]] = {
+        "tests": partial(run_tests, checkout, arguments.k),
+        "copies": partial(copies, nbytes),  # before this process uses any other GPU
+        "communicator": communicator,
+        "freeing": partial(freeing, nbytes),
+        "machine": machine,
+    }
+    for name, measure in parts.items():
+        try:
+            result = measure()
+        except Exception as error:  # the file is most useful when something fails
+            result = {"error": f"{type(error).__name__}: {error}"}
+        report.line({name: result}, print_as=f"{name}: done" if name == "tests" else None)
+        failed += [name] if result.get("error") or result.get("stray_contexts") or not result else []
+        if name == "tests" and "error" not in result:
+            failed += [test for test, found in result.items() if found["outcome"] in ("failure", "error")]
     report.close()
-    failed = [test for test, found in tests.items() if found["outcome"] != "passed"]
-    print(f"{len(tests) - len(failed)} of {len(tests)} tests passed; {path.relative_to(checkout)}")
-    return 1 if failed or not tests else 0
+    print(f"{'failed: ' + ', '.join(failed) if failed else 'nothing failed'}; the results are in {path}")
+    return 1 if failed else 0
+
+
+def machine() -> dict[str, Any]:
+    """The GPUs and the versions of their libraries."""
+    name = torch.get_device_module().get_device_name(0)
+    nccl = torch.cuda.nccl.version() if torch.cuda.is_available() and dist.is_nccl_available() else None
+    return {"gpu": name, "gpus": torch.accelerator.device_count(), "cuda": torch.version.cuda, "nccl": nccl}
 
 
 if __name__ == "__main__":

@@ -38,6 +38,6 @@ def test_a_campaign_is_found_in_a_checkout_and_refused_elsewhere(name: str, tmp_
 def test_the_gpu_benchmark_passes_without_a_gpu(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     assert gpu.main() == 0
     assert capsys.readouterr().out == "no GPU here that torch can use: nothing was run\n"

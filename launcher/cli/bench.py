@@ -30,6 +30,7 @@ BENCHMARKS: Final = {
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
     "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
     "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),
+    "transport": ("throughput.transport", "step time of the demo over gloo, against the sockets"),
     "replicas": ("throughput.replicas", "gradient exchange between replicas, against all-reduce"),
     "zero1": ("throughput.zero1", "the ZeRO-1 optimizer step, against an unsharded one"),
     "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),

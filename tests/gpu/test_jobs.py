@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
+import holdfast.examples
+
 from support import jobs
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
@@ -104,3 +106,17 @@ def test_a_cpu_job_has_the_same_bits_over_gloo_as_on_one_rank(uninterrupted, tmp
     ended = run(tmp_path, 4, ("--zero", "1", "--transport", "gloo"), (*KINDS["trainer"][2], "--device", "cpu"), faults)
     assert lost_ranks(ended) == [1, 2], ended.err
     assert_same(ended.state(), uninterrupted("trainer", "--device", "cpu"))
+
+
+def test_attention_is_deterministic_across_a_kill(tmp_path, device_type):
+    """On CUDA its backward is deterministic only with deterministic algorithms, which a Trainer turns on."""
+    if device_type == "sim":
+        pytest.skip("the simulated GPU computes with the CPU's kernels")
+    script = Path(holdfast.examples.__file__).with_name("pretrain.py")
+    states = []
+    for name, faults in (("uninterrupted", []), ("killed", ["rank=1,step=5,at=backward"])):
+        arguments = ("--preset", "demo", "--steps", "10", "--bf16", "--out", str(tmp_path / name / "out"))
+        ended = jobs.job(tmp_path / name, 2, script, *arguments, faults=faults)
+        assert ended.code == 0, ended.err
+        states.append(ended.state())
+    assert_same(*states)
