@@ -93,6 +93,8 @@ class SnapshotMetadata(TypedDict):
     """Descriptions of module attributes that change but are not snapshotted."""
     config: NotRequired[str]
     """The config.json of a transformers model or the adapter_config.json of a PEFT model. Empty for other models."""
+    devices: NotRequired[dict[str, int | str]]
+    """The device of each tensor in this metadata that was on an accelerator, by path (runtime/device/placement.py)."""
 
     # Written only by a Trainer.
     scheduler: NotRequired[Any]

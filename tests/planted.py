@@ -42,9 +42,6 @@ tree sum: a gradient that only the right half has is lost
 gradient exchange: only the last node determines which gradients are present
     runtime/parallel/grad_exchange.py ─▶ unit/runtime/parallel/test_grad_exchange.py
     total.include(other.present) ─▶ total.present = other.present
-devices: gradients of a GPU are summed in host memory
-    runtime/parallel/grad_buckets.py ─▶ unit/runtime/device/test_backend.py
-    like.new_empty(elements) ─▶ torch.empty(elements, dtype=like.dtype)
 tied weights: two parameters share one gradient tensor, which is scaled twice
     runtime/pipeline/tied_gradients.py ─▶ unit/runtime/trainer/test_user_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total

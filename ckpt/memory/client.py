@@ -127,13 +127,14 @@ class SmpClient(Client):
         wait_ms = int(QUICK_S * 1000) if parity else 0
         return str(self._call("admit", self._timeout_s + QUICK_S, wait_ms=wait_ms, report=report)["line"])
 
-    def arena(self, slot: int, half: int, nbytes: int) -> MappedHalf:
+    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> MappedHalf:
         """Map a buffer for writing, allocating it if it is missing or too small.
 
         Args:
             slot: The buffer's slot.
             half: The buffer's index within the slot.
             nbytes: The minimum size.
+            node: The preferred NUMA node for new memory.
 
         Returns:
             The writable mapping.
@@ -141,7 +142,9 @@ class SmpClient(Client):
         Raises:
             SnapshotError: The host does not have enough memory.
         """
-        reply = self._call("arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes)
+        reply = self._call(
+            "arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes, node=node
+        )
         return MappedHalf(reply["fd"], self._job, slot=slot, index=half)
 
     def copied(self, slot: int, half: int, step: int) -> None:

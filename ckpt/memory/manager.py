@@ -147,7 +147,8 @@ class Manager:
 
     def _arena(self, call: Call) -> None:
         nbytes = call.integer("nbytes", _BYTES_MAX, low=1)
-        call.answer({}, fd=self._store(call).arena(*_place(call), nbytes))
+        node = call.integer("node", _SLOTS_MAX) if call.header.get("node") is not None else None
+        call.answer({}, fd=self._store(call).arena(*_place(call), nbytes, node))
 
     def _expect(self, call: Call) -> dict[str, Any]:
         self._store(call).expect(call.integer("slot", _SLOTS_MAX), call.integer("nbytes", _BYTES_MAX))

@@ -18,6 +18,7 @@ import contextlib
 import fcntl
 import mmap
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -57,10 +58,11 @@ def room(root: str = "/") -> Room:
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
 
 
-def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) -> int:
+def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, node: int | None = None) -> int:
     """Create a zero-filled memfd of `nbytes` with all pages allocated and its size sealed.
 
-    Raises SnapshotError if less than `reserve_bytes` would remain available.
+    The pages are on NUMA node `node` if possible. Raises SnapshotError if less than `reserve_bytes` would remain
+    available.
     """
     available = room(root)
     if nbytes > available.available_bytes - reserve_bytes:
@@ -76,7 +78,8 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) 
         os.ftruncate(fd, nbytes)
         # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
         # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
-        os.posix_fallocate(fd, 0, nbytes)
+        with running_on(node, root):
+            os.posix_fallocate(fd, 0, nbytes)
         zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
         done = 0
         while done < nbytes:
@@ -86,6 +89,22 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES) 
         os.close(fd)
         raise
     return fd
+
+
+@contextlib.contextmanager
+def running_on(node: int | None, root: str = "/") -> Iterator[None]:
+    """Confine this thread to the CPUs of a NUMA node, if it may use any, so that Linux allocates its pages there."""
+    listed = [] if node is None else _lines(os.path.join(root, f"sys/devices/system/node/node{node}/cpulist"))
+    spans = [span.split("-") for line in listed for span in line.split(",") if span]
+    allowed = os.sched_getaffinity(0)
+    near = {cpu for cpu in allowed for span in spans if int(span[0]) <= cpu <= int(span[-1])}
+    if near:
+        os.sched_setaffinity(0, near)
+    try:
+        yield
+    finally:
+        if near:
+            os.sched_setaffinity(0, allowed)
 
 
 def is_sealed(fd: int) -> bool:

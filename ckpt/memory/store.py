@@ -112,17 +112,17 @@ class ArenaStore:
         with self.changed:
             return sum(held.mapped.nbytes for (_, half), held in self._held.items() if half in HALVES)
 
-    def arena(self, slot: int, half: int, nbytes: int) -> int:
+    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> int:
         """Return a descriptor of the buffer, replacing it with new, empty memory if it is smaller than `nbytes`.
 
-        Raises SnapshotError if there is not enough memory.
+        New memory is on NUMA node `node` if possible. Raises SnapshotError if there is not enough memory.
         """
         try:
             fd = self._existing(slot, half, nbytes)
             if fd >= 0:
                 return fd
             with self._creating:  # one at a time: each checks how much memory is left
-                return self._create(slot, half, nbytes)
+                return self._create(slot, half, nbytes, node)
         except OSError as error:
             self.counters.refused += 1
             raise SnapshotError(
@@ -137,13 +137,13 @@ class ArenaStore:
             held = self._held.get((slot, half))
             return os.dup(held.mapped.fd) if held is not None and held.mapped.nbytes >= nbytes else -1
 
-    def _create(self, slot: int, half: int, nbytes: int) -> int:
+    def _create(self, slot: int, half: int, nbytes: int, node: int | None) -> int:
         if (fd := self._existing(slot, half, nbytes)) >= 0:  # another thread has just created it
             return fd
         size = -(-max(nbytes, 2 * HEADER_BYTES) // HEADER_BYTES) * HEADER_BYTES
         # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
         reserve_bytes = RESERVE_BYTES + (self._halves_bytes() if half in SPARES else 0)
-        mapped = MappedHalf(create(size, reserve_bytes=reserve_bytes), self.job, slot=slot, index=half)
+        mapped = MappedHalf(create(size, reserve_bytes=reserve_bytes, node=node), self.job, slot=slot, index=half)
         mapped.half.format()
         with self.changed:
             self._put(slot, half, mapped)

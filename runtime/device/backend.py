@@ -17,6 +17,7 @@ import ctypes
 import logging
 import os
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -25,11 +26,13 @@ from holdfast.ckpt.util.madvise import enlarge
 from holdfast.proto.errors import ConfigError
 
 from . import streams
+from .determinism import is_repeatable
 
 log = logging.getLogger(__name__)
 
 Devices = torch.device | Sequence[torch.device]
 """One device, or all devices of a rank whose state is on several."""
+PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 _REGISTER_PORTABLE: Final = 1  # cudaHostRegisterPortable: the memory is page-locked for every device
 
 
@@ -146,6 +149,19 @@ def device_count() -> int:
     return torch.accelerator.device_count()
 
 
+def numa_node(device: torch.device) -> int | None:
+    """The NUMA node that a GPU is attached to, or None if sysfs does not name one."""
+    describe = getattr(torch.get_device_module(device), "get_device_properties", None) if device.type != "cpu" else None
+    if describe is None or not hasattr(gpu := describe(device), "pci_bus_id"):
+        return None
+    address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
+    try:
+        node = int((PCI_DEVICES / address / "numa_node").read_text())
+    except (OSError, ValueError):
+        return None
+    return node if node >= 0 else None
+
+
 def _accelerator_type() -> str | None:
     """The type of accelerator that torch was built for, whether or not this host has one."""
     accelerator = torch.accelerator.current_accelerator()
@@ -179,8 +195,17 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
     kind = _accelerator_type()
     if kind is None or not uses_gpu():
         return CpuDevice()
-    found = dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind)
-    return GpuDevice(*found or [torch.device(kind, torch.accelerator.current_device_index())])
+    if found := dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind):
+        return GpuDevice(*found)
+    current = torch.accelerator.current_device_index()
+    unused = kind == "cuda" and not torch._C._cuda_hasPrimaryContext(current)  # Reading a generator initializes CUDA.
+    return CpuDevice() if unused else GpuDevice(torch.device(kind, current))
+
+
+def visible_devices() -> tuple[torch.device, ...]:
+    """All accelerators that this process can see. It creates no context."""
+    kind = _accelerator_type()
+    return tuple(torch.device(kind, index) for index in range(device_count())) if kind else ()
 
 
 def generators(devices: Devices) -> dict[str, torch.Generator]:
@@ -206,16 +231,34 @@ def uses_gpu() -> bool:
 
 def numerics_identity(autocast: torch.dtype | None, device: torch.device) -> str:
     """Describe what else affects the results: torch build, threads, instruction set, device. Ranks compare this."""
+    if device.type != "cpu":
+        return ", ".join([f"torch {torch.__version__}", f"autocast {autocast}", *_gpu_numerics(device)])
     parts = [
         f"torch {torch.__version__}",
         f"threads {torch.get_num_threads()}",
         f"cpu {torch.backends.cpu.get_cpu_capability()}",
         f"autocast {autocast}",
-        "cpu" if device.type == "cpu" else torch.get_device_module(device).get_device_name(device),
+        device.type,
     ]
     if mkl := os.environ.get("MKL_CBWR"):
         parts.append(f"mkl {mkl}")
     return ", ".join(parts)
+
+
+def _gpu_numerics(device: torch.device) -> list[str]:
+    """The model of the GPU, and the settings and libraries that choose its kernels. The host's CPU does not matter."""
+    backends: Any = torch.backends
+    parts = [
+        torch.get_device_module(device).get_device_name(device),
+        f"deterministic {is_repeatable(device)}",
+        f"matmul tf32 {backends.cuda.matmul.fp32_precision == 'tf32'}",
+        f"convolution tf32 {backends.cudnn.conv.fp32_precision == 'tf32'}",
+    ]
+    if device.type == "cuda":
+        parts += [f"cuda {torch.version.cuda or torch.version.hip}", f"cudnn {backends.cudnn.version()}"]
+        if torch.distributed.is_nccl_available():
+            parts.append(f"nccl {'.'.join(map(str, torch.cuda.nccl.version()))}")
+    return parts
 
 
 def pinned_as(loader: Any) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from .backend import generators
+from .backend import Devices, generators
 
 Seeds = int | tuple[int, int, int]
 """One seed for all generators, or one each for Python, numpy and torch."""
@@ -40,7 +40,7 @@ def key(*parts: int) -> int:
     return state >> 1
 
 
-def seed(device: torch.device, value: Seeds) -> None:
+def seed(device: Devices, value: Seeds) -> None:
     """Seed all generators that modules on `device` may draw from."""
     pythons, numpys, torchs = (value, value, value) if isinstance(value, int) else value
     random.seed(pythons)
@@ -55,13 +55,13 @@ def number(generator: torch.Generator | None = None) -> int:
     return int(torch.empty((), dtype=torch.int64).random_(generator=generator))
 
 
-def states(device: torch.device) -> dict[str, torch.Tensor]:
+def states(device: Devices) -> dict[str, torch.Tensor]:
     """The states of torch's generators for `device`, by name."""
     with one_at_a_time:
         return {name: generator.get_state() for name, generator in generators(device).items()}
 
 
-def set_states(states: Mapping[str, Any], device: torch.device) -> None:
+def set_states(states: Mapping[str, Any], device: Devices) -> None:
     """Restore the result of states()."""
     with one_at_a_time:
         for name, generator in generators(device).items():
@@ -70,7 +70,7 @@ def set_states(states: Mapping[str, Any], device: torch.device) -> None:
 
 
 @contextmanager
-def preserved(device: torch.device) -> Iterator[None]:
+def preserved(device: Devices) -> Iterator[None]:
     """Restore the generators of Python, numpy and torch on exit."""
     found = _found(device)
     try:
@@ -79,11 +79,11 @@ def preserved(device: torch.device) -> Iterator[None]:
         _put(found, device)
 
 
-def _found(device: torch.device) -> tuple[Any, Any, dict[str, torch.Tensor]]:
+def _found(device: Devices) -> tuple[Any, Any, dict[str, torch.Tensor]]:
     return random.getstate(), np.random.get_state(), states(device)
 
 
-def _put(found: tuple[Any, Any, Mapping[str, Any]], device: torch.device) -> None:
+def _put(found: tuple[Any, Any, Mapping[str, Any]], device: Devices) -> None:
     python, numpy_state, torchs = found
     random.setstate(python)
     np.random.set_state(numpy_state)
@@ -91,14 +91,14 @@ def _put(found: tuple[Any, Any, Mapping[str, Any]], device: torch.device) -> Non
 
 
 @contextmanager
-def seeded(device: torch.device, value: Seeds) -> Iterator[None]:
+def seeded(device: Devices, value: Seeds) -> Iterator[None]:
     """Seed the generators of Python, numpy and torch with `value`, and restore them on exit."""
     with preserved(device):
         seed(device, value)
         yield
 
 
-def capture(device: torch.device) -> dict[str, Any]:
+def capture(device: Devices) -> dict[str, Any]:
     """The states of the generators of Python, numpy, torch and the device, as values that a snapshot can store."""
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
@@ -119,7 +119,7 @@ def capture(device: torch.device) -> dict[str, Any]:
     }
 
 
-def restore(state: dict[str, Any], device: torch.device) -> None:
+def restore(state: dict[str, Any], device: Devices) -> None:
     """Restore the result of capture()."""
     python, numpy_state = state["python"], state["numpy"]
     random.setstate((python["version"], tuple(python["internal"].tolist()), python["gauss"]))

@@ -5,6 +5,9 @@
 
 With ZeRO-1, a rank has only its own shards of large gradients, and each shard consists of complete blocks.
 step_barrier.py adds all contributions and rounds once, so the assignment of blocks to ranks does not affect the result.
+
+A GPU divides a reduction among its threads by the shape and alignment of its input, so a block's norm would depend
+on how many blocks the rank has. There, blocks are copied into a float32 matrix whose shape depends only on their size.
 """
 
 from __future__ import annotations
@@ -12,15 +15,18 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import torch
 
-from .zero1_ranges import BLOCKED, grain_of
+from .zero1_ranges import BLOCKED, GRAIN, grain_of
 
 SUMS: Final = 3
 """Three floats hold 159 bits, which is enough for the squares of float32 norms that differ by a factor of 2^50."""
+MATRIX_ELEMENTS: Final = 1 << 22
+MATRIX_ROWS: Final = 256
+"""Limits on the matrix of blocks that an accelerator reduces at once. Changing them changes the norms' last bits."""
 
 
 def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[float, ...]]:
@@ -28,6 +34,8 @@ def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[f
 
     Each tensor is paired with the number of elements in its complete parameter.
     """
+    if gradients and gradients[0][0].device.type != "cpu":
+        return _on_accelerator(gradients)
     blocks: list[torch.Tensor] = []
     counts = []
     small = [gradient for gradient, elements in gradients if elements < BLOCKED]
@@ -38,6 +46,42 @@ def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[f
         blocks += found
     values = iter(torch.cat([block.double() for block in blocks]).tolist() if blocks else ())
     return [exact_sum([value * value for value in itertools.islice(values, count)]) for count in counts]
+
+
+def _on_accelerator(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[float, ...]]:
+    alike: dict[tuple[int, torch.dtype], list[int]] = {}
+    for index, (gradient, elements) in enumerate(gradients):
+        width = grain_of(elements) if elements >= BLOCKED else 1 << (max(elements, GRAIN) - 1).bit_length()
+        alike.setdefault((width, torch.promote_types(gradient.dtype, torch.float32)), []).append(index)
+    norms = [
+        block.double()
+        for (width, dtype), indices in alike.items()
+        for block in _matrix_norms([gradients[index][0].reshape(-1) for index in indices], width, dtype)
+    ]
+    values = iter(torch.cat(norms).tolist())
+    squares = {
+        index: exact_sum(
+            [value * value for value in itertools.islice(values, -(-gradients[index][0].numel() // width))]
+        )
+        for (width, _), indices in alike.items()
+        for index in indices
+    }
+    return [squares[index] for index in range(len(gradients))]
+
+
+def _matrix_norms(flats: Sequence[torch.Tensor], width: int, dtype: torch.dtype) -> Iterator[torch.Tensor]:
+    """Yield the norms of all blocks of `width` elements, in order. Each tensor's last block is padded with zeros."""
+    rows, used = max(1, min(MATRIX_ROWS, MATRIX_ELEMENTS // width)), 0
+    matrix = flats[0].new_zeros((rows, width), dtype=dtype)
+    for piece in (piece for flat in flats for piece in flat.split(rows * width)):
+        needed = -(-piece.numel() // width)
+        if used + needed > rows:
+            yield torch.linalg.vector_norm(matrix, dim=1)[:used]
+            matrix.zero_()
+            used = 0
+        matrix.view(-1).narrow(0, used * width, piece.numel()).copy_(piece)
+        used += needed
+    yield torch.linalg.vector_norm(matrix, dim=1)[:used]
 
 
 def assign_norm_ranks(parameters: Sequence[tuple[tuple[int, ...], int]]) -> list[int]:

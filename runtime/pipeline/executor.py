@@ -10,9 +10,8 @@ A `unit` is a layer, and a `hop` is a run of consecutive layers that a microbatc
 
 from __future__ import annotations
 
-import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +29,7 @@ from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, as_i
 from ..comm.group import Group
 from ..data.source import DataSource
 from ..device import rng
+from ..device.determinism import NO_KERNEL_HINT, lacks_kernel
 from ..layers.state import is_out_of_memory
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
@@ -37,6 +37,7 @@ from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import Totals, totals_of
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
+from .layer_timer import LayerTimer
 from .schedule import Action, RankSchedule
 
 LossFn = Callable[[Any, Any], Any]
@@ -114,11 +115,29 @@ class Executor:
         self._model = model
         here = [hop for path in plan.paths for hop in path.hops if hop.rank == rank]
         self._visits = Counter(unit for hop in here for unit in hop.units)
-        self.seconds: dict[int, float] = {}
-        """Layer -> shortest time so far for one microbatch's forward and backward passes. Not measured on a GPU."""
-        self.latest: dict[int, float] = {}
-        """Layer -> the same time in the latest step."""
+        self._seconds: dict[int, float] = {}
+        self._latest: dict[int, float] = {}
+        self._unread: LayerTimer | None = None
         self._wire: Wire | None = None
+
+    @property
+    def seconds(self) -> dict[int, float]:
+        """Layer -> shortest time so far for one microbatch's forward and backward passes."""
+        self._read_timer()
+        return self._seconds
+
+    @property
+    def latest(self) -> dict[int, float]:
+        """Layer -> the same time in the latest step that the device has finished."""
+        self._read_timer()
+        return self._latest
+
+    def _read_timer(self) -> None:
+        if self._unread is not None and (totals := self._unread.seconds()) is not None:
+            self._unread = None
+            for unit, visits in self._visits.items():
+                self._latest[unit] = spent = totals[unit] / visits
+                self._seconds[unit] = min(spent, self._seconds.get(unit, spent))
 
     @property
     def busy_s(self) -> float:
@@ -147,6 +166,10 @@ class Executor:
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train):
                 return run.all()
+        except (RuntimeError, ConfigError) as error:
+            if self._device.type != "cpu" and lacks_kernel(error):
+                raise ConfigError(f"{_one_line(error).partition(', but you set')[0]}. {NO_KERNEL_HINT}") from None
+            raise
         finally:
             if not train:
                 self._set_mode(True)
@@ -189,9 +212,7 @@ class _Run:
         self.handed: dict[tuple[int, int], Tensors] = {}  # between consecutive hops on this rank
         self.returned: dict[tuple[int, int], Gradients] = {}
         self.outcome = Outcome()
-        self.forwards: dict[int, float] = {}
-        """Layer -> seconds spent in its forward passes in this step."""
-        self.backwards: dict[int, float] = {}
+        self.timer = LayerTimer(executor._device)
 
     def all(self) -> Outcome:
         x = self.x
@@ -210,10 +231,9 @@ class _Run:
                 self.backward(index, action)
         for index in sorted(self.sends):
             self.settle(index)
-        if self.train and x._device.type == "cpu":
-            for unit, visits in x._visits.items():
-                x.latest[unit] = spent = (self.forwards[unit] + self.backwards.get(unit, 0.0)) / visits
-                x.seconds[unit] = min(spent, x.seconds.get(unit, spent))
+        if self.train:
+            x._read_timer()
+            x._unread = self.timer
         return self.outcome
 
     # ---- transfers ----------------------------------------------------------------------------------
@@ -303,9 +323,12 @@ class _Run:
         seed = partial(_seed, x._device, x._numerics.seed, self.step, microbatch)
         order, last = [unit for hop in hops for unit in hop.units], first + len(hops[action.hop].units) - 1
         span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations)
-        outputs, scored, seconds = x._model.forward(span, self.batch(microbatch), inputs, train=self.train)
-        for unit, spent in seconds.items():
-            self.forwards[unit] = self.forwards.get(unit, 0.0) + spent
+        batch, began = self.batch(microbatch), self.timer.now()
+        outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.train)
+        if x._device.type == "cpu":
+            self.timer.measured(seconds)
+        else:  # The model's own times are those of launching the kernels.
+            self.timer.forward({unit: x._model.trace.costs[unit] for unit in seconds}, began)
         return outputs, None if scored is None else self.record(microbatch, scored.loss, scored.target, scored.metrics)
 
     def batch(self, microbatch: int) -> tuple[Any, Any]:
@@ -318,7 +341,7 @@ class _Run:
     def unit_forward(self, unit: int, inputs: Tensors, microbatch: int) -> Tensors:
         """Run one layer, with the RNG seeded for this step, microbatch and layer."""
         x = self.x
-        module, before, began = x._modules[unit], _origins(inputs), time.perf_counter()
+        module, before, began = x._modules[unit], _origins(inputs), self.timer.now()
 
         def seeded(*given: torch.Tensor) -> Any:
             _seed(x._device, x._numerics.seed, self.step, microbatch, unit)
@@ -330,7 +353,7 @@ class _Run:
             else:
                 outputs = seeded(*inputs)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if unit in x._proven or is_out_of_memory(error):
+            if unit in x._proven or _is_device_error(error):
                 error.add_note(f"in layer {unit} ({type(module).__name__}), step {self.step}, microbatch {microbatch}")
                 raise
             shapes = _shapes(inputs)
@@ -343,7 +366,7 @@ class _Run:
         if unit not in x._proven and self.train and before == _origins(inputs):
             _check_registered(layer, tensors, before, module.parameters())
         x._proven.add(unit)
-        self.forwards[unit] = self.forwards.get(unit, 0.0) + time.perf_counter() - began
+        self.timer.forward({unit: 1.0}, began)
         return tensors
 
     def loss(self, outputs: Tensors, microbatch: int) -> torch.Tensor:
@@ -355,7 +378,7 @@ class _Run:
         try:
             result = self.x._loss(output, targets)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if LOSS in self.x._proven or is_out_of_memory(error):
+            if LOSS in self.x._proven or _is_device_error(error):
                 raise
             shapes = _shapes(outputs)
             raise ConfigError(
@@ -394,7 +417,7 @@ class _Run:
                 gradients = self.wire.wait_backward(self.receives.pop(action))
         x._lease.renew(Phase.BACKWARD)
         x._injector.at("backward", self.step, microbatch)
-        held, began = self.held.pop((microbatch, action.hop)), time.perf_counter()
+        held, began = self.held.pop((microbatch, action.hop)), self.timer.now()
         assert self.reducer is not None
         with self.reducer.collecting(microbatch, hops[action.hop].units):
             if held.loss is None:
@@ -403,7 +426,7 @@ class _Run:
                 torch.autograd.backward([t for t, _ in used], [g for _, g in used])
             elif held.loss.requires_grad:  # a loss may return a constant for a microbatch whose count is 0
                 held.loss.backward(torch.full_like(held.loss, self.loss_scale) if self.loss_scale != 1.0 else None)
-        self.divide(time.perf_counter() - began, hops[action.hop].units)
+        self.timer.backward(hops[action.hop].units, began)
         if action.hop > 0:
             inputs = tuple(t for t in held.inputs if t.requires_grad)
             outgoing = tuple(t.grad for t in inputs)
@@ -412,12 +435,6 @@ class _Run:
                 self.returned[microbatch, action.hop - 1] = outgoing
             else:
                 self.sends[index] = self.wire.send_backward(outgoing, inputs, dst, self.step, microbatch, action.hop)
-
-    def divide(self, seconds: float, units: Sequence[int]) -> None:
-        """Attribute a backward pass's time to its layers, in proportion to their forward times."""
-        total = sum(self.forwards[unit] for unit in units) or 1.0
-        for unit in units:
-            self.backwards[unit] = self.backwards.get(unit, 0.0) + seconds * self.forwards[unit] / total
 
 
 class _Crossed(torch.autograd.Function):
@@ -435,6 +452,11 @@ class _Crossed(torch.autograd.Function):
 def _crossed(tensor: torch.Tensor) -> torch.Tensor:
     found: torch.Tensor = _Crossed.apply(tensor)  # type: ignore[no-untyped-call]
     return found
+
+
+def _is_device_error(error: Exception) -> bool:
+    """Whether the device failed or ran out of memory, which says nothing about the user's layers."""
+    return isinstance(error, torch.AcceleratorError) or is_out_of_memory(error)
 
 
 def _seed(device: torch.device, *parts: int) -> None:

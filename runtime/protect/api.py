@@ -123,6 +123,14 @@ class Protected(DeprecatedMembers):
         """
         self._implementation.commit(loss)
 
+    def wait_for_copy(self) -> None:
+        """Wait until the last committed step is copied, and count the current step as one that updates the weights.
+
+        `optimizer.step()` does this by itself. Call it before an update that runs no Python code, such as each replay
+        of a CUDA graph that contains the optimizer, and before capturing such a graph.
+        """
+        self._implementation.wait_for_copy()
+
     def end(self) -> None:
         """Declare that training is over. The last step is snapshotted, and later code is not timed as a step.
 

@@ -25,9 +25,8 @@ from holdfast.proto.errors import ConfigError
 
 from .. import torch_compat
 from ..device import rng
-from ..device.backend import choose_device, generators
+from ..device.backend import Devices, generators, visible_devices
 from ..layers.skip_init import deferred
-from ..rank.session import identity_from_environment
 from . import differences
 
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
@@ -58,7 +57,7 @@ class _Constructors(TorchFunctionMode):
 class Built:
     """A module between build() and protect(), whose parameters may not have their values yet."""
 
-    def __init__(self, module: nn.Module, draw: Callable[[], None], device: torch.device) -> None:
+    def __init__(self, module: nn.Module, draw: Callable[[], None], device: Devices) -> None:
         self._name, self._draw, self._device = type(module).__name__, draw, device
         self._versions: dict[torch.Tensor, int] = {one: one._version for one in module.parameters()}
         self._tensors: list[tuple[torch.Tensor, type]] = []
@@ -203,9 +202,9 @@ def build(make: Callable[[], AnyModule]) -> AnyModule:
         ConfigError: `make` does not return an unwrapped module with plain parameters on the CPU or this rank's GPU.
             Also raised later, if the script uses the weights between DistributedDataParallel(model) and protect().
     """
-    device = choose_device(None, identity_from_environment(together=True).local_rank).device
+    device = visible_devices()  # Only `make` knows which it uses. Reading their generators creates no context.
     before, first_seed = rng.capture(device), torch.initial_seed()
-    made = deferred(make, device) if _may_restore() else None
+    made = deferred(make, cast(Any, device)) if _may_restore() else None
     if made is None:
         rng.restore(before, device)
     module, draw = made or (make(), lambda: None)
@@ -220,13 +219,13 @@ def build(make: Callable[[], AnyModule]) -> AnyModule:
     return cast(AnyModule, module)
 
 
-def _check(module: object, device: torch.device) -> None:
+def _check(module: object, devices: tuple[torch.device, ...]) -> None:
     if not isinstance(module, nn.Module) or any(isinstance(part, DistributedDataParallel) for part in module.modules()):
         raise ConfigError(
             f"holdfast.build() needs a function that returns an unwrapped module, got {type(module).__name__}"
         )
     for name, parameter in module.named_parameters():
-        if type(parameter) is not nn.Parameter or parameter.device not in (device, torch.device("cpu")):
+        if type(parameter) is not nn.Parameter or parameter.device not in (*devices, torch.device("cpu")):
             raise ConfigError(
                 f"holdfast.build() supports plain parameters on the CPU or this rank's GPU, but {name} is a "
                 f"{type(parameter).__name__} on {parameter.device}: construct this model without build()"

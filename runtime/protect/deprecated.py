@@ -30,16 +30,17 @@ METHODS: Final = {
 """Each deprecated method, and the method of ProtectedLoop that implements it."""
 ATTRIBUTES: Final = {"fences": "copy_hooks"}
 """Instance attributes that have another name in ProtectedLoop."""
+_INTERNAL: Final = "it is internal to Holdfast"
 
 
-def _warn(what: str, advice: str = "it is internal to Holdfast") -> None:
+def _warn(what: str, advice: str = _INTERNAL) -> None:
     warnings.warn(f"holdfast.Protected{what} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
 
 
 def _forwarder(name: str, target: str) -> Callable[..., Any]:
     @functools.wraps(getattr(ProtectedLoop, target), assigned=())  # Only for the signature.
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
-        _warn(f".{name}()")
+        _warn(f".{name}()", "call wait_for_copy()" if name == "fence" else _INTERNAL)
         return getattr(self._implementation, target)(*args, **kwargs)
 
     method.__name__, method.__qualname__ = name, f"Protected.{name}"

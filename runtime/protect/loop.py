@@ -29,7 +29,8 @@ from holdfast.proto.messages import Form, HeldBefore, Join, Keep, Participant, R
 
 from ..comm.group import Group
 from ..device import rng
-from ..device.backend import choose_device, numerics_identity
+from ..device.backend import device_of, numerics_identity
+from ..device.determinism import is_repeatable
 from ..rank.session import Session
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
@@ -45,7 +46,7 @@ from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect
 from .snapshots import ScriptSnapshots
-from .state import ScriptState
+from .state import ScriptState, tensors_in
 from .state_adapters import layers_of
 from .unprotected_state import COMMITS, overlooked
 
@@ -54,6 +55,12 @@ FEW_MODULES: Final = 100
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 UNCOMMITTED: Final = 100
 """A loop that has not committed a step after this many optimizer updates gets a warning."""
+UNHOOKED: Final = 100
+"""A loop on an accelerator that commits this many steps in a row without an optimizer hook gets a warning."""
+NOT_DETERMINISTIC: Final = (
+    "deterministic algorithms are off: a recovery restores the state exactly, but the steps after it may differ from "
+    "an uninterrupted run. Call torch.use_deterministic_algorithms(True) and leave cudnn.benchmark off to prevent that"
+)
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
 
@@ -81,6 +88,7 @@ class ProtectedLoop:
         self._overlooked: Iterator[list[str]] = iter(())
         self._initial_memory: dict[str, Any] = {}  # `memory` when the loop began.
         self._uncommitted = 0
+        self._unhooked = 0  # Steps committed since the last wait_for_copy().
         self._ranks_before = 0  # The world size of the restored state.
         self._inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
         self._open_epoch: int | None = None
@@ -105,7 +113,7 @@ class ProtectedLoop:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
             )
-        self._device = device = choose_device(None, session.identity.local_rank)
+        self._device = device = device_of(tensors_in(objects.values()))
         self._external = others = self._connect(disk)
         session.check_faults()
         identity = session.identity
@@ -113,7 +121,7 @@ class ProtectedLoop:
         own = {**objects, "run": self}
         ranks = {"rank": identity.rank, "world_size": identity.world_size}
         near, parity = others.near if others else None, bool(identity.protector)
-        self._state = state = ScriptState(own, device=device.device, near=near, parity=parity, **ranks)
+        self._state = state = ScriptState(own, device=device.devices, near=near, parity=parity, **ranks)
         self._compute = numerics_identity(None, device.device)
         report_holds = session.holds if others is None else others.holds
         self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
@@ -178,11 +186,11 @@ class ProtectedLoop:
     def epochs(self, until: int) -> Iterator[int]:
         """See Protected.epochs()."""
         if self._epoch_generators is not None:
-            rng.restore(self._epoch_generators, self._device.device)
+            rng.restore(self._epoch_generators, self._device.devices)
         self._epoch_count = until
         self.other_loaders.loop_begins()
         for epoch in range(self.epoch, until):
-            self._open_epoch, self._epoch_generators = epoch, rng.capture(self._device.device)
+            self._open_epoch, self._epoch_generators = epoch, rng.capture(self._device.devices)
             yield epoch
         self._overlooked = iter(())
         self._session.done()
@@ -268,13 +276,13 @@ class ProtectedLoop:
         """Undo the setup code's changes, and restore the RNG state to discard the random numbers that it drew."""
         self.undo_setup()
         if self._generators is not None:
-            rng.restore(self._generators, self._device.device)
+            rng.restore(self._generators, self._device.devices)
         if self._tracer is not None:
             self._tracer.resumed()
 
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
-        self._updated = True
+        self._updated, self._unhooked = True, 0
         self._snapshots.fence()
         if self._first and not self._announces_start:
             self._uncommitted += 1
@@ -349,6 +357,7 @@ class ProtectedLoop:
         if (line := differences.line()) and not (self._first and self.source in ("memory", "parity")):
             self.notify(line)
         state.outside.look()
+        self._count_unhooked()
         if keep:
             snapshots.fence()  # Normally already copied, unless no optimizer has stepped since.
             session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
@@ -376,6 +385,19 @@ class ProtectedLoop:
         self._state.unmark()
         if given:
             self._overlooked = overlooked(given, self.memory, self._loop, self._batches)
+        moved = {tensor.device for tensor in tensors_in(self._modules)} - {*self._device.devices, torch.device("cpu")}
+        if moved and (name := "the generator of a device") not in self._state.outside.names:
+            self.notify(f"a module moved to {min(map(str, moved))} after protect(): move it first, to protect {name}")
+            self._state.outside.names.append(name)
+
+    def _count_unhooked(self) -> None:
+        """Warn once if updates seem to bypass the optimizer's hooks, as the replay of a CUDA graph does."""
+        self._unhooked += 1
+        if self._unhooked == UNHOOKED + 1 and self.copy_hooks and self._device.device.type != "cpu":
+            self.notify(
+                f"no optimizer.step() was seen in {UNHOOKED} steps, so snapshots may be missing or torn. If a CUDA "
+                "graph updates the weights, call run.wait_for_copy() before each replay"
+            )
 
     def _refuse_later_wrapper(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
         """Refuse a later DDP wrapper, which would overwrite restored buffers with rank 0's and rebuild buckets."""
@@ -413,7 +435,7 @@ class ProtectedLoop:
     # ---- joining a generation (session.StatefulRank) --------------------------------------------------
 
     def _join(self, built: list[Built]) -> None:
-        identity, found = self._session.identity, rng.capture(self._device.device)
+        identity, found = self._session.identity, rng.capture(self._device.devices)
         if self._session.managed:
             self._session.rejoin(self, PeerLost("start"))
             if not identity.incarnation and (modules := imported(identity.preloaded)):
@@ -428,14 +450,16 @@ class ProtectedLoop:
                 model.initialize(self._state.replicated)
         for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
             fix_buckets(wrapper)
+        if not identity.incarnation and not is_repeatable(self._device.device):
+            self.notify(NOT_DETERMINISTIC)
         if self.source == "disk" and self._own_resume:
             self.notify(f"resuming from step {self.step} in {identity.checkpoints}")
         if self.step:
-            self._generators = rng.capture(self._device.device)
+            self._generators = rng.capture(self._device.devices)
             if (
                 self._announces_start
             ):  # Setup code, such as a data split, must draw the same numbers as in the first run.
-                rng.restore(found, self._device.device)
+                rng.restore(found, self._device.devices)
             self._report_unprotected(
                 [
                     *self._state.outside.names,

@@ -82,7 +82,8 @@ class ScriptSnapshots(Snapshots):
             self._state.keep_separately()
         job = self._job(step)
         self.reporter.snapshotted(self._holds(step - 1), job.entries)
-        self._watched = job = replace(job, changed=self._state.watch().changed)
+        watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
+        self._watched = job = replace(job, changed=watch.changed, mark=self._device.mark())
         with self._gate:
             self._put_off(job)
             self._start_if_free()

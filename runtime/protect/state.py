@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -37,7 +37,8 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.plan import Partition
 
 from ..device import rng
-from ..device.backend import numerics_identity
+from ..device.backend import Devices, numerics_identity
+from ..device.placement import on_devices, with_devices
 from ..snapshot.mutation_check import Watch, fingerprint
 from ..state.dtensor import is_sharded, local_of, replicas_of, start_of
 from ..state.optimizer import OptimizerState, is_torchs
@@ -77,6 +78,7 @@ class ScriptState:
 
     Args:
         objects: Modules, optimizers, and objects with state_dict() and load_state_dict(), by name.
+        device: The device or devices of the state, whose generators are part of it.
         near: Ranks whose snapshots this rank can read. None means all.
         parity: Whether other hosts may hold parity of those snapshots.
 
@@ -90,7 +92,7 @@ class ScriptState:
         *,
         rank: int,
         world_size: int,
-        device: torch.device,
+        device: Devices,
         near: Collection[int] | None = None,
         parity: bool = False,
     ) -> None:
@@ -100,7 +102,7 @@ class ScriptState:
         self._rank = rank
         self._world_size = world_size
         self._near = near
-        self._device = device
+        self._devices = (device,) if isinstance(device, torch.device) else tuple(device)
         objects = {name: adapted(value) for name, value in objects.items()}
         self._modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         self._trainers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
@@ -226,7 +228,7 @@ class ScriptState:
             world_size=self._world_size,
             ties=[list(tie) for tie in self._named.ties],
             optimizer=" and ".join(kinds),
-            compute=numerics_identity(None, self._device),
+            compute=numerics_identity(None, self._devices[0]),
         )
 
     def _find_peers(self) -> tuple[int, ...]:
@@ -372,7 +374,7 @@ class ScriptState:
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
-        return {
+        metadata: SnapshotMetadata = {
             "step": self.step,
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
@@ -382,7 +384,7 @@ class ScriptState:
             "scalars": {name: values for kept in self._kept for name, values in kept.scalars().items()},
             "report": None,
             "scaler": {},
-            "rng": rng.capture(self._device),
+            "rng": rng.capture(self._devices),
             "outside": self.outside.names,
             "flags": [flags.capture() for flags in self._flags],
             "attributes": self._attributes.capture(),
@@ -393,6 +395,7 @@ class ScriptState:
             "early": sorted(self._early),
             "separate": self._separate,
         }
+        return with_devices(metadata, self._devices)
 
     def _user_states(self) -> dict[str, Any]:
         states = {name: value.state_dict() for name, value in self._others.items()}
@@ -408,6 +411,7 @@ class ScriptState:
         """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True
+        metadata = on_devices(metadata, self._devices)
         self._grow(metadata.get("grown", []), metadata["groups"])
         with torch.no_grad():
             for name, parameter in self._parameters.items():
@@ -436,9 +440,9 @@ class ScriptState:
             if self._loaded is None or self._loaded.fingerprints.get(name) != fingerprint(value.state_dict()):
                 value.load_state_dict(metadata["user"][name])
         origin = metadata["origin"]
-        rng.restore(metadata["rng"], self._device)
+        rng.restore(metadata["rng"], self._devices)
         if origin["replica"] != self._rank:  # a new rank must not draw the same numbers as the one it copied
-            rng.seed(self._device, rng.key(int(torch.randint(1 << 62, ())), self._rank))
+            rng.seed(self._devices, rng.key(int(torch.randint(1 << 62, ())), self._rank))
         if origin["world_size"] != self._world_size and not self._rank and self._loaded is None:
             log.warning(
                 "world size changed from %d to %d: gradient sums may differ in their last bits",
@@ -522,7 +526,16 @@ class ScriptState:
             assert there is not None
             local_of(there).copy_(kept.reshape(local_of(there).shape))
         else:
-            place.held[place.key] = kept.to(self._device if there is None else there.device, copy=True)
+            place.held[place.key] = kept.to(self._devices[0] if there is None else there.device, copy=True)
+
+
+def tensors_in(objects: Iterable[Any]) -> Iterator[torch.Tensor]:
+    """The local parts of the parameters and buffers among the arguments of protect(), and of bare tensors."""
+    for one in objects:
+        if isinstance(one, nn.Module):
+            yield from map(local_of, chain(one.parameters(), one.buffers()))
+        elif isinstance(one, torch.Tensor):
+            yield local_of(one)
 
 
 def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:

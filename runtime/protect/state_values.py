@@ -146,7 +146,7 @@ class Unpacker:
             case ("reference", key):
                 return self._resolve(key)
             case ("tensor", tensor, device):
-                return tensor.to(device, copy=True)
+                return tensor.clone() if tensor.device.type == device else tensor.to(device)
             case ("array", data, dtype, shape):
                 return np.frombuffer(data.numpy().tobytes(), dtype).reshape(shape).copy()
             case ("dict", pairs):

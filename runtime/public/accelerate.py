@@ -118,7 +118,7 @@ class _AcceleratorLoop(ProtectedLoop):
     def _restore_generators(self) -> None:
         """Restore the RNG state again, because Accelerate may copy rank 0's to all ranks when an epoch begins."""
         if self._restored_generators is not None:
-            rng.restore(self._restored_generators, self._device.device)
+            rng.restore(self._restored_generators, self._device.devices)
 
     def _epoch_of(self, loader: Any, epochs: Epochs, until: int | None) -> Iterator[tuple[int, Any]]:
         """Iterate over the rest of the epoch, stopping early at step `until`."""

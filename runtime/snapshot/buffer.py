@@ -75,12 +75,13 @@ class SnapshotBuffer:
         self._views: tuple[object, list[torch.Tensor]] = None, []
         self._frozen: _FrozenCopy | None = None
         self._fill = -1  # the last fill that this object completed
-        device.lock(mapped.half.memory)
+        self._locked = False
 
     def close(self) -> None:
         """Unmap the buffer. The manager keeps its content."""
         self._views = None, []
-        self._device.unlock(self.mapped.half.memory)
+        if self._locked:
+            self._device.unlock(self.mapped.half.memory)
         self.mapped.close()
 
     def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
@@ -88,6 +89,9 @@ class SnapshotBuffer:
         half = self.mapped.half
         if self._fill < 0:
             populate(half.memory, 0, half.nbytes)
+        if not self._locked:  # Page-locking is slow. Here it overlaps a step instead of delaying a recovery.
+            self._device.lock(half.memory)
+            self._locked = True
         intact = half.peek()[2] == self._fill and not half.judged(self._fill, HalfState.CORRUPT)
         count, version = tracker.look(_frozen_tensors(job.entries))
         placed = half.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)

@@ -46,7 +46,8 @@ from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ..comm.group import Group
-from ..device.backend import Device
+from ..device.backend import Device, numa_node
+from ..device.determinism import is_repeatable
 from ..device.write_tracking import WriteTracker
 from ..rank.session import Session
 from ..state.owner import Entry, StateOwner, mark_of
@@ -326,7 +327,7 @@ class Snapshots:
         """Return a half or a spare of at least this size. The manager allocates it if needed."""
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
-            mapped = self.connect().arena(self._slot, index, nbytes)
+            mapped = self.connect().arena(self._slot, index, nbytes, numa_node(self._device.device))
             self._unmap(index)
             buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
         return buffer
@@ -536,8 +537,8 @@ class Snapshots:
         halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
         self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
         for half in self._forget_after(step):
-            if self._session.identity.recovery != "exact":  # the recomputed step may differ
-                self._discard(half)
+            if self._session.identity.recovery != "exact" or not is_repeatable(self._device.device):
+                self._discard(half)  # the recomputed step may differ
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)
 

@@ -122,9 +122,14 @@ class OptimizerState:
         self.load_moments(tensors, scalars)
 
     def load_groups(self, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Restore the result of groups()."""
+        """Restore the result of groups(). A tensor on an accelerator is filled in place, as a graph may read it."""
+        filled: dict[int, Any] = {}  # Groups can share one tensor now, although they had different ones then.
         for group, saved in zip(self.optimizer.param_groups, groups, strict=False):
-            group.update({key: value for key, value in saved.items() if key != "names"})
+            for key, value in saved.items():
+                if _can_fill(there := group.get(key), value) and filled.setdefault(id(there), value) is value:
+                    group[key].detach().copy_(value)
+                elif key != "names":
+                    group[key] = value
 
     def load_moments(self, tensors: Tensors, scalars: Mapping[str, Mapping[str, Any]], *, keep: bool = False) -> None:
         """Restore entries() and scalars(). With `keep`, the tensors are adopted and copied only if necessary."""
@@ -161,6 +166,12 @@ def _is_setting(key: str, value: Any) -> bool:
     return key not in ("params", "param_names") and not (
         isinstance(value, (torch.dtype, torch.device)) or callable(value)
     )
+
+
+def _can_fill(there: Any, kept: Any) -> bool:
+    if not isinstance(there, torch.Tensor) or not isinstance(kept, torch.Tensor):
+        return False
+    return there.device.type != "cpu" and (there.shape, there.dtype) == (kept.shape, kept.dtype)
 
 
 def _same(these: list[Any], those: list[Any]) -> bool:

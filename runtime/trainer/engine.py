@@ -30,6 +30,8 @@ from ..comm.group import Group
 from ..data.microbatch import parameters_of
 from ..device import rng
 from ..device.backend import choose_device, numerics_identity
+from ..device.determinism import NOT_REPEATABLE, is_repeatable, make_repeatable
+from ..device.placement import on_devices, with_devices
 from ..layers.state import check_layers, kind_of
 from ..layers.tied_weights import Tie, agree
 from ..model.split import SplitModel
@@ -106,6 +108,8 @@ class Engine:
         self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
         self.device = choose_device(config.device, identity.local_rank)
         lease.watch(self.device.device)
+        if config.exact:
+            make_repeatable(self.device.device)
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
         self.division = INITIAL_PARTITION
@@ -311,6 +315,7 @@ class Engine:
             other,
             self.adjustments.agree(self.step, by_hand, groups),
             forgotten and f"no snapshot includes {forgotten}",
+            "" if is_repeatable(self.device.device) or (group.generation <= 1 and not self.step) else NOT_REPEATABLE,
         )
         if other := "; ".join(filter(None, notes)):
             self.lossy.began(self.step + 1)
@@ -539,7 +544,7 @@ class Engine:
         It names the generation that produced it, because two generations may compute different bits for one step.
         """
         due = self._origin["validates"] and self.step > 0 and self.step % self.config.validate_every == 0
-        return {
+        metadata: SnapshotMetadata = {
             "step": self.step,
             "signature": self.signature(),
             "origin": {**self._origin, "generation": self.born, "validation_due": due},
@@ -554,11 +559,12 @@ class Engine:
             **_topics(self.loop.metadata(self.step)),
             **_topics(self.model.description if self.model is not None else {}),
         }
+        return with_devices(metadata, self.device.devices)
 
     def load(self, step: int, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
         """Load the state after `step`. With `moments=False`, the caller loads the optimizer state before an update."""
         self.forget()
-        saved = _topics(metadata)
+        metadata = saved = on_devices(metadata, self.device.devices)
         if self.model is not None:
             self.model.weights.restored(step)
         self.state.load(tensors, metadata, moments=moments)

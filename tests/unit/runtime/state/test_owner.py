@@ -162,9 +162,10 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
     snapshots = Snapshots(owner, session, device, every=1, exact=True)
     snapshots.reserve()
-    reserved = dict(device.locked)
+    assert not device.locked  # a recovery does not wait for it
     for step in range(4):
         if step == 2:  # more than was reserved
+            reserved = dict(device.locked)
             owner.module = nn.Linear(5, 9999)
             owner.optimizer = torch.optim.AdamW(owner.module.parameters())
         owner.train()

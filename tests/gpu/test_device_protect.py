@@ -1,0 +1,50 @@
+"""protect() in scripts that choose their own devices."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from support import jobs
+
+SCRIPT = Path(jobs.__file__).parent / "scripts" / "prefetching.py"
+pytestmark = pytest.mark.usefixtures("sim")
+
+GRAPH = """
+import torch, holdfast
+torch.use_deterministic_algorithms(True)
+model = torch.nn.Linear(2, 2).to("sim")
+run = holdfast.protect(model, torch.optim.SGD(model.parameters()))
+for step in run.steps(330):
+    if step < 110:
+        run.wait_for_copy()
+    if step == 110:
+        run._implementation.notify("no more waits")
+"""
+
+
+def printed(ended):
+    assert ended.code == 0, ended.err
+    return json.loads(ended.out[ended.out.index("{") :].splitlines()[0])
+
+
+def test_the_prefetch_example_survives_a_kill_on_two_gpus_that_are_not_current(tmp_path):
+    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "sim:2", "sim:1"])
+    killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "sim:2", "sim:1", faults=["rank=0,step=4,at=commit"])
+    assert printed(killed) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
+    assert killed.started() == {0: 2}
+    assert (killed.out + killed.err).count("deterministic algorithms are off") == 1
+
+
+def test_a_cpu_script_on_a_gpu_host_gets_no_context(tmp_path):
+    ended = jobs.execute(tmp_path, [sys.executable, str(SCRIPT), "cpu", "cpu"])
+    assert printed(ended)["contexts"] == []
+    assert "deterministic" not in ended.err
+
+
+def test_steps_without_an_optimizer_hook_or_a_wait_get_one_warning(tmp_path):
+    ended = jobs.execute(tmp_path, [sys.executable, "-W", "error::DeprecationWarning:__main__", "-c", GRAPH])
+    assert ended.code == 0, ended.err
+    assert [part.count("call run.wait_for_copy()") for part in ended.err.split("no more waits")] == [0, 1]
+    assert "deterministic" not in ended.err

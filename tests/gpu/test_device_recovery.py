@@ -1,0 +1,151 @@
+"""A Trainer's ranks on an accelerator, as threads of this process.
+
+Its kernels may round differently from the CPU's, so each job is compared with a single rank on the same device.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+
+from support.crew import Crew, assert_equal
+from support.network import Network
+from support.protected import Host
+from support.scripts.lossy import DIM, WORDS, Block, Pairs
+
+
+@pytest.fixture(autouse=True)
+def default_algorithms() -> Iterator[None]:
+    torch.use_deterministic_algorithms(False)
+    yield
+    torch.use_deterministic_algorithms(False)
+
+
+class Tied(Block):
+    """Shares a weight with the previous layer."""
+
+    holdfast_ties = {"linear.weight": (2, "linear.weight")}  # noqa: RUF012
+
+
+def arguments(**layout: Any) -> dict[str, Any]:
+    """An embedding, four blocks, a head."""
+    return {
+        "layers": [lambda: nn.Embedding(WORDS, DIM), Block, Block, Tied, Block, lambda: nn.Linear(DIM, DIM)],
+        "loss": nn.functional.mse_loss,
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "data": Pairs(words=True),
+        "microbatch_size": 2,
+        "microbatches": 4,
+        "clip_norm": 0.05,
+        "validation": Pairs(words=True),
+        "validate_every": 2,
+        **layout,
+    }
+
+
+@pytest.mark.parametrize(
+    ("layout", "rung"),
+    [
+        ({"stages": 2, "replicas": 2}, "peer"),
+        ({"stages": 1, "replicas": 2, "zero": 1}, "snapshot"),
+        ({"stages": 4, "swap": True, "shadows": True}, "snapshot"),
+    ],
+    ids=["stages and replicas", "ZeRO-1", "shadows"],
+)
+def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
+    layout: dict[str, Any], rung: str, host: Host, device_type: str
+) -> None:
+    alone = Crew(1, "exact", **arguments(**({"stages": 4, "swap": True} if "swap" in layout else {})))
+    alone.train(3)
+    smp = host.smp if rung == "snapshot" else ""
+    crew = Crew(layout["stages"] * layout.get("replicas", 1), "exact", smp=smp, **arguments(**layout))
+    crew.train(9, ["rank=1,step=2,at=exchange"])
+    assert crew.recover().step == 1  # type: ignore[union-attr]
+    assert [source.rung for source in crew.restored[1].sources] == [rung]
+    crew.train(3)
+    assert crew.losses == alone.losses
+    assert all(tensor.device.type == device_type for one in crew.engines for tensor in one.state.parameters.values())
+    if "zero" not in layout:
+        assert_equal(crew, alone)
+
+
+@pytest.mark.parametrize("size", [3, 1 << 20])
+def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int, device_type: str) -> None:
+    device, network = torch.device(device_type, 0), Network(2)
+    groups = network.form()
+    found: list[Any] = [None, None]
+
+    def work(rank: int) -> None:
+        group = groups[rank]
+        sent, received = torch.full((size,), rank + 1.0, device=device), torch.zeros(size, device=device)
+        for pending in (group.irecv(received, 1 - rank, 7), group.isend(sent, 1 - rank, 7)):
+            group.wait(pending)
+        found[rank] = received.device, received.cpu().unique().tolist()
+        group.allgather(torch.zeros(1))
+
+    threads = [threading.Thread(target=work, args=(rank,)) for rank in (0, 1)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    network.close()
+    assert found == [(device, [2.0]), (device, [1.0])]
+
+
+def test_an_exact_trainer_turns_on_deterministic_kernels_without_filling_new_memory() -> None:
+    crew = Crew(1, "exact", **arguments())
+    assert torch.are_deterministic_algorithms_enabled()
+    assert not torch.utils.deterministic.fill_uninitialized_memory
+    assert os.environ["CUBLAS_WORKSPACE_CONFIG"]
+    assert "deterministic True" in crew.engines[0].compute_identity
+    assert "threads" not in crew.engines[0].compute_identity
+
+
+@pytest.mark.parametrize("warn_only", [False, True], ids=["exact=False", "warn_only"])
+def test_a_recovery_without_deterministic_kernels_is_not_reported_as_exact(warn_only: bool) -> None:
+    torch.use_deterministic_algorithms(warn_only, warn_only=warn_only)
+    crew = Crew(2, "exact", **arguments(stages=1, replicas=2, exact=warn_only))
+    assert not crew.restored[0].note
+    crew.train(9, ["rank=1,step=2,at=exchange"])
+    crew.recover()
+    for restored in crew.restored.values():
+        assert "deterministic algorithms are off" in restored.note
+        assert restored.inexact_since == 2
+
+
+class Scatters(Block):
+    def forward(self, h: torch.Tensor) -> torch.Tensor:
+        torch.zeros(2).put_(torch.tensor([0]), torch.ones(1))
+        return super().forward(h)
+
+
+def test_an_operator_without_a_deterministic_kernel_is_named_with_the_ways_out() -> None:
+    crew = Crew(1, "exact", **arguments(layers=[lambda: nn.Embedding(WORDS, DIM), Scatters]))
+    with pytest.raises(ConfigError, match=r"put_ does not have a deterministic implementation\. .*warn_only=True"):
+        crew.train(1)
+
+
+def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host, device_type: str) -> None:
+    def optimizer(parameters: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, lr=torch.tensor(0.5, device=device_type))
+
+    crew = Crew(2, "exact", smp=host.smp, **arguments(stages=2, optimizer=optimizer))
+    loop = crew.engines[1].loop
+    loop.values().update(there=torch.ones(2, device=device_type), here=torch.ones(2))
+    loop.capture(1)
+    crew.train(9, ["rank=1,step=2,at=exchange"])
+    crew.recover()
+    engine = crew.engines[1]
+    assert engine.loop is not loop
+    memory = engine.loop.values()
+    engine.loop.restore(1)
+    assert {name: tensor.device.type for name, tensor in memory.items()} == {"there": device_type, "here": "cpu"}
+    assert engine.state.optimizer.param_groups[0]["lr"].device.type == device_type
