@@ -17,7 +17,20 @@ from holdfast.runtime.protect import api, deprecated
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.protect.loop import ProtectedLoop
 
-PUBLIC = {"batch", "batches", "commit", "end", "epoch", "epochs", "memory", "safe_step", "source", "step", "steps"}
+PUBLIC = {
+    "batch",
+    "batches",
+    "commit",
+    "end",
+    "epoch",
+    "epochs",
+    "memory",
+    "safe_step",
+    "source",
+    "step",
+    "steps",
+    "wait_for_copy",
+}
 SETUP = """
 import warnings, torch, holdfast
 warnings.filterwarnings("error", "holdfast", DeprecationWarning)
