@@ -198,7 +198,8 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
     if found := dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind):
         return GpuDevice(*found)
     current = torch.accelerator.current_device_index()
-    unused = kind == "cuda" and not torch._C._cuda_hasPrimaryContext(current)  # Reading a generator initializes CUDA.
+    # Reading a generator also initializes CUDA, but creates no context.
+    unused = kind == "cuda" and not torch._C._cuda_hasPrimaryContext(current)  # type: ignore[attr-defined]
     return CpuDevice() if unused else GpuDevice(torch.device(kind, current))
 
 

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.comm.data_plane import SocketPlane
 
 from support.crew import Crew, assert_equal
 from support.network import Network
@@ -84,10 +85,10 @@ def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int,
     found: list[Any] = [None, None]
 
     def work(rank: int) -> None:
-        group = groups[rank]
+        group, plane = groups[rank], SocketPlane(groups[rank])
         sent, received = torch.full((size,), rank + 1.0, device=device), torch.zeros(size, device=device)
-        for pending in (group.irecv(received, 1 - rank, 7), group.isend(sent, 1 - rank, 7)):
-            group.wait(pending)
+        for pending in (plane.irecv(received, 1 - rank, 7), plane.isend(sent, 1 - rank, 7)):
+            plane.wait(pending)
         found[rank] = received.device, received.cpu().unique().tolist()
         group.allgather(torch.zeros(1))
 

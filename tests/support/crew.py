@@ -140,12 +140,16 @@ class Faults:
 class FakeSession:
     """In the place of a Session without an agent."""
 
+    transport_note = ""
+
     def __init__(self, identity: Identity) -> None:
         self.identity, self.generation, self.solo, self.managed, self.trainer = identity, 1, False, False, 1
         self.injector = Faults(identity.rank)
         self.lease = Lease(LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES))))
 
     def on_fence(self, call: object) -> None: ...
+
+    def use_device(self, device: object) -> None: ...
 
     def check(self) -> None: ...
 

@@ -133,7 +133,7 @@ def test_the_state_is_not_read_for_parity_after_training_ends(host: Host) -> Non
     delivery = snapshots.redundancy._delivery = Delivery(client, 0)
     snapshots.leave()
     work = ParityWork(1, 5, k=1, m=1, chunk=4096, rows=(ParityRow(0, 0, ((0, 0, 4096),)),))
-    with pytest.raises(SnapshotError, match="has changed since"):
+    with pytest.raises(SnapshotError, match="changed during parity delivery"):
         delivery.deliver(work, {0: SimpleNamespace(nbytes=4096)})  # type: ignore[dict-item]
 
 
