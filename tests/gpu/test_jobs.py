@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import holdfast.examples
+from holdfast.launcher.coordinator_client import ControlClient
 
 from support import jobs
 from support.hosts import wait_for
@@ -66,18 +67,22 @@ def test_kills_in_forward_backward_collective_and_optimizer(kind, uninterrupted,
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_lost_host(kind, uninterrupted, tmp_path, sim):
+def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_TOKEN", "test-token")
     ranks, options, arguments = KINDS[kind]
     hurry = tmp_path / "hurry"
     command = ("--nproc-per-node", str(ranks // 2), *options, str(SCRIPT), *arguments, "--slow-until", str(hurry))
     with LoopbackJob(tmp_path, 2) as job:
         for host in range(2):
             job.start(host, *command, "--out", str(tmp_path / "out"))
-        wait_for(lambda: any(event["step"] for event in job.events("protected")), 120, "the first parity")
+        wait_for(lambda: job.events("protected"), 120, "the first parity")
+        with ControlClient(job.events("coordinator_started")[0]["address"], "test-token") as client:
+            wait_for(lambda: client.status(10.0)["redundancy"]["protected_step"] >= 2, 120, "the parity of step 2")
         job.send(job.processes(1, "host"), signal.SIGKILL)
         hurry.touch()
         assert job.wait([0], 120) == [0], job.output()
         assert job.events("host_lost"), job.output()
+        assert job.events("recovery")[0]["resume_step"] >= 1
     assert_same(jobs.Ended(0, "", "", [], tmp_path).state(), uninterrupted(kind))
 
 
