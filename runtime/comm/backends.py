@@ -27,8 +27,7 @@ def choose_transport(requested: str, device: torch.device, *, shared_device: boo
     Args:
         requested: The value of `--transport`. "nccl" stands for the device's own backend on other accelerators too.
         device: The rank's device.
-        shared_device: Whether the host has more ranks than this one sees accelerators. NCCL refuses two ranks on one
-        GPU.
+        shared_device: Whether this rank sees fewer GPUs than its host has ranks. NCCL refuses two ranks on one GPU.
 
     Raises:
         ConfigError: The requested transport cannot carry this device's tensors.

@@ -78,10 +78,10 @@ class Communicator:
             self._busy = False
             self._completed += 1
 
-    def condemn_if_busy(self) -> bool:
-        """Whether an operation is in progress or has failed. If so it can no longer complete; abort the backend."""
+    def condemn(self, *, only_if_busy: bool = False) -> bool:
+        """Let no operation complete from now on, which must precede an abort. Returns whether that is now so."""
         with self._lock:
-            self._aborted |= self._busy
+            self._aborted |= self._busy or not only_if_busy
             return self._aborted
 
 
@@ -124,7 +124,7 @@ class Communicators:
 
     def abort_busy(self) -> None:
         """Abort the operations of a generation whose mailbox has failed. Does not wait."""
-        self._discard(lambda route, communicator: communicator.condemn_if_busy())
+        self._discard(lambda route, communicator: communicator.condemn(only_if_busy=True))
 
     def keep_only(self, ranks: Collection[int]) -> None:
         """Destroy the communicators that have any other rank."""
@@ -164,6 +164,8 @@ class Communicators:
             finally:
                 deadline.cancel()
 
+        for communicator in communicators:
+            communicator.condemn()
         in_background(abort, "holdfast-abort")
 
 

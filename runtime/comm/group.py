@@ -78,7 +78,7 @@ class Group:
 
     def plane_for(self, device_type: str) -> DataPlane:
         """The plane for a tensor that may be in host memory even in a GPU job, where it then uses the sockets."""
-        return self._sockets if device_type == "cpu" != self.tensors.device.type else self.tensors
+        return self._sockets if device_type == "cpu" and self.tensors.device.type != "cpu" else self.tensors
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Message:
         """Start sending a contiguous tensor in host memory over the sockets. Raises Fenced or PeerLost."""
