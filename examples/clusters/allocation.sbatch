@@ -1,16 +1,23 @@
 #!/bin/bash
 # One allocation of several nodes. The node count, node ranks and first node's name come from srun's variables.
 #
-#     sbatch --nodes=8 --gpus-per-node=8 allocation.sbatch --nproc-per-node 8 train.py
+#     sbatch --nodes=8 allocation.sbatch train.py
+#
+# Each GPU gets one rank. No GPU is free for the ranks of a lost node, so add --min-ranks to continue without them.
 #
 #SBATCH --job-name=holdfast
 #SBATCH --nodes=3
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
+#SBATCH --gpus-per-node=8
+# All of the node's memory, because snapshots count against the limit.
+#SBATCH --mem=0
 #SBATCH --no-kill
 #SBATCH --signal=USR1@120
+gpus=${SLURM_GPUS_PER_NODE:-1} # N or TYPE:N
 run=${RUN:-$SLURM_SUBMIT_DIR/run}
 
 # Without these three options srun kills all tasks when one node is lost.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 \
-    holdfast run --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@"
+    holdfast run --nproc-per-node "${gpus##*:}" \
+    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@"

@@ -2,12 +2,15 @@
 # A job array of one-host tasks: HOSTS tasks train, other running tasks are spares, and queued ones replace lost hosts.
 #
 #     sbatch array.sbatch train.py --config llama.toml
-#     HOSTS=8 sbatch --array=0-15%9 --gpus-per-node=8 array.sbatch --nproc-per-node 8 train.py
+#     HOSTS=8 sbatch --array=0-15%9 --gpus-per-node=4 array.sbatch train.py
 #
 #SBATCH --job-name=holdfast
 #SBATCH --array=0-7%3
 #SBATCH --nodes=1
 #SBATCH --exclusive
+#SBATCH --gpus-per-node=8
+# All of the node's memory, because snapshots count against the limit.
+#SBATCH --mem=0
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -u
@@ -19,6 +22,7 @@ end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$task
 [[ $end =~ ^[0-9]+$ ]] && export SLURM_JOB_END_TIME=$end
 
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
+    --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@" &
 agent=$!
 

@@ -51,7 +51,9 @@ spec:
                     - --checkpoint-grace=50
                     - --resume=latest
                     - --metrics=9400
-                  args: [--nnodes=3, --nproc-per-node=1, train.py]
+                  args: [--nnodes=3, --nproc-per-node=8, train.py]
+                  resources: # add your cluster's RDMA device, such as rdma/hca: "1"
+                    limits: {nvidia.com/gpu: "8", memory: 512Gi} # snapshots and parity take about three times the state
                   env:
                     - name: NAME
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}

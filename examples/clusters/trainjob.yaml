@@ -78,5 +78,7 @@ spec:
   runtimeRef: {name: holdfast, kind: TrainingRuntime}
   trainer:
     numNodes: 3
-    numProcPerNode: 1
+    numProcPerNode: 8
     args: [train.py]
+    resourcesPerNode: # add your cluster's RDMA device, such as rdma/hca: "1"
+      limits: {nvidia.com/gpu: "8", memory: 512Gi} # snapshots and parity take about three times the state

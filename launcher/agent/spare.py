@@ -21,7 +21,7 @@ from ..coordinator_client import ControlClient
 from ..processes import tell
 from .host import HostServices
 from .host_spec import Site
-from .ranks.spawner import Program, python_argv
+from .ranks.spawner import Program, may_fork, python_argv
 from .rendezvous.bootstrap import Bootstrap, own_address, running
 from .rendezvous.store_deadlines import join_timeout_s
 from .run_context import LocalRun
@@ -90,7 +90,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
         world_size=bootstrap.world_size,
         capacity=config.nproc_per_node,
         address=own_address(run.options.local_address, bootstrap.coordinator),
-        python=python is not None,
+        python=python is not None and may_fork(config.numa_options),
     )
     host = HostServices(run, site, bootstrap)
     try:
@@ -149,5 +149,6 @@ def _template(
         stderr=os.path.join(logs, "stderr.log") if logs else "",
         error_file=os.path.join(arguments.log_dir, "spare", "0", "error.json"),
         python=python,
+        numa_options=config.numa_options,
         virtual_local_rank=config.virtual_local_rank,
     )

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
@@ -33,11 +33,15 @@ from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
 from .host import HostServices
 from .host_spec import Site
-from .ranks.spawner import Program, python_argv
+from .ranks.spawner import Program, may_fork, python_argv
 from .rendezvous.bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
 from .restarts import Restarts
 from .run_context import LocalRun
 from .startup_guard import StartupGuard
+
+NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+EXIT_WITHOUT_ABORT: Final = "3"
+"""torchrun's default aborts the collective first. The GPU then continues with garbage, which might be snapshotted."""
 
 
 class HoldfastAgent(LocalElasticAgent):
@@ -53,7 +57,7 @@ class HoldfastAgent(LocalElasticAgent):
         self._stopped = False  # by a signal
         spec = self._worker_group.spec
         python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
-        protects = python is not None and protects_state(python[0][0], is_module=python[1])
+        self._protects = protects = python is not None and protects_state(python[0][0], is_module=python[1])
         self._guard = StartupGuard(run.options, protects=protects)
         # torch restarts all ranks when a host is waiting, but a managed job keeps its surviving ranks.
         torch_compat.wrap_nodes_waiting(
@@ -97,6 +101,8 @@ class HoldfastAgent(LocalElasticAgent):
             publish(self._restarts.store, self._host.bootstrap(), ALONE if self._host.site.hosts == 1 else PLAIN)
         self._restarts.begin(self._host)
         supervisor, ours = self._host.supervisor, self._host.environment(self._epoch)
+        if self._protects and NCCL_ERRORS not in os.environ:
+            ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
         supervisor.attached = False
         standbys = supervisor.starter.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (
@@ -122,7 +128,7 @@ class HoldfastAgent(LocalElasticAgent):
             world_size=int(worker_group.workers[0].world_size),
             capacity=spec.local_world_size,
             address="127.0.0.1",
-            python=python_argv(spec.entrypoint, tuple(spec.args)) is not None and spec.numa_options is None,
+            python=python_argv(spec.entrypoint, tuple(spec.args)) is not None and may_fork(spec.numa_options),
             max_hosts=options.max_hosts,
         )
         if site.several:
@@ -144,17 +150,14 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _program(self, context: Any, local_rank: int, ours: dict[str, str]) -> Program:
         arguments = tuple(str(argument) for argument in context.args[local_rank])
-        command: tuple[str, ...] = (context.entrypoint, *arguments)
-        python = python_argv(context.entrypoint, arguments)
-        if (numa_options := self._worker_group.spec.numa_options) is not None:
-            command, python = torch_compat.numa_command(command, local_rank, numa_options), None
         return Program(
-            command=command,
+            command=(context.entrypoint, *arguments),
             environment={**os.environ, **ours, **context.envs[local_rank]},
             stdout=context.stdouts[local_rank],
             stderr=context.stderrs[local_rank],
             error_file=context.error_files[local_rank],
-            python=python,
+            python=python_argv(context.entrypoint, arguments),
+            numa_options=self._worker_group.spec.numa_options,
             virtual_local_rank=self._worker_group.spec.virtual_local_rank,
         )
 
@@ -240,7 +243,8 @@ def _forked(standbys: list[Standby], on_started: Callable[[int], None]) -> Itera
             python = python_argv(given["entrypoint"], given["args"])
             assert python is not None
             argv, is_module = python
-            assignment = Assignment({**os.environ, **given["env"]}, list(argv), is_module, os.getcwd())
+            cpus = torch_compat.numa_cpus(given["local_rank_id"], given.get("numa_options"))
+            assignment = Assignment({**os.environ, **given["env"]}, list(argv), is_module, os.getcwd(), cpus)
             logs = {"stdout": given["stdout"] or "", "stderr": given["stderr"] or ""}
             if (handler := standbys.pop().become(given["local_rank_id"], assignment, **logs)) is not None:
                 return handler

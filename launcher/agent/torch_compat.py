@@ -130,6 +130,17 @@ def numa_command(command: tuple[str, ...], local_rank: int, options: Any) -> tup
     return tuple(_maybe_wrap_command_args_with_numa_binding(command, gpu_index=local_rank, numa_options=options))
 
 
+def numa_cpus(local_rank: int, options: Any) -> list[int]:
+    """The CPUs to which torch binds this rank under --numa-binding. Empty if it binds none."""
+    cpus: list[int] = []
+    for word in numa_command((), local_rank, options):
+        if word.startswith("--physcpubind="):
+            for span in word.partition("=")[2].split(","):
+                first, _, last = span.partition("-")
+                cpus += range(int(first), int(last or first) + 1)
+    return cpus
+
+
 # ---- the rendezvous ----------------------------------------------------------------------------------------
 
 

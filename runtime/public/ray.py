@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -99,7 +100,8 @@ def launch(
         nnodes: Number of nodes that train.
         nproc_per_node: Number of ranks on each node.
         spares: Number of additional nodes that wait to replace lost ones. Requires `nnodes` of at least 2.
-        resources: Ray resources of each node, such as `{"CPU": 32, "GPU": 8}`. The default is one CPU per rank.
+        resources: Ray resources of each node, such as `{"CPU": 32, "GPU": 8}`. The default is one CPU per rank,
+            with a warning if the cluster has GPUs, because Ray may hide those that were not requested.
         options: Additional options for `holdfast run`.
 
     Returns:
@@ -119,9 +121,15 @@ def launch(
         f"--rdzv-id={secrets.token_hex(8)}", f"--checkpoint-dir={folder / 'checkpoints'}", "--resume=latest",
         *options, os.path.expanduser(script), *arguments,
     ]  # fmt: skip
-    bundle = dict(resources or {"CPU": nproc_per_node})
+    bundle = {name: amount for name, amount in (resources or {"CPU": nproc_per_node}).items() if amount}
     group = ray.util.placement_group([bundle] * (nnodes + spares), strategy="STRICT_SPREAD")
     try:
+        if not resources and ray.cluster_resources().get("GPU"):
+            warnings.warn(
+                "this Ray cluster has GPUs, but launch() requests none, so the ranks may train on CPUs: pass "
+                f"resources={bundle | {'GPU': nproc_per_node}}, or resources={bundle} to train on CPUs",
+                stacklevel=2,
+            )
         ray.get(group.ready())
         agents = [_actor(group, index, bundle) for index in range(nnodes + spares)]
         return _wait(agents, [agent.run.remote(command) for agent in agents])

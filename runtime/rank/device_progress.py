@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import os
 import sys
 import threading
 from collections import deque
@@ -25,6 +26,10 @@ EVENTS_MAX: Final = 1024
 LONGEST_GAP_NS: Final = 1_000_000_000
 """The most that one poll adds to a stall. A longer gap means that this process was not running."""
 CAPTURE_MODE_RELAXED: Final = 2
+CAPTURE_MODE_SETTERS: Final = {
+    "libcuda.so.1": "cuThreadExchangeStreamCaptureMode",
+    "libamdhip64.so": "hipThreadExchangeStreamCaptureMode",
+}
 
 
 class DeviceProgress:
@@ -75,9 +80,6 @@ class DeviceProgress:
 def _prepare_thread(device: torch.device) -> None:
     """Keep this thread's queries from creating a context on GPU 0, and from invalidating a CUDA graph capture."""
     torch.accelerator.set_device_index(device)
-    if device.type == "cuda":
-        hip = torch.version.hip is not None
-        with contextlib.suppress(OSError, AttributeError):
-            driver = ctypes.CDLL("libamdhip64.so" if hip else "libcuda.so.1")
-            exchange = driver["hipThreadExchangeStreamCaptureMode" if hip else "cuThreadExchangeStreamCaptureMode"]
-            exchange(ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))
+    for library, function in CAPTURE_MODE_SETTERS.items():
+        with contextlib.suppress(OSError, AttributeError):  # this process uses another driver
+            ctypes.CDLL(library, os.RTLD_NOLOAD)[function](ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))

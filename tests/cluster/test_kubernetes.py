@@ -83,7 +83,7 @@ class Pod:
         env |= {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "PATH": f"{training.folder}/bin:{os.environ['PATH']}"}
         trainer = TRAINJOB["spec"]["trainer"]
         if kind == "trainjob":
-            env |= {"PET_NNODES": str(trainer["numNodes"]), "PET_NPROC_PER_NODE": str(trainer["numProcPerNode"])}
+            env |= {"PET_NNODES": str(trainer["numNodes"]), "PET_NPROC_PER_NODE": "1"}
             env |= {"PET_NODE_RANK": str(index), "PET_MASTER_ADDR": FIRST, "PET_MASTER_PORT": "29500"}
         *words, _ = self._container["command"] + self._container.get("args", trainer["args"])
         command = [
@@ -91,6 +91,7 @@ class Pod:
             for word in words
             if not (bare and word.startswith(("--rdzv-file", "--local-addr")))
         ]
+        command = [word.replace("--nproc-per-node=8", "--nproc-per-node=1") for word in command]  # there are no GPUs
         named = ["sh", "-c", f'echo train-node-0-{index} > /proc/sys/kernel/hostname; exec "$@"', "sh"]
         out = training.folder / f"pod{index}-on{on}.out"
         inside = ["unshare", "--pid", "--fork", "--mount-proc", *named, *command, *training.program]

@@ -37,6 +37,19 @@ def test_only_the_rank_with_a_hung_kernel_is_replaced_and_the_result_is_identica
     torch.testing.assert_close(ended.state(), uninterrupted.state(), rtol=0, atol=0)
 
 
+def test_nccl_ends_a_protected_script_without_aborting_first(uninterrupted):
+    assert json.loads((uninterrupted.folder / "out" / "place-0.json").read_text())[0] == "3"
+
+
+def test_a_preloaded_module_that_uses_the_gpu_is_left_out_of_the_standbys(tmp_path, device_type, monkeypatch):
+    (tmp_path / "eager.py").write_text(f"import torch\ntorch.ones(1, device='{device_type}').cpu()")
+    (tmp_path / "main.py").write_text("import eager")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    ended = jobs.job(tmp_path, 1, tmp_path / "main.py", options=("--preload", "eager"))
+    assert ended.code == 0, ended.err
+    assert "standbys cannot preload eager: it initialises the GPU's driver" in ended.err
+
+
 def wait_for(job, condition):
     deadline = time.monotonic() + 90
     while not condition():

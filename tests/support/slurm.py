@@ -80,8 +80,13 @@ class Slurm:
         )
 
     def submit(self, *arguments: object) -> str:
-        """Run sbatch and return the job ID."""
-        return self("sbatch", "--parsable", *arguments).strip()
+        """Run sbatch and return the job ID. These nodes have no GPUs, so a recipe's request for them is removed."""
+        words = list(arguments)
+        for index, word in enumerate(words):
+            if isinstance(word, Path) and word.suffix == ".sbatch":
+                words[index] = copy = self._shared / word.name
+                copy.write_text(word.read_text().replace("#SBATCH --gpus-per-node=8\n", ""))
+        return self("sbatch", "--parsable", *words).strip()
 
     def running(self) -> dict[str, str]:
         """Map each node to the ID of the job that runs on it."""

@@ -29,7 +29,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
@@ -49,10 +49,11 @@ class Assignment:
     argv: list[str]
     is_module: bool
     cwd: str
+    cpus: list[int] = field(default_factory=list)  # to bind to; empty means any
 
     def encode(self) -> bytes:
         """Encode for the standby's socket, with a length prefix."""
-        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd]).encode()
+        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd, self.cpus]).encode()
         return HEADER.pack(len(body)) + body
 
     @staticmethod
@@ -67,6 +68,9 @@ def become(assignment: Assignment) -> Callable[[], object]:
     os.environ.clear()
     os.environ.update({**assignment.environment, env.PRELOADED: str(len(sys.modules))})
     os.chdir(cwd)
+    for thread in os.listdir("/proc/self/task") if assignment.cpus else ():
+        with contextlib.suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread), assignment.cpus)
     sys.argv = list(argv)
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:

@@ -55,6 +55,8 @@ PER_RANK: Final = frozenset(
     ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES")
 )
 """Variables whose values differ between ranks."""
+DRIVER_FILES: Final = ("/dev/nvidia-uvm", "/dev/kfd")
+"""Files that stay open once the driver of CUDA or ROCm is initialised."""
 OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.proto")
 
 
@@ -62,14 +64,23 @@ OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.pro
 
 
 @uncollected()
-def preload(modules: Sequence[str]) -> None:
-    """Import what the ranks need. A missing module is left for the ranks to report."""
+def preload(modules: Sequence[str]) -> str | None:
+    """Import what the ranks need. A missing module is left for the ranks to report.
+
+    Returns:
+        The first of `modules` that initialises a GPU's driver, after which no fork could use the GPU.
+    """
+    was_initialised = _driver_is_initialised()
     for name in (*PRELOADED, *_own_modules(), *modules):
         try:
             importlib.import_module(name)
         except Exception as error:  # a user's module may raise anything, and must not prevent the other imports
             if name in modules or not isinstance(error, ImportError):
                 print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
+        if name in modules and not was_initialised and _driver_is_initialised():
+            print(f"[holdfast] standbys cannot preload {name}: it initialises the GPU's driver", file=sys.stderr)
+            return name
+    return None
 
 
 def settle() -> None:
@@ -154,8 +165,17 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
 
 
 def _threads_and_devices() -> int:
-    cuda: Any = sys.modules.get("torch.cuda")
-    return len(os.listdir("/proc/self/task")) + (cuda is not None and cuda.is_initialized())
+    return len(os.listdir("/proc/self/task")) + _driver_is_initialised()
+
+
+def _driver_is_initialised() -> bool:
+    """Whether torch has used its accelerator, or any library has opened the driver, which torch does not notice."""
+    torch: Any = sys.modules.get("torch")
+    accelerator = torch.accelerator.current_accelerator() if torch is not None else None
+    if accelerator is not None and getattr(torch.get_device_module(accelerator), "is_initialized", bool)():
+        return True
+    descriptors = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
+    return any(os.path.realpath(descriptor) in DRIVER_FILES for descriptor in descriptors)
 
 
 def _being_imported() -> set[str]:
@@ -332,21 +352,26 @@ def main() -> NoReturn:
     # As in a rank, --preload also finds modules in the working directory.
     control = socket.socket(fileno=arguments.fd)
     os.set_inheritable(arguments.fd, False)
-    modules = [name for name in arguments.preload.split(",") if name]
+    modules = [name for name in arguments.preload.split(",") if name and name not in arguments.without]
     if modules and not sys.flags.safe_path:
         sys.path.insert(0, os.getcwd())
     apply(arguments.settings)
-    preload(modules)
+
+    def restart_without(names: Collection[str]) -> NoReturn:
+        # Each restart excludes more modules, so this terminates.
+        os.set_inheritable(arguments.fd, True)
+        more = [word for name in sorted(names) for word in ("--without", name)]
+        os.execve(sys.executable, [*sys.orig_argv, *more], began)
+
+    if unsafe := preload(modules):
+        restart_without([unsafe])
     if modules and not sys.flags.safe_path:
         sys.path.remove(os.getcwd())
     if arguments.learnt >= 0:
         learnt = Imported(*json.loads(os.pread(arguments.learnt, 1 << 24, 0)))
         learnt.set_environment()
         if wrong := import_learnt(learnt, arguments.without):
-            # Each restart excludes more packages, so this terminates.
-            os.set_inheritable(arguments.fd, True)
-            more = [word for package in sorted(wrong) for word in ("--without", package)]
-            os.execve(sys.executable, [*sys.orig_argv, *more], began)
+            restart_without(wrong)
         os.close(arguments.learnt)
     settle()
     agent = serve(control)

@@ -11,6 +11,7 @@ from holdfast.proto.messages import RankStarted
 from ...processes import RankHandler, kill_sessions, reap_orphans
 from ..control.client import CoordinatorSession
 from ..torch_compat import close_logs
+from .gpu_reclaim import GpuReclaim, nvml_name
 from .rank_socket import AgentSocket
 from .spawner import Program, Starter
 from .watcher import Page, Slot, SlotState, Watcher
@@ -37,6 +38,7 @@ class ProcessTable:
         self._workers: list[Any] = []
         self._dead: list[Any] = []  # killed or replaced, and not yet waited for
         self._unix_sessions: set[int] = set()
+        self._reclaim = GpuReclaim()
         self.daemon_pids: Callable[[], list[int]] = list
         """Children of the agent that other code waits for, and that must not be reaped here."""
 
@@ -58,8 +60,8 @@ class ProcessTable:
             self._report_start(slot, "standby" if isinstance(handler, RankHandler) else "fresh")
 
     def launch(self, slot: Slot) -> None:
-        """Start the slot's next process. If a fork is still pending, the slot stays REPLACING: call again."""
-        started = self._starter.launch(slot)
+        """Start the slot's next process. While its GPU or a fork is pending, the slot stays REPLACING: call again."""
+        started = self._starter.launch(slot) if self._reclaim.is_over(slot.local_rank) else None
         if started is None:
             return
         handler = started.handler
@@ -77,6 +79,14 @@ class ProcessTable:
         """Kill the slot's process and close its connection to the agent."""
         slot.kill()
         self._link.drop(slot.local_rank)
+        if (gpu := self._gpu_of(slot)) is not None:
+            shared = any(self._gpu_of(other) == gpu for other in self._watcher.running() if other is not slot)
+            process = slot.proc
+            self._reclaim.begin(slot.local_rank, lambda: process.poll() is not None, None if shared else gpu)
+
+    def _gpu_of(self, slot: Slot) -> str | None:
+        index = slot.gpu
+        return None if index is None else nvml_name(index, self._starter.programs[slot.local_rank].environment)
 
     def terminate(self, slot: Slot) -> None:
         """Kill the slot's process if it is running, and wait for it later."""

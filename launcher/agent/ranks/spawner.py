@@ -26,6 +26,7 @@ from ..forkserver.run_script import Assignment
 from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
 from ..gpus import place_variables
+from ..torch_compat import numa_command, numa_cpus
 from .watcher import Slot
 
 REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
@@ -44,6 +45,7 @@ class Program:
     error_file: str
     python: tuple[tuple[str, ...], bool] | None  # argv and whether it is a module
     virtual_local_rank: bool = False
+    numa_options: Any = None  # torch's, for --numa-binding
 
     def for_adopted(self, rank: int, local_rank: int) -> Program:
         """How to start another host's rank here, in the slot `local_rank`, with logs in a folder of its own.
@@ -112,7 +114,8 @@ class Starter:
         environment = {**program.environment, **changed, **self._rendezvous(slot.incarnation + 1)}
         if self.pool is not None and program.python is not None:
             argv, is_module = program.python
-            assignment = Assignment(environment, list(argv), is_module, os.getcwd())
+            cpus = numa_cpus(slot.local_rank, program.numa_options)
+            assignment = Assignment(environment, list(argv), is_module, os.getcwd(), cpus)
             handler = self.pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
@@ -124,7 +127,8 @@ class Starter:
                 self.pool.refill(at_least=len(self._asked))
                 return None
         self._asked.pop(slot.local_rank, None)
-        command, logs = program.command, {"stdout": program.stdout, "stderr": program.stderr}
+        command = numa_command(program.command, slot.local_rank, program.numa_options)
+        logs = {"stdout": program.stdout, "stderr": program.stderr}
         self.on_started(0)
         handler = spawn_rank(slot.local_rank, command, environment, **logs)
         self.on_started(handler.proc.pid)
@@ -200,6 +204,11 @@ class Starter:
         """Kill the fork server and the standbys (any thread, once the loop has stopped)."""
         if self.pool is not None:
             self.pool.close()
+
+
+def may_fork(numa_options: Any) -> bool:
+    """Whether a standby computes like a fresh rank. OpenMP counts its CPUs at import, before a standby is bound."""
+    return numa_options is None or "OMP_NUM_THREADS" in os.environ
 
 
 def python_argv(entrypoint: str, arguments: tuple[Any, ...]) -> tuple[tuple[str, ...], bool] | None:

@@ -81,7 +81,8 @@ else:
     model = nn.parallel.DistributedDataParallel(nn.Linear(DIM, DIM).to(device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
     run = holdfast.protect(model, optimizer)
-    for step, (x, y) in run.batches(torch.utils.data.DataLoader(data[rank::2], batch_size=2), until=6):
+    for number, (x, y) in run.batches(torch.utils.data.DataLoader(data[rank::2], batch_size=2), until=6):
+        step = number
         between_steps()
         nn.functional.mse_loss(model(x.to(device)), y.to(device)).backward()
         hang_if_due()  # after the all-reduce, so the other ranks finish this step
@@ -89,5 +90,5 @@ else:
         optimizer.zero_grad()
     state = model.state_dict()
 save_file({name: tensor.cpu() for name, tensor in state.items()}, arguments.out / f"{rank}.safetensors")
-place = [os.environ.get(name) for name in ("HOLDFAST_HOST", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES")]
+place = [os.environ.get(name) for name in ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES")]
 (arguments.out / f"place-{rank}.json").write_text(json.dumps(place))

@@ -1,11 +1,15 @@
 """The decisions of the agent and the coordinator that concern GPUs."""
 
+import sys
+import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from holdfast.launcher.agent.gpus import place_variables
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, all_blocked, judge
+from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim, nvml_name
 from holdfast.launcher.coordinator.hosts import assign, furthest_behind
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import Limits
@@ -60,3 +64,48 @@ def test_each_place_gets_its_own_gpu():
     assert place_variables(1, visible, virtual=False) == {"LOCAL_RANK": "1"}
     assert place_variables(1, visible, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "GPU-ab"}
     assert place_variables(3, {}, virtual=True) == {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "3"}
+
+
+@pytest.fixture
+def used(monkeypatch):
+    """The memory in use on two GPUs of 100 bytes, as a fake pynvml reports it."""
+    used = [30, 0]
+    nvml = SimpleNamespace(
+        NVMLError=LookupError,
+        nvmlInit=lambda: None,
+        nvmlDeviceGetCount=lambda: 2,
+        nvmlDeviceGetHandleByIndex=int,
+        nvmlDeviceGetHandleByUUID={"GPU-a": 0, "GPU-b": 1}.__getitem__,
+        nvmlDeviceGetIndex=int,
+        nvmlDeviceGetMemoryInfo=lambda handle: SimpleNamespace(used=used[handle], total=100),
+    )
+    monkeypatch.setitem(sys.modules, "pynvml", nvml)
+    return used
+
+
+def test_memory_is_freed_when_little_more_is_in_use_than_at_the_start(used):
+    memory = GpuMemory()
+    used[:] = 35, 35
+    assert [memory.is_freed(name) for name in ("0", "1", "GPU-a", "GPU-b", "MIG-c")] == [True, False, True, False, True]
+    assert [nvml_name(1, {}), nvml_name(1, {"CUDA_VISIBLE_DEVICES": "3,GPU-b"})] == ["1", "GPU-b"]
+
+
+def test_a_replacement_waits_for_the_old_process_and_for_its_memory(used):
+    reclaim, exited = GpuReclaim(), []
+    used[1] = 90
+    reclaim.begin(0, lambda: bool(exited), None)
+    reclaim.begin(1, lambda: bool(exited), "1")
+    assert [reclaim.is_over(slot) for slot in range(3)] == [False, False, True]
+    exited.append(True)
+    assert [reclaim.is_over(slot) for slot in range(2)] == [True, False]
+    used[1], deadline = 0, time.monotonic() + 20
+    while not reclaim.is_over(1):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_a_replacement_starts_at_the_deadline_even_if_the_gpu_is_in_use(used, capfd):
+    reclaim = GpuReclaim(patience_s=0)
+    reclaim.begin(0, lambda: False, "0")
+    assert reclaim.is_over(0)
+    assert "still in use" in capfd.readouterr().err

@@ -37,7 +37,8 @@ FUNCTION_LINES_MAX: Final = 60
 IMPURE: Final = frozenset({"torch", "grpc", "socket", "time", "os", "threading", "subprocess"})
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
 UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # restricted to plain values
-SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.group"})  # may use accelerator APIs
+SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.data_plane", "holdfast.launcher.agent.gpus"})
+"""The modules that may use accelerator APIs."""
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
 RUNTIME: Final = "holdfast.runtime"
@@ -373,7 +374,7 @@ def selects(module: Module) -> list[str]:
 
 
 def knows_accelerators(module: Module) -> list[str]:
-    """Uses of torch's accelerator APIs outside the two modules in SEAM."""
+    """Uses of torch's accelerator APIs outside the modules in SEAM."""
     found = []
     for node in nodes_of(module.tree) if module.name not in SEAM else ():
         word = node.attr if isinstance(node, ast.Attribute) else node.arg if isinstance(node, ast.keyword) else ""

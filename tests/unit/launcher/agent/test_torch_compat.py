@@ -194,3 +194,9 @@ def test_torch_guesses_that_a_store_on_localhost_is_local() -> None:
 def test_importing_the_run_command_does_not_import_torch() -> None:
     code = "import sys, holdfast.launcher.cli.run; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_standby_gets_the_cpus_that_numactl_would_bind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(binding, "_get_validated_logical_cpus_to_bind_to", lambda **_: {0, 1, 2, 7})
+    assert torch_compat.numa_cpus(0, binding.NumaOptions(binding.AffinityMode.NODE)) == [0, 1, 2, 7]
+    assert torch_compat.numa_cpus(0, None) == []
