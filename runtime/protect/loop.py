@@ -114,6 +114,7 @@ class ProtectedLoop:
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
             )
         self._device = device = device_of(tensors_in(objects.values()))
+        session.lease.watch(device.device)
         self._external = others = self._connect(disk)
         session.check_faults()
         identity = session.identity
