@@ -8,7 +8,10 @@ checkpoint or from either writer, so readers must allow for that. No I/O.
 
 from __future__ import annotations
 
-from typing import Any, NotRequired, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
+
+MASTER: Final = "fp32"
+"""The name of the state that holds a parameter's float32 master copy, as in the universal format."""
 
 
 class PlanOrigin(TypedDict):
@@ -42,6 +45,8 @@ class PlanOrigin(TypedDict):
     """The Trainer's `exact` setting."""
     accumulate: NotRequired[int]
     """The Trainer's `accumulate` setting, if it is above 1."""
+    master_weights: NotRequired[bool]
+    """The Trainer's `master_weights` setting, if it is true."""
     compute: str
     """Identifies what the numerics depend on, such as the torch build and the number of threads."""
     validates: bool

@@ -27,7 +27,7 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
-from ..snapshot_metadata import Origin, SnapshotMetadata
+from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
@@ -88,8 +88,9 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
     aliases = _aliases(shares, tensors, steps)
     groups = _groups(shares, aliases)
     trained = {name for group in groups for name in group.params}
+    masters = shares[0].origin.get("master_weights", False)
     parts = [
-        Part(name, state, e.dtype, e.shape, e.start, e.stop, one.data(e), _role(name, state, trained))
+        Part(name, state, e.dtype, e.shape, e.start, e.stop, one.data(e), _role(name, state, trained, masters))
         for (name, state), held in tensors.items()
         if name not in aliases
         for one, e in held
@@ -206,11 +207,13 @@ def _full_digest(held: _Holders) -> bytes | None:
     return digest_of(*parts) if parts else digest_of(b"")
 
 
-def _role(name: str, state: str, trained: set[str]) -> Role:
+def _role(name: str, state: str, trained: set[str], masters: bool) -> Role:
     if state.startswith("buffer"):
         return "buffer"
     if state == "weight":
         return "param" if name in trained else "frozen"
+    if state == MASTER and masters:
+        return "param"
     return "opaque" if _REPLICA in state else "optim"
 
 

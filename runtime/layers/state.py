@@ -9,12 +9,15 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Plan
 
@@ -22,6 +25,7 @@ from ..device import rng
 from ..parallel.zero1 import Shards, make_shards
 from ..state.optimizer import OptimizerState
 from ..state.owner import Entry, Tensors, needed
+from . import masters
 from .skip_init import unfilled
 
 LayerSpec = nn.Module | Callable[[], nn.Module]
@@ -111,19 +115,14 @@ class ModelState:
         scheduler: Callable[[torch.optim.Optimizer], Any] | None,
         user: Mapping[str, Any],
         same: Mapping[Key, Key] | None = None,
+        *,
+        master_weights: bool = False,
     ) -> None:
         """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised."""
+        self._master_weights = master_weights
         self.modules = dict(sorted(modules.items()))
         for unit, module in self.modules.items():
-            if any(is_lazy(p) for p in [*module.parameters(), *module.buffers()]):
-                raise ConfigError(
-                    f"layer {unit} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
-                    "replacement process can build it without data"
-                )
-            if any(_sparse(part) for part in module.modules()):
-                raise ConfigError(
-                    f"layer {unit} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False"
-                )
+            _check_trainable(unit, module)
         self._own = {
             f"{unit}.{path}": part
             for unit, module in self.modules.items()
@@ -147,7 +146,8 @@ class ModelState:
         names: dict[nn.Parameter, str] = {}
         for (unit, name), parameter in self.trained.items():
             names.setdefault(parameter, name if hasattr(modules[unit], "block_prefix") else f"{unit}.{name}")
-        self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
+        with masters.in_float32(names if master_weights else ()):  # some optimizers create their state at once
+            self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
         self._kept = self._optimizer_state()
         self.scheduler = scheduler(self.optimizer) if scheduler is not None and self.optimizer is not None else None
         if isinstance(self.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -167,7 +167,9 @@ class ModelState:
         """
         self.shards = make_shards(plan, rank, self.parameters)
         if self.shards is not None and self.optimizer is not None:
-            self.trained = self.shards.take_over(self.optimizer, self.parameters, proven=proven)
+            self.trained = self.shards.take_over(
+                self.optimizer, self.parameters, proven=proven, masters=self._master_weights
+            )
             self._kept = self._optimizer_state()
 
     def _optimizer_state(self) -> OptimizerState | None:
@@ -202,11 +204,19 @@ class ModelState:
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """Return the entries that the optimizer will have after its first step (state/optimizer.py)."""
-        return self._kept.future_entries(at_most=at_most) if self._kept is not None else []
+        found = self._kept.future_entries(at_most=at_most) if self._kept is not None else []
+        if not self._master_weights:
+            return found
+        found += [self._entry(f"{unit}.{name}", MASTER, self.trained[unit, name]) for unit, name in self.masters()]
+        return [replace(one, tensor=masters.widened(one.tensor.new_empty(())).expand_as(one.tensor)) for one in found]
 
     def check_movable(self) -> None:
         """Raise ConfigError if the optimizer stacks a group's state in one tensor, as some Muon implementations do."""
-        if self._kept is not None and (key := self._kept.stacked()):
+        if self._kept is None:
+            return
+        with masters.set_aside(self._kept.optimizer) if self._master_weights else nullcontext():
+            key = self._kept.stacked()
+        if key:
             raise ConfigError(
                 f"the optimizer keeps one {key} for all parameters of a group, so layers cannot move: give each "
                 "parameter a group of its own, or run without --min-ranks and --nnodes MIN:MAX"
@@ -269,16 +279,33 @@ class ModelState:
         """Set the gradients, step the optimizer and the scheduler, clear the gradients."""
         if self.optimizer is None:
             return
-        for key, gradient in gradients.items():
-            part = self.shards.part(key, gradient) if self.shards is not None else gradient
-            self.trained[key].grad = part
-        self.optimizer.step()
-        for parameter in self.trained.values():
-            parameter.grad = None
+        with masters.updating(self.optimizer) if self._master_weights else nullcontext():
+            for key, gradient in gradients.items():
+                part = self.shards.part(key, gradient) if self.shards is not None else gradient
+                # A 16-bit parameter that the optimizer omits has no master, and cannot take a float32 gradient.
+                if part is None or not self._master_weights or part.dtype == self.trained[key].dtype:
+                    self.trained[key].grad = part
+            self.optimizer.step()
+            for parameter in self.trained.values():
+                parameter.grad = None
         for key, first in self._same.items():
             self.parameters[key].data = self.parameters[first].data  # some optimizers replace a parameter's storage
         if self.scheduler is not None:
             self.scheduler.step()
+
+    def masters(self) -> dict[Key, bool]:
+        """Map each parameter that is updated through a master to whether that master exists yet."""
+        if self.optimizer is None or not self._master_weights:
+            return {}
+        needing = {*masters.with_masters(self.optimizer)}
+        return {key: masters.has_master(self.optimizer, p) for key, p in self.trained.items() if p in needing}
+
+    def start_master(self, key: Key, value: torch.Tensor | None) -> None:
+        """Set a master, or this rank's shard of it, from a complete unrounded `value`. None stands for the weight."""
+        assert self.optimizer is not None
+        if value is not None and (region := self.region(f"{key[0]}.{key[1]}", MASTER)) is not None:
+            value = value.reshape(-1)[slice(*region)]
+        masters.start_master(self.optimizer, self.trained[key], value)
 
     def buffers(self, unit: int) -> list[torch.Tensor]:
         """Return a layer's persistent buffers, which a forward pass may modify."""
@@ -293,6 +320,16 @@ class ModelState:
     def learning_rate(self) -> float:
         """The learning rate of the first group, or NaN if this rank has no trainable parameters."""
         return float(self.optimizer.param_groups[0]["lr"]) if self.optimizer is not None else float("nan")
+
+
+def _check_trainable(unit: int, module: nn.Module) -> None:
+    if any(is_lazy(p) for p in [*module.parameters(), *module.buffers()]):
+        raise ConfigError(
+            f"layer {unit} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
+            "replacement process can build it without data"
+        )
+    if any(_sparse(part) for part in module.modules()):
+        raise ConfigError(f"layer {unit} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False")
 
 
 def _make_optimizer(

@@ -15,7 +15,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 
 from ..comm.activations import Tensors
-from ..layers.state import is_out_of_memory, one_line
+from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..state.peft_config import adapter_config_json
 from .blocks import SplitAt, find_blocks
 from .layers import make_layers
@@ -40,6 +40,9 @@ class ModelOptions(Protocol):
 
     @property
     def dtype(self) -> torch.dtype | None: ...
+
+    @property
+    def master_weights(self) -> bool: ...
 
     @property
     def autocast(self) -> torch.dtype | None: ...
@@ -77,7 +80,9 @@ class SplitModel:
         if not model.training:  # as from_pretrained returns it
             model.train()
         self.parts = ModelParts(model, find_blocks(model, config.split_at))
-        self.weights = Weights(self.parts, device, config.dtype, config.seed)
+        self.weights = Weights(self.parts, device, config.dtype, config.seed, masters=config.master_weights)
+        self.mastered: ModelState | None = None
+        """The state of the hosted layers, if it has master weights."""
         self._device, self._objective = device, Objective(model, config.loss, config.metrics)
         self._training = [module for module in model.modules() if module.training]
         self._owned: dict[int, dict[int, nn.Parameter]] = {}

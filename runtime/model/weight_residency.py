@@ -41,7 +41,9 @@ def is_absent(parameter: nn.Parameter) -> bool:
 class Weights:
     """The parameters of one model on one rank. Initially, all are placeholders."""
 
-    def __init__(self, parts: ModelParts, device: torch.device, dtype: torch.dtype | None, seed: int) -> None:
+    def __init__(
+        self, parts: ModelParts, device: torch.device, dtype: torch.dtype | None, seed: int, *, masters: bool = False
+    ) -> None:
         """`dtype` applies to floating-point parameters; None leaves them unchanged. Raises ConfigError."""
         self._parts, self._device, self._seed = parts, device, seed
         _check(parts.parameters)
@@ -51,6 +53,17 @@ class Weights:
             for name, parameter in parts.parameters.items()
             if name not in self._meta and not is_absent(parameter)
         }
+        self.unrounded = {
+            name: value
+            for name, value in self._initial.items()
+            if masters
+            and dtype is not None
+            and value.itemsize > dtype.itemsize
+            and parts.parameters[name].requires_grad
+        }
+        """Initial values that `dtype` rounds, from which the master weights start (trainer/initial_masters.py)."""
+        self.settled: set[str] = set()
+        """The names in `unrounded` whose values are known to be the job's."""
         self._strides = {
             name: torch.empty_like(parameter, device="meta").stride() for name, parameter in parts.parameters.items()
         }
@@ -104,6 +117,10 @@ class Weights:
             return parameter.data
         return self._initial[name].to(parameter.dtype) if name in self._initial else None
 
+    def rounded(self, name: str) -> torch.Tensor:
+        """Return one of the `unrounded` values in the training dtype."""
+        return self.unrounded[name].to(self._parts.parameters[name].dtype)
+
     @property
     def known(self) -> set[str]:
         """Parameters of which this rank has an initial value."""
@@ -117,7 +134,7 @@ class Weights:
 
     def release(self) -> None:
         """Free the initial values of other ranks' parameters, which are not needed after the first update."""
-        self._initial, self._untrained = {}, False
+        self._initial, self.unrounded, self._untrained = {}, {}, False
 
     @contextmanager
     def completed(self, tensors: Mapping[str, torch.Tensor]) -> Iterator[None]:

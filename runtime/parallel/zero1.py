@@ -22,6 +22,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
+from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.plan import Plan
 
 from ..comm.group import Group
@@ -73,14 +74,14 @@ class Shards:
             self._units.append(_Unit(unit, holders.index(rank), holders, parts))
 
     def take_over(
-        self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], *, proven: bool
+        self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], *, proven: bool, masters: bool
     ) -> dict[Key, nn.Parameter]:
         """Replace the parameters of an unused optimizer by their shards. Returns the tensors that it now updates.
 
-        `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
-        would change its results.
+        `proven` means that this rank's previous process already tested the optimizer, and `masters` that it updates
+        float32 master weights, which are sharded too. Raises ConfigError if sharding would change its results.
         """
-        self._elementwise = prove(optimizer, again=proven)
+        self._elementwise = prove(optimizer, again=proven, masters=masters) | ({MASTER} if masters else set())
         trained = {key: self._part_of(key, parameter) for key, parameter in parameters.items()}
         cut = {id(parameters[key]): (trained[key], own) for key, own in self._own.items()}
         stand_in(optimizer, cut, self._elementwise)

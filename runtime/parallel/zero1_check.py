@@ -38,14 +38,16 @@ STEPS_AGAIN: Final = 2
 _DIFFERS: Final = "gives different results on a shard than on the complete parameter"
 
 
-def prove(optimizer: torch.optim.Optimizer, *, again: bool = False) -> frozenset[str]:
+def prove(optimizer: torch.optim.Optimizer, *, again: bool = False, masters: bool = False) -> frozenset[str]:
     """Run the trial, and return the names of the elementwise optimizer states. Raises ConfigError if it fails.
 
     `again` means that the optimizer has already passed on this machine, so a short trial to find the names is enough.
+    With `masters`, the optimizer updates 16-bit parameters in float32.
     """
     found: frozenset[str] = frozenset()
     for group in optimizer.param_groups:
-        for kind in sorted({(p.dtype, str(p.device)) for p in group["params"]}, key=str):
+        kinds = {(torch.float32 if masters and p.itemsize == 2 else p.dtype, str(p.device)) for p in group["params"]}
+        for kind in sorted(kinds, key=str):
             try:
                 found |= _prove(optimizer, group, *kind, again=again)
             except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:

@@ -138,6 +138,7 @@ class Checkpoints:
             here = everything or name.partition(".")[0] in hosted
             if state in MODEL_STATES and here and (name, state) not in ours:
                 raise ConfigError(f"{where} has a {state} {name} that the script's model does not have")
+        _check_masters(old, origin)
         kind = origin["optimizer"]
         if kind and old.optimizers and kind not in old.optimizers:
             raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, but the script uses {kind}")
@@ -192,6 +193,16 @@ class Checkpoints:
         tensor = torch.empty(found.shape, dtype=TORCH[found.dtype])
         reader.read(name, state, None, bytes_of(tensor))
         return tensor
+
+
+def _check_masters(old: Old, origin: Origin) -> None:
+    """Raise ConfigError if only one of the runs has master weights, which also set the dtype of the optimizer state."""
+    before = old.first.get("master_weights", False)
+    if before != origin.get("master_weights", False):
+        raise ConfigError(
+            f"{old.where} was written with master_weights={before}, but the script has master_weights={not before}: "
+            "use the same setting, or load only the weights with holdfast.ckpt.tensors.load()"
+        )
 
 
 def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:

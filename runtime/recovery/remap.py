@@ -20,7 +20,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.snapshot_metadata import InexactHistory, Origin, SnapshotMetadata, is_from_trainer
+from holdfast.ckpt.snapshot_metadata import MASTER, InexactHistory, Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.hyperparameters import Small, spelt
 from holdfast.ckpt.universal.model import Checkpoint
 from holdfast.proto.errors import ConfigError, HoldfastError
@@ -79,7 +79,7 @@ class Old:
             raise ConfigError(f"{where} has an unreadable trainer section: {error}") from None
         states: dict[str, tuple[str, ...]] = {}
         for (name, state), tensor in checkpoint.states.items():
-            if tensor.role == "optim":
+            if tensor.role == "optim" or state == MASTER:
                 states[name] = (*states.get(name, ()), state)
         return Old(where, dict(sorted(slots.items())), checkpoint.aliases, states, step_dtype)
 

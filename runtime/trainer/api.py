@@ -173,6 +173,10 @@ class Trainer:
         split_at: Paths or classes of the blocks of `model`. By default, the blocks are the members of its outermost
             ModuleLists or Sequentials.
         dtype: Floating-point type to which each rank converts its own weights of `model`.
+        master_weights: Keep a float32 master copy of each trained bfloat16 or float16 parameter. The optimizer updates
+            the masters from float32 gradients and has float32 state, and the weights are the rounded masters. With
+            `dtype`, the masters start from the model's unrounded values. Snapshots and checkpoints store them as the
+            state "fp32", and ZeRO-1 shards them. The next update overwrites any other change to such a weight.
         validation: Validation data, in any form that `data` accepts. It is evaluated inside `step.run()`.
         validate_every: Steps between validations; 0 disables validation.
         validation_microbatches: Microbatches per validation. Defaults to the number in a training step.
@@ -230,6 +234,7 @@ class Trainer:
         scheduler: Callable[[torch.optim.Optimizer], Any] | None = None,
         split_at: str | type[nn.Module] | Sequence[str | type[nn.Module]] | None = None,
         dtype: torch.dtype | None = None,
+        master_weights: bool = False,
         validation: Any = None,
         validate_every: int = 0,
         validation_microbatches: int | None = None,

@@ -21,6 +21,7 @@ class TrainerConfig:
     model: nn.Module | None = None
     split_at: Sequence[str | type[nn.Module]] | None = None
     dtype: torch.dtype | None = None
+    master_weights: bool = False
     loss: Callable[[Any, Any], Any] | None = None
     metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None
     optimizer: Callable[[list[nn.Parameter]], torch.optim.Optimizer]
@@ -111,6 +112,8 @@ class TrainerConfig:
             object.__setattr__(self, "split_at", [self.split_at])
         if self.dtype is not None and not (isinstance(self.dtype, torch.dtype) and self.dtype.is_floating_point):
             raise ConfigError(f"dtype must be a floating-point type such as torch.float32, got {self.dtype!r}")
+        if not isinstance(self.master_weights, bool):
+            raise ConfigError(f"master_weights must be True or False, got {self.master_weights!r}")
         if self.model is None and self.loss is None:
             raise ConfigError("Trainer: missing 1 required keyword-only argument: 'loss'")
         if self.loss is not None and not callable(self.loss):

@@ -32,6 +32,7 @@ from ..device import rng
 from ..device.backend import choose_device, numerics_identity
 from ..device.determinism import NOT_REPEATABLE, is_repeatable, make_repeatable
 from ..device.placement import on_devices, with_devices
+from ..layers.masters import widened
 from ..layers.state import check_layers, kind_of
 from ..layers.tied_weights import Tie, agree
 from ..model.split import SplitModel
@@ -250,6 +251,7 @@ class Engine:
         parts = [self._home[:16], config.seed, config.microbatch_size, config.clip_norm, config.exact]
         parts += [config.validate_every, config.snapshot_every, config.zero]
         parts += [f"accumulate={config.accumulate}"] if config.accumulate > 1 else []
+        parts += ["master_weights"] if config.master_weights else []
         parts += [self.model.digest] if self.model is not None else []
         # The recovery settings matter only to jobs that may recover inexactly.
         parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []
@@ -369,6 +371,8 @@ class Engine:
         gradients.update(zip(self._worked, flat, strict=True))
         self._tied.finish(gradients)
         self.shadows.hand_on(group, gradients)
+        if self.config.master_weights:  # norms, scaling and clipping are then computed in float32
+            return {key: None if gradient is None else widened(gradient) for key, gradient in gradients.items()}
         return gradients
 
     def _gather(

@@ -18,6 +18,7 @@ from holdfast.proto.errors import ConfigError
 from ..comm.group import Group
 from ..model.split import SplitModel
 from ..recovery.peer import receive_parcel, send_parcel
+from .initial_masters import share_initial_masters
 from .weight_sync import digest_of_tensors, tensors_of
 
 
@@ -67,3 +68,5 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
                         place.copy_(received)
     weights.agreed |= hosted.keys() | own.keys()
     weights.filled |= weights.hosted
+    if model.mastered is not None:
+        share_initial_masters(weights, model.mastered, group)

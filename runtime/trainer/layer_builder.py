@@ -50,7 +50,12 @@ class LayerBuilder:
         same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
-        return ModelState(modules, config.optimizer, config.scheduler, config.state, same)
+        state = ModelState(
+            modules, config.optimizer, config.scheduler, config.state, same, master_weights=config.master_weights
+        )
+        if self._model is not None and config.master_weights:
+            self._model.mastered = state
+        return state
 
     def let_go(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
         """Free device memory for other layers. Unless `rebuild` is set, layers in `staying` are not built again."""
@@ -87,4 +92,5 @@ def origin_of(
         "compute": compute,
         "validates": config.validation is not None and config.validate_every > 0,
         **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
+        **({"master_weights": True} if config.master_weights else {}),
     }
