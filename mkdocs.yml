@@ -57,6 +57,7 @@ nav:
       - guides/verification.md
       - guides/check.md
       - guides/trainer.md
+      - guides/gpus.md
       - guides/multi-host.md
       - guides/elastic.md
       - guides/clusters.md
