@@ -68,7 +68,7 @@ class RouteStore(dist.Store):
         return all(key in self._entries for key in keys)
 
 
-class Channel:
+class RouteChannel:
     """The queue of operations on one route. Any thread may call."""
 
     def __init__(self, route: Route, rank: int, pool: Communicators, mailbox: Mailbox, store: RouteStore) -> None:

@@ -1,6 +1,7 @@
 """The interface over which ranks exchange tensors, and its implementation on Holdfast's sockets.
 
-Control messages always use the sockets (`Group.isend`). Activations, gradients and weights use `Group.tensors`, which
+ControlSockets messages always use the sockets (`Group.isend`). Activations, gradients and weights use
+`Group.tensors`, which
 is either `SocketPlane` or the torch.distributed implementation in torch_dist.py. A data plane only moves bytes, so the
 results of training do not depend on it.
 """
@@ -18,7 +19,7 @@ from .shares import ShareTransport, SocketShares
 from .tags import ALL_GATHER
 
 
-class Control(Protocol):
+class ControlSockets(Protocol):
     """The part of a Group that a data plane builds on."""
 
     rank: int
@@ -60,7 +61,7 @@ class DataPlane(Protocol):
 class SocketPlane:
     """A DataPlane over the sockets. Device tensors are staged in page-locked host memory."""
 
-    def __init__(self, control: Control) -> None:
+    def __init__(self, control: ControlSockets) -> None:
         self._control, self.device = control, torch.device("cpu")
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
@@ -87,7 +88,7 @@ class SocketPlane:
         return SocketShares(self)
 
     def wait(self, work: Work) -> None:
-        """See Control."""
+        """See ControlSockets."""
         self._control.wait(work)
 
 

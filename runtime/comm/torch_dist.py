@@ -31,9 +31,9 @@ import torch.distributed as dist
 from holdfast.proto.errors import ProtocolViolation
 
 from ..device.streams import Mark, mark, used_here
-from .channel import Channel, RouteStore
+from .channel import RouteChannel, RouteStore
 from .communicator import Communicators, Operation, Route
-from .data_plane import Control
+from .data_plane import ControlSockets
 from .mailbox import Bytes, Compound, Mailbox, Message, Work
 from .shares import ByRank, Shares, ShareTransport
 from .tags import ANNOUNCEMENTS, EXCHANGE, STORE
@@ -62,10 +62,10 @@ class _Unmatched:
 class DistributedPlane:
     """A DataPlane over the communicators of this rank, for one generation. Any thread may call."""
 
-    def __init__(self, control: Control, mailbox: Mailbox, pool: Communicators) -> None:
+    def __init__(self, control: ControlSockets, mailbox: Mailbox, pool: Communicators) -> None:
         self._control, self._mailbox, self._pool, self.device = control, mailbox, pool, pool.device
         self._lock = threading.RLock()
-        self._channels: dict[Route, Channel] = {}
+        self._channels: dict[Route, RouteChannel] = {}
         self._unmatched: defaultdict[tuple[int, int], _Unmatched] = defaultdict(_Unmatched)
         self._formed = self._closed = False
         mailbox.listen(ANNOUNCEMENTS[0], self._on_announcement)
@@ -201,11 +201,13 @@ class DistributedPlane:
         self._channel(route).submit(operation, mark(self.device), done)
         return done
 
-    def _channel(self, route: Route) -> Channel:
+    def _channel(self, route: Route) -> RouteChannel:
         with self._lock:
             if route not in self._channels:
                 store = RouteStore(lambda key, value: self._publish(route, key, value))
-                channel = self._channels[route] = Channel(route, self._control.rank, self._pool, self._mailbox, store)
+                channel = self._channels[route] = RouteChannel(
+                    route, self._control.rank, self._pool, self._mailbox, store
+                )
                 if self._formed and not self._closed:
                     channel.thread.start()
             return self._channels[route]
@@ -228,7 +230,7 @@ class CollectiveShares:
     """A ShareTransport over all-to-all and all-gather. The flags use the sockets, so the host never reads the
     device."""
 
-    def __init__(self, plane: DistributedPlane, control: Control) -> None:
+    def __init__(self, plane: DistributedPlane, control: ControlSockets) -> None:
         self._plane, self._control = plane, control
         self._gathering: Work = Compound(())
 

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ..device import rng
+from ..device.backend import Devices
 
 _FILLS: Final = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
 _BLIND: Final = frozenset(
@@ -61,7 +62,7 @@ class _Depends(BaseException):
 
 
 class _Unfilled(TorchFunctionMode):
-    def __init__(self, device: torch.device, *, clone_operands: bool) -> None:
+    def __init__(self, device: Devices, *, clone_operands: bool) -> None:
         super().__init__()
         self._clone_operands = clone_operands
         self._device = device
@@ -145,7 +146,7 @@ def unfilled(make: Callable[[], object], device: torch.device) -> nn.Module | No
     return _attempt(make, _Unfilled(device, clone_operands=False))
 
 
-def deferred(make: Callable[[], object], device: torch.device) -> tuple[nn.Module, Callable[[], None]] | None:
+def deferred(make: Callable[[], object], device: Devices) -> tuple[nn.Module, Callable[[], None]] | None:
     """Like unfilled(), but also return a function that initialises the parameters later and changes the RNG state."""
     mode = _Unfilled(device, clone_operands=True)
     made = _attempt(make, mode)

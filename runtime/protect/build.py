@@ -204,7 +204,7 @@ def build(make: Callable[[], AnyModule]) -> AnyModule:
     """
     device = visible_devices()  # Only `make` knows which it uses. Reading their generators creates no context.
     before, first_seed = rng.capture(device), torch.initial_seed()
-    made = deferred(make, cast(Any, device)) if _may_restore() else None
+    made = deferred(make, device) if _may_restore() else None
     if made is None:
         rng.restore(before, device)
     module, draw = made or (make(), lambda: None)

@@ -38,7 +38,7 @@ MATTERS: Final = {
     "microbatches": "number of microbatches",
     "exact": "setting of exact",
     "accumulate": "setting of accumulate",
-    "compute": "build of torch or number of threads",
+    "compute": "build of torch, device or number of threads",
 }
 
 
@@ -171,6 +171,8 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         name: value for slot in (*old.slots.values(), nearest) for name, value in slot.get("extra", {}).items()
     }
     meta["outside"] = sorted({name for slot in old.slots.values() for name in slot.get("outside", ())})
+    if devices := {path: at for slot in (*old.slots.values(), nearest) for path, at in slot.get("devices", {}).items()}:
+        meta["devices"] = devices
     if (loop := own.get("loop")) is not None:  # loop memory belongs to the rank, whichever layers it has
         meta["loop"] = old.slots.get(loop["rank"], nearest).get("loop")
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())

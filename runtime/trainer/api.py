@@ -200,7 +200,7 @@ class Trainer:
             runs n microbatches holds about log2(n) copies of its gradients. Rounding depends on this number, but not on
             the layout.
         exact: Sum gradients in a fixed tree order. False uses a plain running sum, whose rounding depends on the
-            layout.
+            layout. On a GPU, True also turns on torch's deterministic algorithms.
         zero: 1 shards the optimizer state over the replicas of each layer (ZeRO-1), with identical results. The
             optimizer must update each element independently, which is tested at startup. Defaults to the value of
             `holdfast run --zero`, or 0.

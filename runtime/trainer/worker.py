@@ -22,6 +22,7 @@ from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group
+from ..device.determinism import is_repeatable
 from ..model.split import Collected
 from ..rank.session import Session
 from ..recovery.disk import Checkpoints
@@ -50,7 +51,8 @@ class Worker:
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         session.use_device(engine.device.device)
         self.checkpoints = Checkpoints(engine, session)
-        self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=config.exact)
+        exact = config.exact and is_repeatable(engine.device.device)
+        self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
         self.snapshots.reserve()
         self.memory = Memory(engine, self.snapshots, session)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None

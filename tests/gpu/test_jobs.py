@@ -67,6 +67,15 @@ def test_kills_in_forward_backward_collective_and_optimizer(kind, uninterrupted,
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_a_hung_kernel(kind, uninterrupted, tmp_path, sim):
+    ranks, options, arguments = KINDS[kind]
+    ended = run(tmp_path, ranks, (*options, "--lease-device", "3"), (*arguments, "--hang", "1:4"))
+    assert "GPU hung" in ended.err
+    assert kind != "trainer" or lost_ranks(ended) == [1], ended.err
+    assert_same(ended.state(), uninterrupted(kind))
+
+
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
     monkeypatch.setenv("HOLDFAST_TOKEN", "test-token")
     ranks, options, arguments = KINDS[kind]

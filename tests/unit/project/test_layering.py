@@ -37,7 +37,9 @@ FUNCTION_LINES_MAX: Final = 60
 IMPURE: Final = frozenset({"torch", "grpc", "socket", "time", "os", "threading", "subprocess"})
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
 UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # restricted to plain values
-SEAM: Final = frozenset({"holdfast.runtime.device.backend", "holdfast.runtime.comm.data_plane", "holdfast.launcher.agent.gpus"})
+SEAM: Final = frozenset(
+    {"holdfast.runtime.device.backend", "holdfast.runtime.comm.data_plane", "holdfast.launcher.agent.gpus"}
+)
 """The modules that may use accelerator APIs."""
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
