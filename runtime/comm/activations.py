@@ -180,7 +180,7 @@ class Wire:
         self._see(spec, microbatch, hop)
         header = packed(spec)
         parts = [part for part in (header[:_HEADER_SIZE], header[_HEADER_SIZE:]) if len(part)]
-        works = [self._group.isend(part, dst, self._tag(step, microbatch, hop, _HEADER)) for part in parts]
+        works: list[Work] = [self._group.isend(part, dst, self._tag(step, microbatch, hop, _HEADER)) for part in parts]
         sizes = [size for _, size in self._rooms.get((self._ways[microbatch], hop), ())] or [0] * len(tensors)
         payload = [header]
         for tensor, size, (*_, order) in zip(tensors, sizes, spec.tensors, strict=True):

@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 from holdfast.proto.errors import ConfigError
 
@@ -52,7 +53,7 @@ class Backends(Protocol):
 
     name: str
 
-    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+    def create(self, store: Store, rank: int, size: int) -> Any:
         """A new backend. It may connect to the other ranks now or at its first operation."""
 
     def abort(self, backends: Sequence[Any]) -> None:
@@ -74,7 +75,7 @@ class NcclBackends:
         # between, an operation would appear to have completed. torch reads this when a backend is created.
         os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
 
-    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+    def create(self, store: Store, rank: int, size: int) -> Any:
         """See Backends."""
         options = dist.ProcessGroupNCCL.Options()
         options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
@@ -99,9 +100,9 @@ class GlooBackends:
     def __init__(self, address: str) -> None:
         self._device = dist.ProcessGroupGloo.create_device(hostname=address)  # one I/O thread for all backends
 
-    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+    def create(self, store: Store, rank: int, size: int) -> Any:
         """See Backends."""
-        options = dist.ProcessGroupGloo._Options()
+        options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices, options._threads, options._timeout = [self._device], 1, TIMEOUT
         return dist.ProcessGroupGloo(store, rank, size, options)
 
@@ -120,7 +121,7 @@ class PluginBackends:
         self.name = name
         self._plugin = dist.Backend._plugins[name.upper()]
 
-    def create(self, store: dist.Store, rank: int, size: int) -> Any:
+    def create(self, store: Store, rank: int, size: int) -> Any:
         """See Backends."""
         if not self._plugin.extended_api:
             return self._plugin.creator_fn(store, rank, size, TIMEOUT)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from queue import SimpleQueue
 
-import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 from holdfast.proto.errors import Fenced, PeerLost
 
@@ -20,7 +20,7 @@ from .communicator import Communicators, Operation, Route
 from .mailbox import WAIT_S, Mailbox, Message
 
 
-class RouteStore(dist.Store):
+class RouteStore(Store):
     """The store through which the ranks of one route connect. Each entry is sent to all of them over the sockets.
 
     Unlike a TCPStore it opens no port, depends on no other rank, and stops waiting when the generation ends.

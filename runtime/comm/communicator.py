@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 from holdfast.proto.errors import ConfigError, PeerLost
 
@@ -48,7 +49,7 @@ class Route:
 class Communicator:
     """One backend and the stream on which its operations are launched. One thread at a time runs operations."""
 
-    def __init__(self, backend: Any, store: dist.Store, stream: SideStream, generation: int) -> None:
+    def __init__(self, backend: Any, store: Store, stream: SideStream, generation: int) -> None:
         self.backend, self.stream = backend, stream
         self._store = store  # the backend does not keep the Python object alive
         self._generation, self._completed = generation, 0
@@ -97,7 +98,7 @@ class Communicators:
         self._kept: dict[Route, Communicator] = {}
         self._failures: dict[int, str] = {}  # by generation
 
-    def connect(self, route: Route, rank: int, store: dist.Store, mailbox: Mailbox) -> Communicator:
+    def connect(self, route: Route, rank: int, store: Store, mailbox: Mailbox) -> Communicator:
         """The communicator of a route: the kept one if all of its ranks agree, or else a new one.
 
         All ranks of the route call this, each from a thread that then runs the communicator's operations.

@@ -102,7 +102,7 @@ class BenchmarkReport:
 
     def close(self) -> None:
         """Write the requested files."""
-        run = {
+        run: dict[str, Any] = {
             "command": _command(),
             "date": time.strftime("%Y-%m-%d"),
             "commit": _commit(),

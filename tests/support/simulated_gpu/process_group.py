@@ -67,7 +67,7 @@ class NcclRulesGroup(dist.ProcessGroup):
 
     def _connect(self, on):
         """Like NCCL, connect all ranks at the first operation, which also fixes the device."""
-        place = f"{os.readlink('/proc/self/ns/net')} {os.environ.get('GROUP_RANK')} {on.index}"
+        place = f"{os.readlink('/proc/self/ns/net')} {os.environ.get('HOLDFAST_HOST')} {on.index}"
         with socket.create_server((_own_address(), 0)) as listener:
             self._store.set(f"rank/{self._rank}", f"{_own_address()},{listener.getsockname()[1]},{place}")
             for peer in range(self._size):
