@@ -57,7 +57,7 @@ TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/prope
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
 	$(PYTEST) -n 3 -m 'smoke or not job' $(TESTS) $(ARGS)
 
-test-jobs: venv  ## run the remaining multi-process tests
+test-jobs: venv  ## run the remaining tests that start processes or train several ranks
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
 
 test-simulated-gpu: venv  ## run the device code on a simulated GPU; needs g++

@@ -54,7 +54,7 @@ def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the multi-process tests, apply --sample, and multiply the examples of property tests."""
     for item in items:
-        if item.path.parent.name == "multiprocess":
+        if item.path.parent.name == "multiprocess" or item.nodeid.endswith("_is_still_there[jobs]"):
             item.add_marker("job")
     _sample(config, items)
     factor = int(os.environ.get("HOLDFAST_LONG", "1"))

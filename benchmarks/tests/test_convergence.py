@@ -22,6 +22,8 @@ from holdfast.runtime import Trainer
 
 from support.crew import Crew
 
+pytestmark = pytest.mark.job
+
 # ---- traces ------------------------------------------------------------------------------------------------
 
 

@@ -34,6 +34,7 @@ def test_a_stored_checkpoint_verifies_and_has_the_weights_of_its_job(release, na
 
 
 @each_release
+@pytest.mark.job
 def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(release, tmp_path):
     options = ["--nproc-per-node", "2", "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
     options += ["--checkpoint-dir", "new", "--resume", release / "checkpoints" / "step-00000004"]

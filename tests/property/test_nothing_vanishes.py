@@ -268,7 +268,7 @@ def test_a_parameter_that_never_had_a_gradient_has_states_of_zeros_in_deepspeeds
 ) -> None:
     source, job = job_of(tmp_path, nn.Linear(3, 2), without="bias")
     listed = convert(capsys, source, tmp_path / "out", target)
-    assert "count as trained, with zeros: bias" in listed
+    assert "get zeros and count as trained: bias" in listed
     assert missing(job, tmp_path / "out", "") == []
     assert torch.equal(load(tmp_path / "out", state="exp_avg_sq")["bias"], torch.zeros(2))
 
@@ -318,5 +318,5 @@ def test_incompatible_dtypes_in_a_deepspeed_group_omit_states_and_reject_paramet
     assert listed == ["optimizer states are left out: state1 (2)"], "quantized state cannot be cast"
     assert widened(group("BF16", "U8"), keeps_of("deepspeed")) == []
     assert "of b:" in widened(group("BF16", "U8"), keeps_of("deepspeed:zero3"))[0], "only its master copy is stored"
-    with pytest.raises(MappingError, match="do not go together"):
+    with pytest.raises(MappingError, match="have incompatible dtypes"):
         left_out(group("C64", "F32"), keeps_of("deepspeed"))

@@ -51,5 +51,5 @@ def test_a_given_address_may_be_in_brackets() -> None:
 
 
 def test_an_invalid_endpoint_is_reported() -> None:
-    with pytest.raises(ConfigError, match="cannot tell which address reaches host:x"):
+    with pytest.raises(ConfigError, match="cannot determine which address reaches host:x"):
         own_address("", "host:x")

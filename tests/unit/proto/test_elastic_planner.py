@@ -121,15 +121,15 @@ def test_holdfast_plan_takes_measured_costs(tmp_path: Path, capsys: pytest.Captu
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ("", "--layers or --costs"),
+        ("", "one of --layers and --costs"),
         ("--layers 0 --ranks 2", "at least 1"),
         ("--layers 8", "--stages"),
         ("--layers 8 --stages 9", "9 stages need"),
         ("--layers 8 --stages 2 --lost 2", "rank 2"),
         ("--layers 8 --stages 2 --lost 0,1", "no rank is left"),
-        ("--layers 8 --stages 2 --lost x", "commas"),
+        ("--layers 8 --stages 2 --lost x", "comma-separated"),
         ("--layers 8 --stages 2 --speeds 1", "RANK=X"),
-        ("--layers 8 --stages 2 --speeds 1=0", "above 0"),
+        ("--layers 8 --stages 2 --speeds 1=0", "from 1e-6 to 1e6"),
         ("--layers 8 --stages 2 --room nan", "above 0"),
         ("--layers 8 --ranks 0", "ranks must be"),
         ("--costs nowhere.json --stages 2", "nowhere.json"),

@@ -26,6 +26,8 @@ from holdfast.ckpt.universal.write.save import Part, save_universal
 from support.saver_hosts import RUN, SHAPE, await_, check, keep, values
 from support.shelf import origin
 
+pytestmark = pytest.mark.job
+
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -163,6 +163,7 @@ helpers.save(Path(sys.argv[1]), disk=helpers.FaultyDisk(int(sys.argv[2]), die=Tr
 
 
 @pytest.mark.parametrize(("mode", "points"), [("plain", 50 if "HOLDFAST_LONG" in os.environ else 20), ("archive", 12)])
+@pytest.mark.job
 def test_sigkill_at_any_write_leaves_all_or_nothing_and_can_be_resumed(tmp_path: Path, mode: str, points: int) -> None:
     options = WriteOptions(resume=True, archive=mode == "archive", id="0" * 32)
     counting = helpers.FaultyDisk()

@@ -109,7 +109,7 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
     (line,) = [action.line for action in done if isinstance(action, Announce)]
     assert line.endswith("resumed from step 6, step 7 committed; NOT exact: stage 1 rebuilt from its neighbours")
     shown = describe("j", "", job.status())
-    assert "NOT exact since step 7 (1 such recoveries; last: stage 1 rebuilt from its neighbours)" in shown
+    assert "NOT exact since step 7 (1 inexact recoveries; last: stage 1 rebuilt from its neighbours)" in shown
     last: list[object] = []
     for rank in range(3):
         incarnation = int(rank == 1)

@@ -185,7 +185,7 @@ def test_a_snapshot_of_another_model_is_refused_by_name() -> None:
     state = make_state(OPTIMIZERS["adamw"])
     tensors, metadata = captured(state)
     del tensors[("4.0.bias", "weight")]
-    with pytest.raises(ConfigError, match=r"the snapshot has no weight of 4\.0\.bias"):
+    with pytest.raises(ConfigError, match=r"the snapshot is missing weight 4\.0\.bias"):
         state.load(tensors, metadata)
 
 

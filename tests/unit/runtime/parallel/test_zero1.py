@@ -39,6 +39,8 @@ from holdfast.runtime.trainer.worker import Worker
 from support.crew import Crew
 from support.models import save
 
+pytestmark = pytest.mark.job
+
 CPU = torch.device("cpu")
 Make = Callable[[list[nn.Parameter]], torch.optim.Optimizer]
 

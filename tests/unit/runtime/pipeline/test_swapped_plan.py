@@ -102,7 +102,7 @@ def test_edges_cost_nothing_and_blocks_one_each() -> None:
         ({"microbatches": 7, "replicas": 4}, "every replica needs 2 microbatches"),
         ({"split": [1, 4, 3, 2]}, "the first stage needs layers 0 and 1 [split=(1, 4, 3, 2)]"),
         ({"split": [3, 3, 3, 1]}, "the last stage needs layers 8 and 9 [split=(3, 3, 3, 1)]"),
-        ({"split": [3, 3, 3]}, "split names 3 parts, the plan has 4"),
+        ({"split": [3, 3, 3]}, "split has 3 parts, but the plan has 4"),
     ],
 )
 def test_what_cannot_be_swapped_is_refused_in_one_sentence(wrong: dict[str, Any], sentence: str) -> None:

@@ -17,6 +17,8 @@ from holdfast.runtime.protect import api, deprecated
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.protect.loop import ProtectedLoop
 
+pytestmark = pytest.mark.job
+
 PUBLIC = {
     "batch",
     "batches",

@@ -38,6 +38,8 @@ from holdfast.runtime.state.owner import Entry, StateOwner
 from support.crew import FakeSession
 from support.protected import JOB, TOKEN, Host
 
+pytestmark = pytest.mark.job
+
 MIB = 1 << 20
 ELEMENTS = 700_001  # ends inside a page and inside a digest block
 needs_userfaultfd = pytest.mark.skipif(WriteTracker()._userfaultfd < 0, reason="no asynchronous userfaultfd here")
@@ -254,7 +256,7 @@ def test_a_recomputed_step_does_not_stay_in_a_spare(host: Host) -> None:
 def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     rank, asked, arena = lagging(host), [], SmpClient.arena
 
-    def too_large(client: SmpClient, slot: int, half: int, nbytes: int) -> Any:
+    def too_large(client: SmpClient, slot: int, half: int, nbytes: int, node: int | None = None) -> Any:
         asked.append(half)
         return arena(client, slot, half, 1 << 50)
 

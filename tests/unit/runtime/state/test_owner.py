@@ -30,6 +30,8 @@ from support.crew import Crew, FakeSession, assert_equal  # noqa: E402
 from support.protected import JOB, TOKEN, Host  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 
+pytestmark = pytest.mark.job
+
 # ---- a script without a Trainer --------------------------------------------------------------------------
 
 

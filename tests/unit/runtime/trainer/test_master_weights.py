@@ -22,6 +22,8 @@ from support.keeping import save
 from support.mixed_precision import arguments, assert_same, by_hand, layers, state_of, trained
 from support.scripts.lossy import DIM, WORDS, Block
 
+pytestmark = pytest.mark.job
+
 STEPS = 6
 GRID = {"stages": 2, "replicas": 2, "split": [3, 3]}
 

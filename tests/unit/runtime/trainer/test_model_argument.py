@@ -19,6 +19,8 @@ from holdfast.runtime.trainer.initial_weights import choose_sources
 from support import zoo
 from support.crew import Crew, assert_equal
 
+pytestmark = pytest.mark.job
+
 
 def arguments(name="llama", **more):
     """Return Trainer arguments without dropout, because threads share the RNG."""

@@ -18,6 +18,8 @@ from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, r
 
 from support.crew import Crew
 
+pytestmark = pytest.mark.job
+
 WORDS, DIM, STEPS, MICROBATCHES, SIZE = 11, 8, 4, 4, 2
 LAYOUTS: list[dict[str, Any]] = [
     {"stages": 1},

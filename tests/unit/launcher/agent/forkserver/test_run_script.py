@@ -12,6 +12,8 @@ from holdfast.proto import env
 
 from support.forked import Forks
 
+pytestmark = pytest.mark.job
+
 
 @pytest.fixture(scope="module")
 def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Forks]:

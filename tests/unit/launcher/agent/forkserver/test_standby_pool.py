@@ -21,6 +21,8 @@ from holdfast.launcher.agent.forkserver.server import Imported
 from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.processes import append_logs
 
+pytestmark = pytest.mark.job
+
 
 @pytest.mark.parametrize(
     ("argv", "threads"),

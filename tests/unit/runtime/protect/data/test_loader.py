@@ -31,6 +31,8 @@ from holdfast.runtime.device import rng
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
 
+pytestmark = pytest.mark.job
+
 CPU = torch.device("cpu")
 SAMPLES, SIZE, STEPS = 10, 3, 11
 

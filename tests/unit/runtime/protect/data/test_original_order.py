@@ -23,7 +23,7 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
 
 CPU = torch.device("cpu")
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
 
 
 @pytest.fixture(autouse=True)

@@ -32,6 +32,8 @@ from support.crew import Crew, FakeSession, PostGroup, assert_equal  # noqa: E40
 from support.protected import Host  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
 
+pytestmark = pytest.mark.job
+
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 UNEVEN = Partition(2, (Stage(4, (0,), (8,)), Stage(2, (1,), (8,))))
 """Starting from two ranks with three layers each, the fourth layer moves to the first rank."""
@@ -190,7 +192,7 @@ def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(tw
 
 def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) -> None:
     start = migration.in_background
-    monkeypatch.setattr(migration, "in_background", lambda work, name: start(lambda: (until(), work())[1], name))
+    monkeypatch.setattr(migration, "in_background", lambda work, *rest: start(lambda: (until(), work())[1], *rest))
 
 
 def test_the_next_step_computes_while_optimizer_state_is_in_transit(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,8 @@ from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
 from support.crew import Crew, assert_equal  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped, cuts  # noqa: E402
 
+pytestmark = pytest.mark.job
+
 
 def arguments(split: list[int], *, edges: bool = False, plain: bool = False, replicas: int = 1) -> dict[str, Any]:
     layers: list[Any] = [Block for _ in range(sum(split) - 2 * edges)]

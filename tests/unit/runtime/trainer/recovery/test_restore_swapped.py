@@ -20,6 +20,8 @@ from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
 from support.crew import Crew, assert_equal  # noqa: E402
 from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped  # noqa: E402
 
+pytestmark = pytest.mark.job
+
 MICROBATCHES = 4
 
 
