@@ -49,7 +49,7 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         jobs = {}
         for name in seconds:
-            script = ("holdfast.benchmarks.throughput.transport", "--rank", "--stages", arguments.stages)
+            script = ("benchmarks.throughput.transport", "--rank", "--stages", arguments.stages)
             command = job_command(*script, ranks=RANKS, options=("--transport", name))
             jobs[name] = stack.enter_context(contextlib.closing(Job(command, RANKS)))
             jobs[name].advance(STEPS_PER_TURN)
