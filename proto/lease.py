@@ -107,7 +107,9 @@ class Word(IntEnum):
     STACK_ASKED = 24  # id of a request for the training thread's stack; 0: none; written by the agent
     STACK_GIVEN = 25  # id of the last answered request; written by the monitor thread
     DEVICE = 26  # ON_CPU, or ON_GPU plus the index of the rank's GPU; 0: not chosen yet
-    DEVICE_STALL_NS = 27  # how long the GPU has had work and finished none; written by the monitor thread
+    # How long the GPU has had work and finished none; written by the monitor thread. The lowest bit is set if the
+    # user's code queued that work. It shares the word so that a reader never sees one without the other.
+    DEVICE_STALL_NS = 27
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import inspect
 import logging
 import os
 import signal
@@ -125,9 +126,13 @@ def close_logs(handler: Any) -> None:
 
 def numa_command(command: tuple[str, ...], local_rank: int, options: Any) -> tuple[str, ...]:
     """The command that torch runs for this rank under --numa-binding."""
-    from torch.numa.binding import _maybe_wrap_command_args_with_numa_binding
+    if options is None:
+        return command
+    from torch.numa import binding
 
-    return tuple(_maybe_wrap_command_args_with_numa_binding(command, gpu_index=local_rank, numa_options=options))
+    wrap: Any = binding._maybe_wrap_command_args_with_numa_binding
+    index = "gpu_index" if "gpu_index" in inspect.signature(wrap).parameters else "device_index"  # renamed in 2.14
+    return tuple(wrap(command, numa_options=options, **{index: local_rank}))
 
 
 def numa_cpus(local_rank: int, options: Any) -> list[int]:

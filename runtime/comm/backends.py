@@ -79,6 +79,7 @@ class NcclBackends:
         """See Backends."""
         options = dist.ProcessGroupNCCL.Options()
         options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
+        options.is_high_priority_stream = True  # from another pool than the streams that wait for these
         options._timeout = TIMEOUT
         return dist.ProcessGroupNCCL(store, rank, size, options)
 

@@ -45,6 +45,17 @@ class RouteStore(Store):
             self._closed = True
             self._changed.notify_all()
 
+    def wait_for_counts(self, keys: list[str], least: int) -> None:
+        """Wait until each of these entries is a number of at least `least`. Raises PeerLost."""
+
+        def reached() -> bool:
+            return all(int(self._entries.get(key, b"0")) >= least for key in keys)
+
+        with self._changed:
+            self._changed.wait_for(lambda: self._closed or reached(), WAIT_S)
+            if not reached():
+                raise PeerLost("a peer did not confirm an operation")
+
     def set(self, key: str, value: str | bytes) -> None:
         """See torch.distributed.Store."""
         data = value.encode() if isinstance(value, str) else bytes(value)
@@ -75,6 +86,7 @@ class RouteChannel:
         self.store = store
         self._route, self._rank, self._pool, self._mailbox = route, rank, pool, mailbox
         self._queue: SimpleQueue[tuple[Operation, Mark, Message] | None] = SimpleQueue()
+        self._completed = 0
         self.thread = threading.Thread(target=self._run, name="holdfast-channel", daemon=True)
 
     def submit(self, operation: Operation, ready: Mark, done: Message) -> None:
@@ -86,12 +98,27 @@ class RouteChannel:
         self._queue.put(None)
         self.store.close()
 
+    def _confirm(self) -> None:
+        """Wait until each rank that sent data reports that its own part was not aborted.
+
+        An aborted NCCL kernel may still signal its peers, whose kernels then complete normally with garbage. gloo
+        raises an error instead.
+        """
+        if self._pool.device.type == "cpu":
+            return
+        self._completed += 1
+        senders = self._route.ranks[:1] if self._route.is_link else self._route.ranks
+        if self._rank in senders:
+            self.store.set(f"completed/{self._rank}", str(self._completed))
+        self.store.wait_for_counts([f"completed/{rank}" for rank in senders], self._completed)
+
     def _run(self) -> None:
         mailbox, pool = self._mailbox, self._pool
         try:
             communicator = pool.connect(self._route, self._rank, self.store, mailbox)
             while (item := self._queue.get()) is not None:
                 communicator.run(item[0], item[1], mailbox)
+                self._confirm()
                 pool.succeeded()
                 mailbox.finish(item[2])
                 del item  # it holds the tensors

@@ -111,7 +111,8 @@ class Communicators:
             adopt(kept.stream.stream)
             return kept
         self._discard(lambda other, communicator: communicator is kept)
-        stream = SideStream(self.device)
+        # torch has only 32 CUDA streams of each priority. Two routes on one stream could block each other.
+        stream = kept.stream if kept is not None else SideStream(self.device)
         adopt(stream.stream)
         backend = self._backends.create(store, route.ranks.index(rank), len(route.ranks))
         communicator = Communicator(backend, store, stream, mailbox.generation)

@@ -31,6 +31,7 @@ import torch.distributed as dist
 from holdfast.proto.errors import ProtocolViolation
 
 from ..device.streams import Mark, mark, used_here
+from ..state.tensor_views import flat_bytes
 from .channel import RouteChannel, RouteStore
 from .communicator import Communicators, Operation, Route
 from .data_plane import ControlSockets
@@ -253,7 +254,7 @@ class CollectiveShares:
 
 
 def _bytes(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().resolve_conj().view(-1).view(torch.uint8)
+    return flat_bytes(tensor.resolve_conj())
 
 
 def _size(tensors: Iterable[torch.Tensor]) -> int:

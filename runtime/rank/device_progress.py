@@ -20,7 +20,7 @@ from typing import Final
 
 import torch
 
-from holdfast.proto.lease import LeasePage, Word
+from holdfast.proto.lease import LeasePage, Phase, Word
 
 EVENTS_MAX: Final = 1024
 LONGEST_GAP_NS: Final = 1_000_000_000
@@ -40,28 +40,32 @@ class DeviceProgress:
         self._device = device
         self._thread = threading.get_ident()
         self._stream = torch.accelerator.current_stream(device)
-        self._pending: deque[tuple[torch.Event, int]] = deque()  # with the value of Word.STEP when each was recorded
+        # Each event has the value of Word.STEP when it was recorded, and whether it follows the user's code.
+        self._pending: deque[tuple[torch.Event, int, bool]] = deque()
+        self._in_user_code = True
         self._instruction = (0, 0)
         self._polled_ns = self._stall_ns = 0
 
-    def mark(self) -> None:
-        """Record an event after everything that the training thread has queued."""
+    def mark(self, phase: Phase) -> None:
+        """Record an event after everything that the training thread has queued before it enters `phase`."""
         stream = torch.accelerator.current_stream(self._device)
         if len(self._pending) < EVENTS_MAX and not stream.is_capturing():
             self._stream = stream
-            self._pending.append((stream.record_event(), self._page.get(Word.STEP)))
+            self._pending.append((stream.record_event(), self._page.get(Word.STEP), self._in_user_code))
+        self._in_user_code = phase is Phase.USER
 
     def poll(self, now_ns: int) -> None:
         """Publish the length of the current stall, and the newest step that the device has finished."""
         # A failed device raises. That counts as no progress, in case the training thread never sees the error.
-        progressed = False
+        progressed, in_user_code = False, self._in_user_code
         with contextlib.suppress(RuntimeError):
             if not self._polled_ns:
                 _prepare_thread(self._device)
             progressed = self._has_progressed()
         self._stall_ns = 0 if progressed else self._stall_ns + min(now_ns - self._polled_ns, LONGEST_GAP_NS)
         self._polled_ns = now_ns
-        self._page.set(Word.DEVICE_STALL_NS, self._stall_ns)
+        in_user_code = self._pending[0][2] if self._pending else in_user_code
+        self._page.set(Word.DEVICE_STALL_NS, self._stall_ns & ~1 | (in_user_code and self._stall_ns > 0))
 
     def _has_progressed(self) -> bool:
         finished = False

@@ -53,7 +53,7 @@ class Lease:
         self._last_ns, self._phase = now_ns, phase
         self.page.renew(now_ns, phase)
         if self._device is not None:
-            self._device.mark()
+            self._device.mark(phase)
         order = self.page.get(Word.FAULT_ORDER)
         if order and self._on_order is not None:
             self.page.set(Word.FAULT_ORDER, 0)

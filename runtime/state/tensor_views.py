@@ -36,8 +36,13 @@ def tensor_of(view: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Ten
 
 def bytes_of(tensor: torch.Tensor) -> Any:
     """Return a numpy byte array that shares the memory of a contiguous CPU tensor."""
+    return flat_bytes(tensor).numpy()
+
+
+def flat_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a byte tensor that shares the memory of a contiguous tensor on any device."""
     assert tensor.is_contiguous(), "the memory of a non-contiguous tensor includes other elements"
-    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def as_cpu(tensor: Any) -> torch.Tensor:

@@ -136,6 +136,27 @@ def test_an_aborted_collective_raises_and_delivers_nothing(kind, end, monkeypatc
         assert on_all(network.form(), completed) == [[1] * 4] * 2
 
 
+def test_data_is_not_delivered_if_the_senders_part_was_aborted(device_type, monkeypatch):
+    """With NCCL, the receiver's kernel can then complete without an error."""
+    with network_on(device_type, 2) as network:
+        sender, receiver = network.form()
+        received, run = threading.Event(), communicator.Communicator.run
+
+        def aborted_on_the_sender(self, operation, ready, mailbox):
+            run(self, operation, ready, mailbox)
+            if mailbox is sender._mailbox:
+                raise PeerLost("the operation was aborted")
+            received.set()
+
+        monkeypatch.setattr(communicator.Communicator, "run", aborted_on_the_sender)
+        work = receiver.tensors.irecv(torch.zeros(1, device=receiver.tensors.device), 0, 0)
+        sender.tensors.isend(torch.ones(1, device=sender.tensors.device), 1, 0)
+        assert received.wait(30)
+        receiver.shut_down()
+        with pytest.raises(PeerLost):
+            receiver.wait(work)
+
+
 def test_a_transfer_follows_the_kernels_that_were_queued_before_it(sim):
     with network_on("sim", 2) as network:
         first, second = groups = network.form()

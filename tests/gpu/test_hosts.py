@@ -30,6 +30,10 @@ def test_a_gpu_that_is_busy_between_steps_is_not_hung(uninterrupted):
     assert uninterrupted.started() == {0: 1, 1: 1}
 
 
+def test_a_gpu_that_waits_in_the_users_collective_is_not_hung_after_the_host_has_moved_on(sim, tmp_path):
+    assert train(tmp_path, "--evaluate", "4", "--collective").started() == {0: 1, 1: 1}
+
+
 def test_only_the_rank_with_a_hung_kernel_is_replaced_and_the_result_is_identical(sim, uninterrupted, tmp_path):
     ended = train(tmp_path, "--hang", "1")
     assert ended.started() == {0: 1, 1: 2}

@@ -170,7 +170,8 @@ def _device_hang(sample: Sample, limits: Limits) -> str:
     """
     if sample.device_stall_ns <= limits.device_ns:
         return ""
-    if not sample.together and sample.phase is not Phase.USER:
+    queued_by_user = sample.device_stall_ns & 1  # the host may have left that code long ago
+    if not sample.together and sample.phase is not Phase.USER and not queued_by_user:
         return "its GPU finishes no work, and is not waiting for another rank"
     if len(sample.furthest_behind) > 1:
         ranks = ", ".join(map(str, sample.furthest_behind[:8])) + (", ..." if sample.furthest_behind[8:] else "")

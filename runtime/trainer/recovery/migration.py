@@ -44,7 +44,7 @@ from ...recovery.memory import Memory, Snapshot
 from ...recovery.peer import receive_json, send_json
 from ...recovery.remap import compose, trained, wanted
 from ...state.owner import MODEL_STATES, Entry
-from ...state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of
+from ...state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of, flat_bytes
 from ..engine import Engine
 
 Key = tuple[str, str]
@@ -364,7 +364,7 @@ def _coming(others: Iterable[_Remote], *, late: bool) -> dict[int, list[torch.Te
 
 
 def _chunks(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    flat = [tensor.detach().view(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
+    flat = [flat_bytes(tensor) for tensor in tensors if tensor.numel()]
     return [chunk for tensor in flat for chunk in tensor.split(CHUNK_BYTES)]
 
 

@@ -24,6 +24,7 @@ parser.add_argument("--hang", type=int, default=-1, help="this rank's first proc
 parser.add_argument("--evaluate", type=float, default=0, help="rank 0 keeps its GPU busy this long in step 3")
 parser.add_argument("--until", type=Path, help="step 3 waits for this file")
 parser.add_argument("--stages", type=int, default=2)
+parser.add_argument("--collective", action="store_true", help="meanwhile the GPU of rank 1 waits for rank 0")
 arguments = parser.parse_args()
 rank = int(os.environ.get("RANK", "0"))
 arguments.out.mkdir(parents=True, exist_ok=True)
@@ -51,6 +52,10 @@ def between_steps():
     (arguments.out / f"reached-{rank}").touch()
     while arguments.until is not None and not arguments.until.exists():
         time.sleep(0.05)
+    if arguments.collective and rank == 1:  # like an all-reduce whose result the host does not wait for
+        from support.simulated_gpu import device
+
+        device.launch(lambda: time.sleep(arguments.evaluate))
     end = time.monotonic() + (arguments.evaluate if rank == 0 else 0)
     while time.monotonic() < end:
         torch.ones(1, device=torch.accelerator.current_accelerator())  # nothing waits for it, so the stream stays busy
