@@ -92,6 +92,7 @@ class Sample:
     longest_ns: int = 0  # its longest phase so far
     cost_ns: int = 0  # the time that a replacement would need to reach its first step
     device_stall_ns: int = 0  # how long its GPU has had work and finished none
+    user_queued: bool = False  # the user's code queued that work, although the host may have left that code since
     together: bool = False  # the script has its own loop, whose collectives run on the training stream
     furthest_behind: tuple[int, ...] = ()  # if no rank makes progress and this one is to be killed: the suspects
 
@@ -170,8 +171,7 @@ def _device_hang(sample: Sample, limits: Limits) -> str:
     """
     if sample.device_stall_ns <= limits.device_ns:
         return ""
-    queued_by_user = sample.device_stall_ns & 1  # the host may have left that code long ago
-    if not sample.together and sample.phase is not Phase.USER and not queued_by_user:
+    if not sample.together and sample.phase is not Phase.USER and not sample.user_queued:
         return "its GPU finishes no work, and is not waiting for another rank"
     if len(sample.furthest_behind) > 1:
         ranks = ", ".join(map(str, sample.furthest_behind[:8])) + (", ..." if sample.furthest_behind[8:] else "")

@@ -241,7 +241,8 @@ class Slot:
             finding=lease.finding,
             longest_ns=lease.get(Word.LONGEST_NS),
             cost_ns=max(0, marks.committed_at_ns - marks.opened_at_ns),
-            device_stall_ns=lease.get(Word.DEVICE_STALL_NS),
+            device_stall_ns=(stall := lease.get(Word.DEVICE_STALL_NS)),
+            user_queued=bool(stall & 1),
         )
         return sample if status is not None else self._with_signs(sample, clock_ns)
 
