@@ -56,7 +56,7 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
     ]  # fmt: skip
     for path in out.glob("state/rank-*.safetensors"):  # do not show or compare the results of an earlier demo
         path.unlink()
-    claim(out / "events.jsonl", job, anew=True)
+    claim(out / "events.jsonl", job, fresh=True)
     records, output = RunRecords([out / "events.jsonl"]), out / "output.log"
     output.write_text(f"{shlex.join(command)}\n")
     with (

@@ -78,8 +78,8 @@ def records_folder(events: Path) -> Path:
     return events.with_name(events.name.replace(".jsonl", "") + ".d")
 
 
-def claim(path: Path, job: str, *, anew: bool) -> None:
-    """Make `path` the event log of `job`. A log of another job, or with `anew` any log, is renamed and kept."""
+def claim(path: Path, job: str, *, fresh: bool) -> None:
+    """Make `path` the event log of `job`. A log of another job, or with `fresh` any log, is renamed and kept."""
     beside = records_folder(path)
     if not beside.exists() and (not path.exists() or not path.stat().st_size):
         return
@@ -90,7 +90,7 @@ def claim(path: Path, job: str, *, anew: bool) -> None:
         ours = json.loads(first).get("job") == job
     except (ValueError, AttributeError):
         ours = False
-    if ours and not anew:
+    if ours and not fresh:
         return  # hosts on a shared file system write to one log
     number = 1
     while (older := path.with_name(f"{path.name}.{number}")).exists() or records_folder(older).exists():

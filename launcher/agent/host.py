@@ -198,7 +198,7 @@ class HostServices:
         become_subreaper()
         # A folder named after the job belongs to it, even while a network file system does not show its first line.
         if site.leads or not self.run.default_folder:
-            claim(daemons.events, self.job, anew=site.leads)
+            claim(daemons.events, self.job, fresh=site.leads)
         daemons.start_coordinator()
         parts.memory.open(self.job, site, daemons.saving)
         cleanup = [self.memory.root] if self.memory is not None else []

@@ -133,6 +133,9 @@ def test_an_aborted_collective_raises_and_delivers_nothing(kind, end, monkeypatc
         with pytest.raises(Fenced if end == "fence" else PeerLost):
             groups[0].wait(work)
         assert theirs.tolist() == [0] * 4
+        if kind != "cpu":  # it has confirmed only the first collective, so no peer trusts the aborted one
+            (channel,) = groups[0].tensors._channels.values()
+            assert channel.store.get("completed/0") == b"1"
         assert on_all(network.form(), completed) == [[1] * 4] * 2
 
 

@@ -56,7 +56,7 @@ def run(folder: Path, example: str, *options: str) -> tuple[list[Told], list[dic
     ]
 
 
-@pytest.mark.slow("two jobs each, whose processes import the framework anew after each failure")
+@pytest.mark.slow("two jobs each, whose processes import the framework again after each failure")
 @pytest.mark.parametrize(("framework", "steps"), [("transformers", 21), ("lightning", 21), ("accelerate", 40)])
 def test_a_rank_killed_twice_leaves_every_loss_and_the_last_state_as_they_were(
     framework: str, steps: int, lab: Any, tmp_path: Path

@@ -132,7 +132,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> jobs.Ended:
     return jobs.reference(tmp_path_factory.mktemp("undisturbed"), ELASTIC)
 
 
-@pytest.mark.slow("three losses or more each, with every process anew")
+@pytest.mark.slow("three losses or more each, each with new processes")
 @pytest.mark.parametrize("seed", range(4 * LONG or 2))
 def test_any_history_of_rank_changes_ends_like_a_single_process(
     tmp_path: Path, undisturbed: jobs.Ended, seed: int

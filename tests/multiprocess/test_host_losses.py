@@ -152,7 +152,7 @@ def test_a_host_that_loses_power_is_declared_lost_after_its_lease(run: Any, unbr
     assert compare(ended, unbroken) == []
 
 
-@pytest.mark.slow("four hosts start, one is lost and another one starts all ranks anew")
+@pytest.mark.slow("four hosts start, one is lost and another one starts all ranks again")
 def test_a_spare_takes_the_ranks_of_a_lost_host(run: Any, unbroken: Any) -> None:
     job = run("2+1", 4, on=range(3), step_s=0.5)
     spare = job.start(3)

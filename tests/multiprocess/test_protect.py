@@ -37,7 +37,7 @@ def leaves_no_trace(unbroken: Ended, broken: Ended, faults: list[str]) -> None:
     assert [line for line in told if not re.search("injected|allocate memory|DataLoader worker", line)] == [], told
 
 
-@pytest.mark.slow("ten failures, each of which starts all ranks anew")
+@pytest.mark.slow("ten failures, each of which starts all ranks again")
 @pytest.mark.parametrize("seed", range(12 if LONG else 1))
 def test_faults_at_any_point_leave_no_trace_in_weights_moments_losses_and_samples(
     unbroken: Ended, tmp_path: Path, seed: int

@@ -75,7 +75,7 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Any], list[
     return ended(folder)
 
 
-@pytest.mark.slow("torchrun starts all ranks anew after each failure, and each of them imports torch")
+@pytest.mark.slow("torchrun starts all ranks again after each failure, and each of them imports torch")
 @pytest.mark.parametrize("seed", range(3 if LONG else 1))
 def test_ranks_that_die_under_torchrun_leave_no_trace(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, seed: int

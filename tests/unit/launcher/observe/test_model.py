@@ -139,9 +139,9 @@ def test_failures_are_classified() -> None:
 
 def test_a_new_job_moves_the_old_steps_aside_and_another_host_of_the_job_does_not(run: SyntheticRun) -> None:
     run.events.write_text('{"time":1.7e9,"event":"saver_started"}\n' + run.events.read_text())
-    claim(run.events, "synthetic", anew=False)
+    claim(run.events, "synthetic", fresh=False)
     assert run.steps.exists()
-    claim(run.events, "synthetic", anew=True)
+    claim(run.events, "synthetic", fresh=True)
     assert not run.steps.exists()
     assert open_run(f"{run.events}.1").model.steps.count == 23
 
