@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from holdfast.proto import env
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import parse_faults
@@ -36,6 +37,7 @@ STALE_EVERY: Final = 50
 LEASE_LEAST_S: Final = 3.0
 _JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 _PATHS: Final = ("checkpoint_dir", "resume", "events", "log_dir", "rdzv_file", "preemption_file")
+_TLS_FILES: Final = {"--tls-cert": env.TLS_CERT, "--tls-key": env.TLS_KEY, "--tls-ca": env.TLS_CA}
 _DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domain", "rack"))
 
 
@@ -84,6 +86,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     checkpoint_options.add_options(parser)
     _add_hang_detection(add)
     _add_hosts(add)
+    _add_security(add)
 
 
 def _add_seconds(add: Callable[..., object], option: str, default: float, about: str) -> None:
@@ -193,6 +196,23 @@ def _add_hosts(add: Callable[..., object]) -> None:
     )
 
 
+def _add_security(add: Callable[..., object]) -> None:
+    add(
+        "--encrypt-transfers",
+        action="store_true",
+        help="also encrypt snapshots, parity and tensors that Holdfast's own sockets carry between hosts",
+    )
+    add(
+        "--tls-cert",
+        default="",
+        metavar="FILE",
+        help="this host's certificate chain (PEM), instead of keys derived from the secret; needs --tls-key and "
+        "--tls-ca",
+    )
+    add("--tls-key", default="", metavar="FILE", help="private key of --tls-cert (PEM)")
+    add("--tls-ca", default="", metavar="FILE", help="certificate authorities that sign the hosts' certificates (PEM)")
+
+
 def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments before the script's name. Everything after it is passed to the script unchanged."""
     flags = {name: action.nargs == 0 for action in parser._actions for name in action.option_strings}
@@ -263,6 +283,22 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         ),
         recovering=plan_recovering(arguments),
     )
+
+
+def tls_variables(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that pass the TLS options to the agent and all its children. An option overrides its variable.
+
+    Raises:
+        ConfigError: Only some of the three files are given.
+    """
+    variables = {}
+    for option, name in _TLS_FILES.items():
+        if text := getattr(arguments, option[2:].replace("-", "_")) or environment.get(name):
+            variables[name] = str(parse_path(text, option).absolute())
+    missing = [option for option, name in _TLS_FILES.items() if name not in variables]
+    if variables and missing:
+        raise ConfigError(f"--tls-cert, --tls-key and --tls-ca must be given together; add {' and '.join(missing)}")
+    return variables | ({env.ENCRYPT_TRANSFERS: "1"} if arguments.encrypt_transfers else {})
 
 
 def plan_recovering(arguments: argparse.Namespace) -> Recovering:

@@ -45,7 +45,7 @@ from ..agent.run_context import LocalRun, RunFolder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
 from ..processes import tell
-from .arguments import add_options, job_options, parse_on_cluster, unused_run_options
+from .arguments import add_options, job_options, parse_on_cluster, tls_variables, unused_run_options
 from .run_help import arrange_help
 
 LAST_CALL_S: Final = 30.0  # torchrun's default for last_call_timeout
@@ -101,6 +101,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """
     arguments = parse_on_cluster(build_parser(), argv, os.environ)
     options = job_options(arguments)
+    os.environ.update(tls_variables(arguments, os.environ))
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
