@@ -5,7 +5,7 @@
 
 A verified read must read complete chunks. Small tensors therefore have small chunks (1/128 of the tensor, so that
 reading a quarter of it costs a few percent extra), and no chunk exceeds 4 MiB. The compressor and numpy are imported on
-first use, because compression is an optional extra. Invariants:
+first use, so that commands that need neither start quickly. Invariants:
 
 * a chunk contains an integral number of elements of any dtype;
 * decompress() returns exactly the requested number of bytes or raises, and never allocates more than that.
@@ -19,7 +19,7 @@ from typing import Any, Final
 import xxhash
 
 from ..dtypes import ITEM_BYTES
-from .errors import CorruptError, UsageError
+from .errors import CorruptError
 from .model import Slab
 
 Buffer = bytes | bytearray | memoryview
@@ -57,11 +57,8 @@ class Codec:
     """Compresses byte planes with zstd. Use one instance per thread: the library's objects cannot be shared."""
 
     def __init__(self) -> None:
-        try:
-            import zstandard
-        except ImportError as error:
-            raise UsageError("compressed chunks need the zstandard package: pip install 'holdfast[archive]'") from error
         import numpy
+        import zstandard
 
         self._zstd: Any = zstandard
         self._np: Any = numpy
