@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
-from holdfast.proto.channel import CHANNEL, TOKEN_HEADER
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
 
 
 class ControlClient:
@@ -19,9 +19,9 @@ class ControlClient:
 
     def __init__(self, address: str, token: str) -> None:
         self.address = address
-        self._channel = grpc.insecure_channel(address, options=CHANNEL)
+        self._channel = open_channel(address, token)
         self._stub = control_pb2_grpc.ControlStub(self._channel)
-        self._metadata = [(TOKEN_HEADER, token)]
+        self._metadata = call_metadata(token)
 
     def status(self, timeout_s: float, *, wait: bool = False) -> dict[str, Any]:
         """Return the job's status. With `wait`, allow for a coordinator that is not listening yet."""
@@ -43,7 +43,7 @@ class ControlClient:
         try:
             return method(request, metadata=self._metadata, timeout=timeout_s, wait_for_ready=wait)
         except grpc.RpcError as error:
-            raise PeerLost(str(error.details())) from None
+            raise PeerLost(refusal_in(error) or str(error.details())) from None
 
     def close(self) -> None:
         """Close the connection."""

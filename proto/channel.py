@@ -18,7 +18,7 @@ CHANNEL: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.enable_http_proxy", 0),
 )
 TOKEN_HEADER: Final = "holdfast-token"
-"""Metadata of every call: the job's token."""
+"""Metadata of every call: a value derived from the job's token (tls/channels.py)."""
 LEADER_HEADER: Final = "holdfast-leader"
 """Metadata of a rank's session with its host's coordinator: the leader's address, if that is another coordinator."""
 VIA: Final = ">"

@@ -32,4 +32,5 @@ TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secr
 TLS_CERT: Final = "HOLDFAST_TLS_CERT"  # PEM file of this host's certificate chain; unset: keys come from the token
 TLS_KEY: Final = "HOLDFAST_TLS_KEY"  # PEM file of that certificate's private key
 TLS_CA: Final = "HOLDFAST_TLS_CA"  # PEM file of the authorities that sign the certificates of the job's hosts
+TLS_NAME: Final = "HOLDFAST_TLS_NAME"  # name that all those certificates hold; unset: each holds its host's address
 ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that travels between hosts also uses TLS

@@ -33,12 +33,12 @@ import grpc.aio
 from holdfast.launcher.coordinator.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
-from holdfast.proto.channel import CHANNEL, TOKEN_HEADER
 from holdfast.proto.codec import envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Committed, Hello, Join, RankExited, RankStarted, Restored, UnitCost
 from holdfast.proto.plan import Stage
+from holdfast.proto.tls.channels import call_metadata, open_async_channel
 
 ON_HOST: Final = 8
 REPLICAS: Final = 8
@@ -57,8 +57,8 @@ class Stream:
 
     def __init__(self, address: str, method: str, traffic: Counter[str]) -> None:
         own = ("grpc.use_local_subchannel_pool", 1)
-        self._channel = grpc.aio.insecure_channel(address, options=[*CHANNEL, own])
-        self._call = self._channel.stream_stream(f"/holdfast.v1.Control/{method}")(metadata=[(TOKEN_HEADER, TOKEN)])
+        self._channel = open_async_channel(address, TOKEN, [own])
+        self._call = self._channel.stream_stream(f"/holdfast.v1.Control/{method}")(metadata=call_metadata(TOKEN))
         self._name, self._traffic = method, traffic
         self._closed, self._writing = False, asyncio.Lock()
 

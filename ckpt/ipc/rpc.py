@@ -3,13 +3,11 @@
     frame     | 4 B header length | 4 B payload length | JSON object | payload |    unix sockets: + one descriptor
     request   {"op": …, …} ─▶ operation ─▶ {…} or {"error": {"code", "message", "fields"}}        answered in order
 
-    same host   Client ── hello: job, token, role … ──▶ Server(greet=LocalAuthenticator(…))     the kernel identifies
-    the user
-    other hosts connect() ◀── nonces, HMAC(token) ────▶ Server(greet=key.welcome)    the token is never sent
+    same host     Client ── hello: job, token, role … ──▶ Server(greet=LocalAuthenticator(…))
+    other hosts   connect() ◀── handshake.py ──▶ Server(greet=key.welcome)
 
-The server runs one thread per connection, so a slow request delays only its own caller. Each proof covers its side, the
-job and both nonces, so it cannot be reflected or replayed. Proofs authenticate the peer; they do not encrypt or sign
-the traffic. Retries are up to the caller. Invariants:
+The server runs one thread per connection, so a slow request delays only its own caller. Retries are up to the caller.
+Invariants:
 
 * No request is answered before authentication. A bad frame or request closes only its own connection.
 * Every wait has a deadline, per frame and not per byte. Every length is checked against its limit before use.
@@ -19,8 +17,6 @@ the traffic. Retries are up to the caller. Invariants:
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import hmac
 import json
 import logging
@@ -28,6 +24,7 @@ import math
 import os
 import select
 import socket
+import ssl
 import struct
 import threading
 import time
@@ -37,16 +34,13 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from holdfast.proto import errors
-from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation
+from holdfast.proto.tls.credentials import shut_down, wrap
 
 from .sockets import has_ended, user_of
 
 log = logging.getLogger("holdfast.rpc")
 
-MAGIC: Final = b"HFP1"
-NONCE_BYTES: Final = 32
-PROOF_BYTES: Final = 32
 FDS_MAX: Final = 4
 """Limit on received descriptors queued at one end of a connection. A message carries at most one."""
 HELLO_S: Final = 5.0
@@ -56,7 +50,6 @@ PATIENCE_S: Final = 5.0
 CONNECTIONS_MAX: Final = 512
 _SLOWEST_BYTES_PER_S: Final = 1_000_000
 """A peer slower than this is treated as lost."""
-_SOCKET_BYTES: Final = 4 << 20
 _INTEGER_MAX: Final = 1 << 62
 _LENGTHS: Final = struct.Struct("!II")
 _FD: Final = struct.Struct("i")
@@ -102,10 +95,10 @@ def error_from(value: object) -> HoldfastError:
 
 
 class Channel:
-    """One connection. One thread at a time in each direction."""
+    """One connection, for one thread at a time."""
 
     def __init__(self, sock: socket.socket, patience_s: float, limits: FrameLimits = WIDE) -> None:
-        self.sock: Final = sock
+        self.sock = sock
         self.patience_s = patience_s
         self.until = math.inf
         """Monotonic time that additionally bounds every wait."""
@@ -117,6 +110,12 @@ class Channel:
         if not self._local:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # requests are small and pipelined
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    def encrypt(self, token: str, *, dialed: str | None) -> None:
+        """Continue over TLS. `dialed` is the server's host, or None in the server. Raises OSError."""
+        self.sock = wrap(self.sock, token, dialed=dialed)
+        self._patience(self._deadline(0))
+        self.sock.do_handshake()
 
     def packed(self, header: Values, payload_bytes: int = 0) -> bytes:
         """Encode a frame without its payload. Raises ProtocolViolation if the header is too long."""
@@ -136,7 +135,8 @@ class Channel:
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, _FD.pack(fd))] if fd >= 0 else []
         while first or rest:
             self._patience(deadline)
-            sent = self.sock.sendmsg([first, rest], rights)
+            encrypted = isinstance(self.sock, ssl.SSLSocket)  # which has no sendmsg()
+            sent = self.sock.send(first or rest) if encrypted else self.sock.sendmsg([first, rest], rights)
             rest, first, rights = rest[max(0, sent - len(first)) :], first[sent:], []
 
     def receive(self, *, wait_s: float = 0.0) -> tuple[dict[str, Any], int]:
@@ -203,8 +203,7 @@ class Channel:
 
         Closing the socket instead could leave the owner waiting on a closed or reused descriptor.
         """
-        with contextlib.suppress(OSError):
-            self.sock.shutdown(socket.SHUT_RDWR)
+        shut_down(self.sock)
 
     def close(self) -> None:
         """Close the connection. Only the owning thread may call this."""
@@ -238,55 +237,6 @@ class Channel:
         if left <= 0:
             raise TimeoutError("the peer is too slow")
         self.sock.settimeout(left if left < math.inf else None)
-
-
-class Key:
-    """The secret shared by a job's processes on all hosts. They prove that they have it and never send it."""
-
-    def __init__(self, job: str, token: str) -> None:
-        self._key = hashlib.sha256(b"holdfast protector\0" + token.encode()).digest()
-        self._job = hashlib.sha256(job.encode()).digest()
-
-    def proof(self, role: bytes, first: bytes, second: bytes) -> bytes:
-        """Compute the proof that `role` has the key, for the side that chose one of the nonces."""
-        return hmac.digest(self._key, MAGIC + role + self._job + first + second, "sha256")
-
-    def introduce(self, channel: Channel) -> None:
-        """Run the client side of the handshake. Raises PeerLost if the server does not have the key."""
-        mine = os.urandom(NONCE_BYTES)
-        channel.send_raw(MAGIC + mine)
-        answer = channel.payload(NONCE_BYTES + PROOF_BYTES)
-        theirs, proof = answer[:NONCE_BYTES], answer[NONCE_BYTES:]
-        if not hmac.compare_digest(proof, self.proof(b"server", mine, theirs)):
-            raise PeerLost("the peer does not have the job key")
-        channel.send_raw(self.proof(b"client", theirs, mine))
-
-    def welcome(self, channel: Channel) -> dict[str, Any]:
-        """Run the server side of the handshake. Raises ProtocolViolation if the caller is not part of the job."""
-        begin = channel.payload(len(MAGIC) + NONCE_BYTES)
-        if begin[: len(MAGIC)] != MAGIC:
-            raise ProtocolViolation("the peer is not a Holdfast process")
-        theirs, mine = begin[len(MAGIC) :], os.urandom(NONCE_BYTES)
-        channel.send_raw(mine + self.proof(b"server", theirs, mine))
-        if not hmac.compare_digest(channel.payload(PROOF_BYTES), self.proof(b"client", mine, theirs)):
-            raise ProtocolViolation("the peer does not have the job key")
-        return {"role": "peer"}
-
-
-def connect(address: str, key: Key, *, patience_s: float) -> Channel:
-    """Open an authenticated connection to a process on another host. Raises PeerLost on failure."""
-    channel: Channel | None = None
-    try:
-        sock = socket.create_connection(split(address), timeout=patience_s)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
-        channel = Channel(sock, patience_s)
-        key.introduce(channel)
-    except (OSError, EOFError, ValueError, PeerLost) as error:
-        if channel is not None:
-            channel.close()
-        reason = error.message if isinstance(error, PeerLost) else str(error) or type(error).__name__
-        raise PeerLost("cannot reach a peer", address=address, reason=reason) from error
-    return channel
 
 
 @dataclass(frozen=True, slots=True)

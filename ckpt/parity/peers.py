@@ -19,7 +19,8 @@ from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation
 
-from ..ipc.rpc import Channel, Key, connect
+from ..ipc.handshake import Key, connect
+from ..ipc.rpc import Channel
 from ..ipc.sockets import readable
 from .change_signal import ChangeCounter
 from .options import ProtectorOptions

@@ -24,7 +24,8 @@ from typing import Any, Final
 from holdfast.proto.address import split
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
 
-from ..ipc.rpc import WIDE, Call, FrameLimits, Key, LocalAuthenticator, Operations, Server
+from ..ipc.handshake import Key
+from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server
 from ..memory.client import SmpClient
 from ..memory.digest import from_hex
 from .change_signal import ChangeCounter

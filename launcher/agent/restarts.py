@@ -17,7 +17,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.elastic.agent.server.api import WorkerGroup
 from torch.distributed.elastic.utils.store import synchronize
 
-from holdfast.ckpt.ipc.rpc import Key
+from holdfast.ckpt.ipc.handshake import Key
 
 from .host import HostServices
 from .memory_dir.mirror import MemoryMirror

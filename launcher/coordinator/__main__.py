@@ -31,8 +31,8 @@ import grpc.aio
 
 from holdfast.ckpt.ipc import daemon
 from holdfast.proto.address import join, split
-from holdfast.proto.channel import TOKEN_HEADER
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.tls.channels import add_port, call_metadata
 
 from ..event_log import EventLog, has_formed, last_generation
 from ..options import JobOptions
@@ -54,10 +54,10 @@ SERVER: Final = (
 
 
 class TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
-    """Refuses every call that does not carry the job's token."""
+    """Refuses every call that does not carry the job's metadata. A site's certificate alone admits no one."""
 
     def __init__(self, token: str) -> None:
-        self._token = token.encode()
+        [(self._header, self._expected)] = call_metadata(token)
 
         async def refuse_stream(request_iterator: Any, context: Any) -> AsyncIterator[Any]:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "wrong job token")
@@ -71,8 +71,8 @@ class TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Compare in constant time; a wrong token reaches no handler."""
-        given = dict(handler_call_details.invocation_metadata or ()).get(TOKEN_HEADER, "")
-        if hmac.compare_digest(str(given).encode(), self._token):
+        given = dict(handler_call_details.invocation_metadata or ()).get(self._header, "")
+        if hmac.compare_digest(str(given).encode(), self._expected.encode()):
             return await continuation(handler_call_details)
         streams = handler_call_details.method.endswith("Session")
         return self._refuse_stream if streams else self._refuse_unary
@@ -116,7 +116,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     control = Control(arguments.job, protocol, log, token)
     control_pb2_grpc.add_ControlServicer_to_server(control, server)
     try:
-        port = server.add_insecure_port(arguments.bind)
+        port = add_port(server, arguments.bind, token)
     except RuntimeError:
         port = 0
     if not port:

@@ -20,9 +20,9 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from holdfast.proto.channel import CHANNEL, TOKEN_HEADER
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.tls.channels import call_metadata, open_async_channel
 
 TOGETHER_S: Final = 0.001
 """Messages from a host's ranks within this time form one batch. After a fence, all ranks answer at once."""
@@ -105,10 +105,8 @@ class Relay:
 
     async def _run(self, leader: str, token: str) -> None:
         try:
-            async with grpc.aio.insecure_channel(leader, options=CHANNEL) as channel:
-                call = control_pb2_grpc.ControlStub(channel).HostSession(
-                    self._batches(), metadata=[(TOKEN_HEADER, token)]
-                )
+            async with open_async_channel(leader, token) as channel:
+                call = control_pb2_grpc.ControlStub(channel).HostSession(self._batches(), metadata=call_metadata(token))
                 async for batch in call:
                     for told in batch.told:
                         for number in told.lines:

@@ -9,6 +9,7 @@ docs/adr/0015-connections-that-last.md explains why this does not use gloo. Inva
 
 - A message reaches the mailbox of the generation in which it was sent, or no mailbox.
 - A sender must present the secret in the receiver's address, which only members of the job receive.
+- With --encrypt-transfers the connection uses TLS from its first byte, and only its own thread uses it.
 - No caller blocks on a socket: a thread sends whatever cannot be written immediately.
 """
 
@@ -17,7 +18,9 @@ from __future__ import annotations
 import contextlib
 import hmac
 import os
+import signal
 import socket
+import ssl
 import struct
 import threading
 import time
@@ -30,6 +33,7 @@ import numpy as np
 from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.address import split
 from holdfast.proto.errors import PeerLost
+from holdfast.proto.tls.credentials import encrypts_transfers, shut_down, wrap
 
 from .mailbox import WAIT_S, Bytes, Mailbox, Message
 
@@ -45,12 +49,15 @@ _HEADER: Final = struct.Struct("<QIQ")
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 12))
 """Closes connections to an unreachable host after three minutes, and keeps firewalls from dropping idle ones."""
 _ESTABLISHED: Final = 1
+_NOTHING: Final = memoryview(b"")
+
+Dial = Callable[[], tuple[socket.socket, bytes]]
 
 
 class Endpoint:
     """The connections of one trainer in one process. Only send() and learn() may be called off the main thread."""
 
-    def __init__(self, host: str, rank: int) -> None:
+    def __init__(self, host: str, rank: int, token: str = "") -> None:
         """`host` is this host's address as other hosts reach it. No socket is opened before listen()."""
         self.rank = rank
         self.address = b""
@@ -61,6 +68,7 @@ class Endpoint:
         self.connects = 0
         """Connections made so far."""
         self._host, self._secret = host, os.urandom(SECRET_BYTES)
+        self._tls_token = token if encrypts_transfers() else None
         self._mailbox = Mailbox(0)
         self._changed = threading.Condition()
         self._known: dict[int, bytes] = {}
@@ -124,7 +132,7 @@ class Endpoint:
             self._closed.set()
             threads = [*self._reading.values(), *(connection.thread for connection in self._outgoing.values())]
             for sock in self._reading:
-                _shut(sock)
+                shut_down(sock)
             self._keep(())
         deadline_s = time.monotonic() + CLOSE_S
         for thread in threads:
@@ -147,12 +155,25 @@ class Endpoint:
                 self._outgoing.pop(peer).close()
             if peer not in self._outgoing:
                 try:
-                    self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._find(mailbox, peer))
+                    self._outgoing[peer] = _Connection(mailbox, self.rank, peer, lambda: self._dial(mailbox, peer))
                 except RuntimeError as error:  # the thread could not be started
                     raise PeerLost(f"cannot connect to rank {peer}: {error}") from None
                 self.connects += 1
             connection = self._outgoing[peer]
         connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
+
+    def _dial(self, mailbox: Mailbox, peer: int) -> tuple[socket.socket, bytes]:
+        """Connect to a peer, and return the socket with the peer's address. Raises OSError."""
+        address = self._find(mailbox, peer)
+        host, port = split(address[SECRET_BYTES:].decode())
+        return self._secured(socket.create_connection((host, port), CONNECT_S), host), address
+
+    def _secured(self, sock: socket.socket, dialed: str | None) -> socket.socket:
+        if self._tls_token is None:
+            return sock
+        # ssl cannot pass MSG_NOSIGNAL. The mask applies to this thread and to the threads that it starts.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
+        return wrap(sock, self._tls_token, dialed=dialed)
 
     def _find(self, mailbox: Mailbox, peer: int) -> bytes:
         """Return the peer's address, requesting and awaiting it if necessary. Raises TimeoutError."""
@@ -194,17 +215,26 @@ class Endpoint:
         while not self._closed.is_set():
             try:
                 if readable(listener, WAIT_S):  # accept() would reserve a file descriptor while it waits
-                    self._serve(listener.accept()[0], self._read)
+                    self._accept_one(listener)
             # The listener is closed, or descriptors or threads ran out. Linux does not signal when that ends, so retry.
             except OSError as error:
                 self._mailbox.fail(f"cannot accept a connection: {error}")
                 self._closed.wait(ACCEPT_AGAIN_S)
+
+    def _accept_one(self, listener: socket.socket) -> None:
+        sock = listener.accept()[0]
+        try:
+            sock = self._secured(sock, None)
+        except OSError:  # the caller has reset the connection, which must not end the generation
+            return sock.close()
+        self._serve(sock, self._read)
 
     def _read(self, sock: socket.socket) -> None:
         """Read the messages of one connection until it closes."""
         source = generation = -1
         try:
             sock.settimeout(CONNECT_S)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # for the TLS handshake
             secret, source = _HELLO.unpack(_receive(sock, np.empty(_HELLO.size, np.uint8)).data)
             if not hmac.compare_digest(secret, self._secret):
                 return
@@ -231,7 +261,7 @@ class Endpoint:
 class _Connection:
     """A connection to one rank. Its thread connects, then sends in order whatever could not be written immediately."""
 
-    def __init__(self, mailbox: Mailbox, rank: int, peer: int, find: Callable[[], bytes]) -> None:
+    def __init__(self, mailbox: Mailbox, rank: int, peer: int, dial: Dial) -> None:
         self.mailbox = mailbox
         """The mailbox of the generation that last used this connection."""
         self.address = b""
@@ -241,7 +271,7 @@ class _Connection:
         self._queue: SimpleQueue[tuple[Mailbox, bytes, Message, int] | None] = SimpleQueue()
         self._queued = 0
         self._closed = False
-        self.thread = threading.Thread(target=self._run, args=(rank, find), name="holdfast-send", daemon=True)
+        self.thread = threading.Thread(target=self._run, args=(rank, dial), name="holdfast-send", daemon=True)
         self.thread.start()
 
     @property
@@ -262,7 +292,8 @@ class _Connection:
         """Send a message after all earlier ones."""
         with self._lock:
             sent = 0
-            if self._socket is not None and not self._queued and len(message.data) <= INLINE_BYTES:
+            inline = len(message.data) <= INLINE_BYTES and not isinstance(self._socket, ssl.SSLSocket)
+            if self._socket is not None and not self._queued and inline:
                 with contextlib.suppress(OSError):  # the buffer is full, or the thread will hit the same error
                     flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
                     sent = self._socket.sendmsg([header, message.data.data], (), flags)
@@ -278,16 +309,16 @@ class _Connection:
             self._closed = True
             self._queue.put(None)
             if self._socket is not None:
-                _shut(self._socket)
+                shut_down(self._socket)
 
-    def _run(self, rank: int, find: Callable[[], bytes]) -> None:
+    def _run(self, rank: int, dial: Dial) -> None:
         mailbox = self.mailbox
         try:
-            address = find()
-            sock = socket.create_connection(split(address[SECRET_BYTES:].decode()), CONNECT_S)
+            sock, address = dial()
             try:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                _send(sock, memoryview(_HELLO.pack(address[:SECRET_BYTES], rank)))
                 _prepare(sock)
-                sock.sendall(_HELLO.pack(address[:SECRET_BYTES], rank), socket.MSG_NOSIGNAL)
                 with self._lock:
                     self._socket, self.address = sock, address
                 while not self._closed and (item := self._queue.get()) is not None:
@@ -302,9 +333,7 @@ class _Connection:
             mailbox.fail(f"to rank {self._peer}: {error}")
 
     def _write(self, sock: socket.socket, mailbox: Mailbox, header: bytes, message: Message, sent: int) -> None:
-        while sent < len(header) + len(message.data):
-            rest = [memoryview(header)[sent:], message.data[max(0, sent - len(header)) :].data]
-            sent += sock.sendmsg(rest, (), socket.MSG_NOSIGNAL)
+        _send(sock, memoryview(header)[sent:], message.data[max(0, sent - len(header)) :].data)
         with self._lock:
             self._queued -= 1
         mailbox.finish(message)
@@ -313,21 +342,26 @@ class _Connection:
 def _prepare(sock: socket.socket) -> None:
     sock.settimeout(None)  # override any default that the script has set
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ((socket.TCP_NODELAY, 1), *_KEEPALIVE):
+    for option, value in _KEEPALIVE:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def _send(sock: socket.socket, first: memoryview, rest: memoryview = _NOTHING) -> None:
+    """Send both parts completely. Raises OSError."""
+    while first or rest:
+        if isinstance(sock, ssl.SSLSocket):
+            sent = sock.send(first or rest)
+        else:
+            sent = sock.sendmsg([first, rest], (), socket.MSG_NOSIGNAL)
+        first, rest = first[sent:], rest[max(0, sent - len(first)) :]
 
 
 def _receive(sock: socket.socket, into: Bytes) -> Bytes:
     """Fill `into`, usually with one system call that releases the GIL. Raises OSError."""
-    rest = into.data
+    rest, flags = into.data, 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
     while rest:
-        count = sock.recv_into(rest, 0, socket.MSG_WAITALL)
+        count = sock.recv_into(rest, 0, flags)
         if not count:
             raise ConnectionError("connection closed")
         rest = rest[count:]
     return into
-
-
-def _shut(sock: socket.socket) -> None:
-    with contextlib.suppress(OSError):  # the peer has already closed it
-        sock.shutdown(socket.SHUT_RDWR)

@@ -25,7 +25,7 @@ from typing import Any
 
 import grpc
 
-from holdfast.proto.channel import CHANNEL, LEADER_HEADER, TOKEN_HEADER, VIA, Outbox
+from holdfast.proto.channel import LEADER_HEADER, VIA, Outbox
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
@@ -46,6 +46,7 @@ from holdfast.proto.messages import (
     Restored,
     Suspect,
 )
+from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
 
 from ..comm.group import Group
 from .config import Identity
@@ -241,16 +242,16 @@ class Member:
             try:
                 self._stream(address)
             except grpc.RpcError as error:
-                if error.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT):
+                if refusal := refusal_in(error):
                     with self._lock:
-                        self._refused = f"the coordinator refused this rank: {error.details()}"
+                        self._refused = f"the coordinator refused this rank: {refusal}"
                         self._lock.notify_all()
             failed = address
 
     def _stream(self, address: str) -> None:
         nearest, _, leader = address.partition(VIA)
-        metadata = [(TOKEN_HEADER, self.identity.token), *([(LEADER_HEADER, leader)] if leader else [])]
-        with grpc.insecure_channel(nearest, options=CHANNEL) as channel:
+        metadata = [*call_metadata(self.identity.token), *([(LEADER_HEADER, leader)] if leader else [])]
+        with open_channel(nearest, self.identity.token) as channel:
             with self._lock:
                 if address != self._address:
                     return  # the address has changed, and nothing would cancel this stream

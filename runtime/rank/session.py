@@ -194,7 +194,7 @@ class Session:
         self._communicators: Communicators | None = None
         self.transport_note = ""
         """Names the transport unless it is the sockets. All ranks must have the same."""
-        self._endpoint = Endpoint(identity.address, identity.rank)
+        self._endpoint = Endpoint(identity.address, identity.rank, identity.token)
 
     @staticmethod
     def from_environment(*, together: bool = False) -> Session:

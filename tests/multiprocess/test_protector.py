@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from holdfast.ckpt.ipc.rpc import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
+from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable

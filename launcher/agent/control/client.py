@@ -21,11 +21,12 @@ from typing import Any, Final
 import grpc
 
 from holdfast.proto.address import split
-from holdfast.proto.channel import CHANNEL, TOKEN_HEADER, Outbox
+from holdfast.proto.channel import Outbox
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
+from holdfast.proto.tls.channels import call_metadata, open_channel
 
 from ...messages import BEAT_NS, AgentMessage, AgentOrder, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
@@ -34,7 +35,6 @@ from .startup_deadlines import StartupDeadlines
 CONNECT_S: Final = 0.4
 LEFT_POLL_S: Final = 0.1
 _OPTIONS: Final = (
-    *CHANNEL,
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
 )
@@ -239,13 +239,13 @@ class CoordinatorSession:
 
     def _stream(self, address: str) -> None:
         """Run one stream until it ends."""
-        with grpc.insecure_channel(address, options=_OPTIONS) as channel:
+        with open_channel(address, self._token, _OPTIONS) as channel:
             with self._changed:
                 if self._closed:
                     return
                 outbox = self._outbox = Outbox(self._protocol.opened(time.monotonic_ns(), self._outbox.unsent()))
                 call = self._call = control_pb2_grpc.ControlStub(channel).AgentSession(
-                    map(partial(envelope, pb.AgentMessage), outbox), metadata=[(TOKEN_HEADER, self._token)]
+                    map(partial(envelope, pb.AgentMessage), outbox), metadata=call_metadata(self._token)
                 )
             try:
                 for order in call:

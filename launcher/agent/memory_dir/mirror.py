@@ -21,7 +21,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
-from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Key, Server, connect
+from holdfast.ckpt.ipc.handshake import Key, connect
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Server
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, JobFailed, PeerLost, ProtocolViolation, SnapshotIncomplete

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ast
+import re
 import socket
 import struct
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final
@@ -16,8 +16,9 @@ import pytest
 
 from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
 from holdfast.launcher.messages import Host
-from holdfast.proto.channel import CHANNEL
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.tls.channels import open_channel
+from holdfast.proto.tls.credentials import _context, credentials_of
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DEADLINE_S: Final = 20.0
@@ -48,7 +49,9 @@ class Leaving:
         self._thread.start()
 
     def _serve(self, last_words: Callable[[int], bytes]) -> None:
-        with self._listener.accept()[0] as connection:
+        context = _context.__wrapped__(credentials_of("t"), True)
+        context.set_alpn_protocols(["h2"])
+        with context.wrap_socket(self._listener.accept()[0], server_side=True) as connection:
             self._listener.close()
             stream = connection.makefile("rb")
             connection.sendall(frame(SETTINGS))
@@ -67,7 +70,7 @@ class Leaving:
 def test_a_call_ends_when_its_server_goes(how: str) -> None:
     server = Leaving(LAST_WORDS[how])
     outbox: SimpleQueue[Any] = SimpleQueue()
-    channel = grpc.insecure_channel(server.address, options=CHANNEL)
+    channel = open_channel(server.address, "t")
     call = control_pb2_grpc.ControlStub(channel).AgentSession(iter(outbox.get, None))
     ended: SimpleQueue[Any] = SimpleQueue()
 
@@ -96,19 +99,11 @@ def test_an_agent_whose_coordinator_goes_as_it_calls_reaches_the_next_one(how: s
         session.close()
 
 
-def channels() -> Iterator[tuple[str, ast.Call]]:
-    """Every place where a channel is opened."""
-    for folder in ("launcher", "runtime", "ckpt", "proto"):
-        for path in sorted((ROOT / folder).rglob("*.py")):
-            for node in ast.walk(ast.parse(path.read_text())):
-                named = isinstance(node, ast.Call) and ast.unparse(node.func).endswith("insecure_channel")
-                if named and "gen" not in path.parts:
-                    yield f"{path.relative_to(ROOT)}:{node.lineno}", node
-
-
-def test_every_channel_is_opened_with_these_options() -> None:
-    found = dict(channels())
-    assert len(found) >= 3
-    for where, call in found.items():
-        options = {keyword.arg: ast.unparse(keyword.value) for keyword in call.keywords}.get("options", "")
-        assert options in ("CHANNEL", "_OPTIONS"), where
+def test_only_one_module_opens_channels_and_ports_so_all_have_these_options_and_tls() -> None:
+    found = {
+        str(path.relative_to(ROOT))
+        for folder in ("launcher", "runtime", "ckpt", "proto")
+        for path in (ROOT / folder).rglob("*.py")
+        if "gen" not in path.parts and re.search(r"secure_(channel|port)\(", path.read_text())
+    }
+    assert found == {"proto/tls/channels.py"}

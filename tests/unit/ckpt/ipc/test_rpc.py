@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, FrameLimits, Key, LocalAuthenticator, Server, connect
+from holdfast.ckpt.ipc.handshake import Key, connect
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, FrameLimits, LocalAuthenticator, Server
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation, SnapshotCorrupt
 
 SMALL = FrameLimits(1000, 100)

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import xxhash
 
-from holdfast.ckpt.ipc.rpc import WIDE, Call, Key, Server
+from holdfast.ckpt.ipc.handshake import Key
+from holdfast.ckpt.ipc.rpc import WIDE, Call, Server
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HeaderWord, arena_bytes
 from holdfast.ckpt.memory.client import HalfInfo

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.ipc.rpc import WIDE, Key, Server
+from holdfast.ckpt.ipc.handshake import Key
+from holdfast.ckpt.ipc.rpc import WIDE, Server
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, HeaderWord, arena_bytes
 from holdfast.ckpt.parity.change_signal import ChangeCounter
 from holdfast.ckpt.parity.local_snapshots import Local, LocalHalf

@@ -16,11 +16,12 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol
 from holdfast.launcher.coordinator.server import Control
 from holdfast.launcher.event_log import EventLog
-from holdfast.proto.channel import CHANNEL, LEADER_HEADER
+from holdfast.proto.channel import LEADER_HEADER
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Fence, Form, Hello, Join, RankOrder
+from holdfast.proto.tls.channels import add_port, open_async_channel
 
 DEADLINE_S = 20.0
 
@@ -28,9 +29,9 @@ DEADLINE_S = 20.0
 @asynccontextmanager
 async def coordinator(folder: Path, job: Job | None) -> AsyncIterator[CoordinatorProtocol]:
     protocol, server = CoordinatorProtocol(2, job, {}), grpc.aio.server()
-    control = Control("job", protocol, EventLog(folder / f"{job is None}"))
+    control = Control("job", protocol, EventLog(folder / f"{job is None}"), "t")
     control_pb2_grpc.add_ControlServicer_to_server(control, server)
-    protocol.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    protocol.address = f"127.0.0.1:{add_port(server, '127.0.0.1:0', 't')}"
     await server.start()
     try:
         yield protocol
@@ -41,7 +42,7 @@ async def coordinator(folder: Path, job: Job | None) -> AsyncIterator[Coordinato
 
 class Rank:
     def __init__(self, rank: int, by: str, leader: str) -> None:
-        self._channel = grpc.aio.insecure_channel(by, options=CHANNEL)
+        self._channel = open_async_channel(by, "t")
         self.rank = rank
         self.call: Any = control_pb2_grpc.ControlStub(self._channel).RankSession(metadata=[(LEADER_HEADER, leader)])
 

@@ -24,6 +24,7 @@ from holdfast.launcher.event_log import EventLog
 from holdfast.launcher.messages import Host
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, Hello, Join, RankMessage, RankStarted, Term
+from holdfast.proto.tls.channels import add_port
 
 HOSTS = 3
 LEASE_NS = 30 * 10**9
@@ -76,7 +77,7 @@ class Cluster:
         control = Noting(Job(HOSTS, lease_ns=LEASE_NS) if index == 0 else None)
         server = grpc.aio.server()
         control_pb2_grpc.add_ControlServicer_to_server(control, server)
-        control.protocol.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        control.protocol.address = f"127.0.0.1:{add_port(server, '127.0.0.1:0', 't')}"
         await server.start()
         self.controls.append(control)
         self.servers.append(server)

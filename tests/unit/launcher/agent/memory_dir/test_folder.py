@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import torch
 
-from holdfast.ckpt.ipc.rpc import Key, connect
+from holdfast.ckpt.ipc.handshake import Key, connect
 from holdfast.launcher.agent.memory_dir import folder as memory_folder
 from holdfast.launcher.agent.memory_dir.folder import SETTLED_S, MemoryFolder
 from holdfast.launcher.agent.memory_dir.lifecycle import HostMemory, load_from_disk, save_to_disk
