@@ -186,20 +186,45 @@ def test_multi_megabyte_activations_in_flight_to_and_from_a_dying_rank_block_no_
     check(tmp_path, 2, "large", faults, "--stages", "2", steps=5)
 
 
+def stop_during_both_transfers() -> threading.Barrier:
+    """Stop this process once a large send and a large receive have begun, and the caller waits at the barrier too."""
+    from holdfast.runtime.comm import endpoint
+
+    halfway = threading.Barrier(3, action=lambda: signal.raise_signal(signal.SIGSTOP))
+    send, receive, begun = endpoint._send, endpoint._receive, 1 << 20
+
+    def interrupted_send(sock, first, rest=memoryview(b"")):  # noqa: B008
+        send(sock, first, rest[:begun])
+        if len(rest) > begun:
+            halfway.wait()
+            send(sock, rest[begun:])
+
+    def interrupted_receive(sock, into):
+        receive(sock, into[:begun])
+        if len(into) > begun:
+            halfway.wait()
+            receive(sock, into[begun:])
+        return into
+
+    endpoint._send, endpoint._receive = interrupted_send, interrupted_receive
+    return halfway
+
+
 def stopped_in_the_middle(rank: Rank) -> dict[str, Any]:
     """Rank 1 stops while it receives from 0 and sends to 2. The transfers are aborted, then all build a new group."""
     from holdfast.proto.errors import Fenced
 
+    if rank.rank == 1:
+        halfway = stop_during_both_transfers()
     group = rank.group(1)
     rank.store.set(f"pid/{rank.rank}", str(os.getpid()))
     stopped = int(rank.store.get("pid/1"))
     tensor = torch.zeros(32 << 20)  # 128 MB, more than any buffer holds
     freed_s, why = 0.0, ""
     if rank.rank == 1:
-        other = torch.ones(32 << 20)
         group.irecv(tensor, 0, 7)
-        group.isend(other, 2, 7)
-        os.kill(os.getpid(), signal.SIGSTOP)
+        group.isend(torch.ones(32 << 20), 2, 7)
+        halfway.wait()
         group.abort(Fenced(2, "I was stopped"))
         group.close()
     else:
