@@ -1,0 +1,102 @@
+"""Google Cloud Storage through gcsfs, which supplies the credentials and retries 408, 429 and 5xx with backoff.
+
+A large object is a resumable upload. The service does not list those, and discards an unfinished one after a week.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from typing import Any, Final
+
+import aiohttp
+import fsspec.asyn
+from gcsfs import core, retry
+from google.auth.exceptions import GoogleAuthError
+
+from .retry import UnavailableError, timeout_s
+from .store import PAGE_KEYS, Entry
+
+_BINARY: Final = "application/octet-stream"
+
+
+def translated(error: Exception) -> OSError:
+    """Classify an error of gcsfs."""
+    if isinstance(error, FileNotFoundError | FileExistsError):
+        missing = isinstance(error, FileNotFoundError)
+        return OSError(errno.ENOENT, "no such object") if missing else OSError(errno.EEXIST, "the object exists")
+    status = getattr(error, "code", None)
+    if isinstance(error, TimeoutError | aiohttp.ClientError) or (status != 401 and retry.is_retriable(error)):
+        return UnavailableError(str(error) or "no answer in time")
+    return OSError(errno.ERANGE if status == 416 else errno.EIO, str(error).partition("\n")[0])
+
+
+class GcsStore:
+    """See `Store`."""
+
+    def __init__(self) -> None:
+        try:
+            self._fs = core.GCSFileSystem(skip_instance_cache=True, use_listings_cache=False)
+        except (ValueError, GoogleAuthError) as error:
+            raise translated(error) from error
+
+    def _run(self, request: Callable[[], Any], nbytes: int = 0) -> Any:
+        limit = timeout_s(nbytes)
+        try:
+            return fsspec.asyn.sync(self._fs.loop, request, timeout=limit)
+        except (OSError, ValueError, retry.HttpError, GoogleAuthError, aiohttp.ClientError) as error:
+            raise translated(error) from error
+
+    def _json(self, path: str, *names: str, **query: Any) -> Any:
+        return self._run(lambda: self._fs._call("GET", path, *names, json_out=True, **query))
+
+    def get(self, bucket: str, key: str, span: tuple[int, int] | None) -> bytes:
+        start, stop = span or (0, 0)
+        headers = {"Range": f"bytes={start}-{stop - 1}"} if span else {}
+        url = self._fs.url(f"{bucket}/{key}")
+        try:
+            return bytes(self._run(lambda: self._fs._call("GET", url, headers=headers), stop - start)[1])
+        except OSError as error:
+            if error.errno == errno.ERANGE:
+                return b""
+            raise
+
+    def size(self, bucket: str, key: str) -> int:
+        return int(self._json("b/{}/o/{}", bucket, key)["size"])
+
+    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[Entry]:
+        query: dict[str, Any] = {"prefix": prefix, "maxResults": PAGE_KEYS} | ({} if recursive else {"delimiter": "/"})
+        while True:
+            try:
+                page = self._json("b/{}/o", bucket, **query)
+            except FileNotFoundError:
+                raise OSError(errno.ENXIO, "the bucket does not exist") from None
+            for item in page.get("items", ()):
+                yield Entry(item["name"], int(item["size"]), datetime.fromisoformat(item["updated"]).timestamp())
+            yield from map(Entry, page.get("prefixes", ()))
+            if not page.get("nextPageToken"):
+                return
+            query["pageToken"] = page["nextPageToken"]
+
+    def put(self, bucket: str, key: str, data: bytes, *, exclusive: bool) -> None:
+        mode = "create" if exclusive else "overwrite"
+        self._run(lambda: core.simple_upload(self._fs, bucket, key, data, mode=mode), len(data))
+
+    def put_parts(self, bucket: str, key: str, parts: Iterable[bytes], nbytes: int) -> None:
+        session, offset = self._run(lambda: core.initiate_upload(self._fs, bucket, key)), 0
+        for part in parts:
+            self._run(functools.partial(core.upload_chunk, self._fs, session, part, offset, nbytes, _BINARY), len(part))
+            offset += len(part)
+
+    def delete(self, bucket: str, key: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._run(lambda: self._fs._call("DELETE", "b/{}/o/{}", bucket, key))
+
+    def uploads(self, bucket: str, prefix: str) -> Iterator[tuple[str, str]]:
+        return iter(())
+
+    def abort(self, bucket: str, key: str, upload: str) -> None:
+        raise AssertionError("uploads() lists nothing")
