@@ -21,7 +21,7 @@ from ..dtypes import ITEM_BYTES
 from ..universal.chunks import digest
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError, UsageError
-from ..universal.files import Files
+from ..universal.files import open_files
 from ..universal.geometry import boxes_of_flat
 from ..universal.manifest import COMMIT, MANIFEST
 from ..universal.model import Checkpoint, Region, Slab
@@ -67,7 +67,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         copies = [stack.enter_context(Reader(open_path(copy))) for copy in arguments.copies]
         made = _restore_manifest(path, copies, dry_run=arguments.dry_run)
         checkpoint = load(path, lambda error: None)
-        with closing(Files(checkpoint.root, links=checkpoint.home is not None)) as files:
+        with closing(open_files(checkpoint.root, links=checkpoint.home is not None)) as files:
             damages = [chunk for chunk in chunks_of(checkpoint) if chunk.fault(files)]
         damaged = stack.enter_context(Reader(checkpoint))
         rebuilt, lost = 0, []

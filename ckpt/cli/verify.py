@@ -22,7 +22,7 @@ from ..universal.chunks import digest, stored_offsets
 from ..universal.error_causes import ordinary_cause
 from ..universal.errors import CheckpointError
 from ..universal.file_kinds import NO_LOSS
-from ..universal.files import Files
+from ..universal.files import AnyFiles, open_files
 from ..universal.model import Checkpoint, Slab, TensorState
 from ..universal.open import open_checkpoint
 from ..universal.tools.verify import FileFault, digested, stored_bytes, unchecked_files
@@ -127,7 +127,7 @@ def sample(checkpoint: Checkpoint, part: float, seed: int) -> tuple[list[FileFau
     """Check about the fraction `part` of the chunks, selected only by `seed`. Return the faults and bytes read."""
     chance = random.Random(seed)
     found = []
-    with contextlib.closing(Files(checkpoint.root, links=checkpoint.foreign)) as files:
+    with contextlib.closing(open_files(checkpoint.root, links=checkpoint.foreign)) as files:
         for chunk in chunks_of(checkpoint):
             fault = chunk.fault(files) if chance.random() < part else None
             if fault is not None:
@@ -150,7 +150,7 @@ class DigestedChunk:
     def in_file(self) -> tuple[int, int]:
         return self.slab.span.offset + self.low, self.slab.span.offset + self.high
 
-    def fault(self, files: Files) -> tuple[str, str] | None:
+    def fault(self, files: AnyFiles) -> tuple[str, str] | None:
         """Return the FileFault kind and message if the chunk is missing or corrupt, otherwise None."""
         data = bytearray(self.high - self.low)
         try:

@@ -21,7 +21,8 @@ from typing import Any, ClassVar, Final
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.values import parse_path
 
-from .errors import IncompleteError, StorageError, UsageError
+from ..remote.location import Location, Place, locate
+from .errors import IncompleteError, ObjectStoreError, StorageError, UsageError
 
 WRITE_BACK_BYTES: Final = 256 << 10
 """Writeback starts immediately for writes of at least this size. Smaller writes wait for the fsync."""
@@ -30,16 +31,19 @@ _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @contextlib.contextmanager
-def explained(path: Path | str, doing: str, *, part: str = "") -> Iterator[None]:
+def explained(path: Place | str, doing: str, *, part: str = "") -> Iterator[None]:
     """Convert an OSError in the block to a StorageError that names the operation and the file.
 
     If `part` is given, it names a required file of the checkpoint, and a missing file raises IncompleteError instead.
+    For a Location, the error is an ObjectStoreError.
     """
     try:
         yield
     except OSError as error:
         if part and isinstance(error, FileNotFoundError):
             raise IncompleteError("a file of the checkpoint is missing", file=part) from error
+        if isinstance(path, Location):
+            raise ObjectStoreError(f"{error.strerror or error} while {doing}", file=str(path)) from error
         if error.errno in _FULL:
             free = free_bytes(Path(path))
             raise StorageError(f"no space left while {doing}", file=str(path), free_bytes=free) from error
@@ -52,6 +56,24 @@ def local_path(given: Path | str) -> Path:
         return parse_path(given)
     except InputError as error:
         raise UsageError(error.message) from None
+
+
+def place_of(given: Place | str) -> Place:
+    """A path or URL argument of the checkpoint library. Raises UsageError if it is malformed or not supported."""
+    try:
+        return locate(given)
+    except InputError as error:
+        raise UsageError(error.message) from None
+
+
+def resolved(place: Place) -> Place:
+    """Return the one spelling of a place: a local path is made absolute, and its links are followed."""
+    return place if isinstance(place, Location) else place.resolve()
+
+
+def is_below(place: Place, folder: Place) -> bool:
+    """Whether `place` is `folder` or is inside it, after following links."""
+    return Path(str(resolved(place))).is_relative_to(str(resolved(folder)))
 
 
 def free_bytes(path: Path) -> int:

@@ -15,7 +15,7 @@ from itertools import groupby
 
 from ..dtypes import ITEM_BYTES
 from .errors import LossyError
-from .files import BLOCK_BYTES, Files
+from .files import BLOCK_BYTES, AnyFiles, open_files
 from .geometry import full_box, lengths_of, pieces_of
 from .model import Box, Checkpoint, Slab, TensorState
 from .read import Reader
@@ -47,7 +47,10 @@ def agree(reader: Reader, *, allow_lossy: bool = False) -> None:
 
 def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
     """Each block of a tensor is read once for all of its copies."""
-    with contextlib.closing(Files(checkpoint.root, links=True)) as files, Reader(checkpoint, verify=False) as reference:
+    with (
+        contextlib.closing(open_files(checkpoint.root, links=True)) as files,
+        Reader(checkpoint, verify=False) as reference,
+    ):
         for (name, state), slabs in sorted(checkpoint.copies.items()):
             tensor = checkpoint.tensor(name, state)
             if tensor.nbytes <= BLOCK_BYTES and all(slab.strides is None for slab in slabs):
@@ -57,7 +60,7 @@ def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
                 yield from ((tensor, slab) for slab in _differing_in_box(reference, tensor, box, list(group)))
 
 
-def _differing_small(reference: Reader, files: Files, tensor: TensorState, slabs: Iterable[Slab]) -> Iterator[Slab]:
+def _differing_small(reference: Reader, files: AnyFiles, tensor: TensorState, slabs: Iterable[Slab]) -> Iterator[Slab]:
     """Compare the copies of a small tensor, reading it only once. There may be a copy per layer on a thousand ranks."""
     import numpy
 

@@ -7,6 +7,7 @@
     ├─ MappingError              4    names or shapes do not match the mapping
     ├─ UnsafeError               5    reading the file would execute code
     ├─ StorageError              6    the file system failed: no space, no permission, no such file
+    │  └─ ObjectStoreError       6    an object store is unreachable or denied a request
     └─ LossyError                7    state would be lost without the user's consent
 
 Scripts rely on these exit codes. An error's fields identify the tensor, state, file and byte range.
@@ -63,6 +64,10 @@ class StorageError(CheckpointError):
     """A file system operation failed."""
 
     exit_code: ClassVar[int] = 6
+
+
+class ObjectStoreError(StorageError):
+    """A request to an object store failed. This says nothing about the checkpoint, which may well be intact."""
 
 
 class LossyError(CheckpointError):

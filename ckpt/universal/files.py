@@ -18,9 +18,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from ..remote.location import Location, Place
 from .chunks import digest
 from .disk import explained
 from .errors import CorruptError, IncompleteError
+from .objects import Objects
 
 BLOCK_BYTES: Final = 4 << 20
 """The unit of reading, digesting and writing: large enough for the disk, small enough to stay in the CPU cache."""
@@ -111,7 +113,15 @@ class Files:
         self.close()
 
 
-def probe(files: Files, path: str, size: int) -> str:
+AnyFiles = Files | Objects
+
+
+def open_files(root: Place, *, links: bool) -> AnyFiles:
+    """Return the files below a folder or a URL. With `links`, symbolic links may lead out of the folder."""
+    return Objects(root) if isinstance(root, Location) else Files(root, links=links)
+
+
+def probe(files: AnyFiles, path: str, size: int) -> str:
     """Return the xxh3-128 of the first and last 4 KiB, which distinguishes files without reading them in full."""
     head = bytearray(min(PROBE_BYTES, size))
     tail = bytearray(min(PROBE_BYTES, size))

@@ -15,9 +15,9 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any, Final
 
+from ..remote.location import Place
 from .chunks import digest
 from .errors import CorruptError, IncompleteError, UsageError
 from .jsonio import canonical, parse_canonical
@@ -155,7 +155,7 @@ def topics(value: Any) -> tuple[tuple[str, ...], str, dict[str, FileFacts]]:
 
 
 @_malformed_as_corrupt()
-def decode(value: Any, *, home: Path, root: Path, metadata: Mapping[str, Any]) -> Checkpoint:
+def decode(value: Any, *, home: Place, root: Place, metadata: Mapping[str, Any]) -> Checkpoint:
     """Build the checkpoint from a parsed manifest. `metadata` holds the parsed state/*.json files by topic."""
     if (value["layout"] == "holdfast") == ("base" in value):
         raise CorruptError("a manifest must have a base if and only if its layout is not holdfast", file=MANIFEST)

@@ -20,10 +20,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from pathlib import Path
 from typing import Any, Final, Literal
 
 from ..dtypes import ITEM_BYTES
+from ..remote.location import Place
 from .errors import CorruptError, IncompleteError
 
 RANK_MAX: Final = 16
@@ -244,8 +244,8 @@ class FileFacts:
 class Checkpoint:
     """A readable checkpoint in any format."""
 
-    root: Path
-    """The folder that spans are relative to."""
+    root: Place
+    """The folder or URL that spans are relative to."""
     format: str
     """The format's display name: "holdfast", "deepspeed:zero3", "dcp", "safetensors", "torch", ..."""
     states: Mapping[tuple[str, str], TensorState]
@@ -266,7 +266,7 @@ class Checkpoint:
     """Files that are copied byte for byte and never executed, by their path in the source: a tokenizer, RNG states."""
     id: str = ""
     """A unique id that distinguishes saves, even of the same step. Only Holdfast's manifests have one."""
-    home: Path | None = None
+    home: Place | None = None
     """For an adopted checkpoint, the folder of MANIFEST.json, which differs from `root`."""
     files: Mapping[str, FileFacts] = field(default_factory=dict)
     """Files below `root`, if the format lists them."""

@@ -5,86 +5,131 @@
 An offset, path or size is used only after it has been checked against the file that it refers to. Invariants:
 
 * a folder without COMMIT is rejected, regardless of its other contents;
-* in Holdfast's own format no two slabs share a byte, and every file is a regular file below the root.
+* in Holdfast's own format no two slabs share a byte, and every file is a regular file below the root;
+* a failed request to an object store raises ObjectStoreError, and never looks like damage or absence.
 """
 
 from __future__ import annotations
 
 import os
+import posixpath
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from ..remote.location import Location, Place
 from ..util.gc_pause import uncollected
+from ..util.threads import threads
 from .chunks import digest
-from .disk import explained, local_path
-from .errors import CheckpointError, CorruptError, IncompleteError
+from .disk import explained, is_below, place_of
+from .errors import CheckpointError, CorruptError, IncompleteError, ObjectStoreError
 from .geometry import validate
 from .jsonio import parse_canonical
 from .manifest import COMMIT, COMMIT_BYTES_MAX, MANIFEST, MANIFEST_BYTES_MAX, check_commit, decode, topics
 from .model import Checkpoint, FileFacts
+from .objects import REQUESTS_IN_FLIGHT
 
 METADATA_BYTES_MAX: Final = 256 << 20
 
 
-def is_ours(path: Path | str) -> bool:
+def is_ours(path: Place | str) -> bool:
     """Whether a folder has a manifest or a COMMIT file of Holdfast's format."""
+    if isinstance(path, Location):
+        with explained(path, "opening a checkpoint"):
+            return (path / COMMIT).is_file() or (path / MANIFEST).is_file()
     return os.path.isfile(os.path.join(path, MANIFEST)) or os.path.isfile(os.path.join(path, COMMIT))
 
 
-def open_checkpoint(path: Path | str) -> Checkpoint:
-    """Open the checkpoint in a folder. Raises a CheckpointError that describes the first problem found."""
+def open_checkpoint(path: Place | str) -> Checkpoint:
+    """Open the checkpoint in a folder or at a URL. Raises a CheckpointError that describes the first problem found."""
 
     def refuse(error: CheckpointError) -> None:
         raise error
 
-    checkpoint = load(local_path(path), refuse)
+    checkpoint = load(place_of(path), refuse)
+    sizes = _listed_sizes(checkpoint.root) if isinstance(checkpoint.root, Location) and not checkpoint.home else {}
     for name, facts in checkpoint.files.items():
-        check_file(checkpoint, name, facts)
+        if sizes.get(name) != facts.nbytes:
+            check_file(checkpoint, name, facts)
     return checkpoint
 
 
+def _listed_sizes(root: Location) -> dict[str, int]:
+    """One listing replaces a request for each file."""
+    with explained(root, "opening a checkpoint"):
+        return {name: entry.nbytes for name, entry in root.files().items()}
+
+
 @uncollected()
-def load(home: Path, problem: Callable[[CheckpointError], None]) -> Checkpoint:
-    """Like open_checkpoint(), but does not check the payload files. Errors in metadata files go to `problem`."""
-    if not home.is_dir():
-        raise IncompleteError("no such folder", path=str(home))
-    if not (home / COMMIT).exists():
-        raise IncompleteError("not a committed checkpoint: there is no COMMIT", path=str(home), file=COMMIT)
+def load(home: Place, problem: Callable[[CheckpointError], None]) -> Checkpoint:
+    """Like open_checkpoint(), but does not check the payload files. Faults of metadata files go to `problem`."""
+    with explained(home, "opening a checkpoint"):
+        if not (home / COMMIT).exists():
+            if not home.is_dir():
+                raise IncompleteError("no such folder", path=str(home))
+            raise IncompleteError("not a committed checkpoint: there is no COMMIT", path=str(home), file=COMMIT)
     commit = _read(home, COMMIT, COMMIT_BYTES_MAX)
     manifest = _read(home, MANIFEST, MANIFEST_BYTES_MAX)
     check_commit(commit, manifest)
     value = parse_canonical(manifest, MANIFEST)
     listed, base, own = topics(value)
     metadata: dict[str, Any] = {}
-    for topic in listed:
-        path = f"state/{topic}.json"
+    for topic, result in zip(listed, _started(home, [partial(_metadata, home, t, own) for t in listed]), strict=True):
         try:
-            metadata[topic] = _metadata(home, path, own.get(path))
+            metadata[topic] = result()
+        except ObjectStoreError:
+            raise
         except CheckpointError as error:
             problem(error)
-    root = Path(os.path.normpath(home / base)) if base else home
-    checkpoint = decode(value, home=home, root=root, metadata=metadata)
+    checkpoint = decode(value, home=home, root=_root(home, base), metadata=metadata)
     validate(checkpoint)
     if not base:
         _refuse_overlaps(checkpoint)
     return checkpoint
 
 
-def _read(home: Path, name: str, bytes_max: int) -> bytes:
+def _started(home: Place, reads: list[Callable[[], Any]]) -> list[Callable[[], Any]]:
+    """Return a function for each read's result. In object storage, the reads run concurrently."""
+    if not isinstance(home, Location):
+        return reads
+    with threads(REQUESTS_IN_FLIGHT, "checkpoint-open") as pool:
+        return [pool.submit(read).result for read in reads]
+
+
+def _root(home: Place, base: str) -> Place:
+    """Return the folder of the payload. For an adopted checkpoint, `base` leads there from `home`."""
+    if not base:
+        return home
+    if not isinstance(home, Location):
+        return Path(os.path.normpath(home / base))
+    key = posixpath.normpath(posixpath.join(home.key, base))
+    if key.partition("/")[0] in ("", ".."):
+        raise IncompleteError("the adopted checkpoint's files are outside this bucket", path=str(home), base=base)
+    return replace(home, key="" if key == "." else key)
+
+
+def _read(home: Place, name: str, bytes_max: int) -> bytes:
     path = home / name
     with explained(path, "opening a checkpoint", part=name):
-        facts = path.lstat()
-        if not stat.S_ISREG(facts.st_mode):
-            raise CorruptError("not a regular file", file=name)
-        if facts.st_size > bytes_max:
-            raise CorruptError("the file exceeds the length limit for its kind", file=name, bytes=facts.st_size)
+        size = path.size() if isinstance(path, Location) else _regular_size(path.lstat(), name)
+        if size > bytes_max:
+            raise CorruptError("the file exceeds the length limit for its kind", file=name, bytes=size)
         return path.read_bytes()
 
 
-def _metadata(home: Path, path: str, facts: FileFacts | None) -> Any:
+def _regular_size(facts: os.stat_result, name: str) -> int:
+    if not stat.S_ISREG(facts.st_mode):
+        raise CorruptError("not a regular file", file=name)
+    return facts.st_size
+
+
+def _metadata(home: Place, topic: str, listed: Mapping[str, FileFacts]) -> Any:
+    path = f"state/{topic}.json"
+    facts = listed.get(path)
     if facts is None:
         raise IncompleteError("the manifest does not list a metadata file", file=path)
     data = _read(home, path, METADATA_BYTES_MAX)
@@ -109,10 +154,8 @@ def check_file(checkpoint: Checkpoint, name: str, facts: FileFacts) -> None:
     """Raise unless the file exists, is a regular file below the root, and has the expected size."""
     full = checkpoint.root / name
     with explained(full, "opening a checkpoint", part=name):
-        found = full.stat()
-    if not stat.S_ISREG(found.st_mode):
-        raise CorruptError("not a regular file", file=name)
-    if checkpoint.home is None and not full.resolve().is_relative_to(checkpoint.root.resolve()):
+        size = full.size() if isinstance(full, Location) else _regular_size(full.stat(), name)
+    if checkpoint.home is None and not is_below(full, checkpoint.root):
         raise CorruptError("a symbolic link points outside the checkpoint", file=name)
-    if found.st_size != facts.nbytes:
-        raise CorruptError("the file has the wrong size", file=name, bytes=found.st_size, expected=facts.nbytes)
+    if size != facts.nbytes:
+        raise CorruptError("the file has the wrong size", file=name, bytes=size, expected=facts.nbytes)

@@ -4,7 +4,8 @@
                                  (complete chunks, if verified)     directly into `out` if contiguous
 
 The reader avoids mmap, because one page fault at a time is the slowest way to read from a network file system. It uses
-one block of memory per job, regardless of the tensor's size, and converts dtypes only on request. Invariants:
+one block of memory per job, regardless of the tensor's size, and converts dtypes only on request. In object storage,
+neighbouring blocks share a request, and several requests run at once (objects.py). Invariants:
 
 * with `verify`, a read that touches a chunk with a wrong digest raises;
 * reading an element that no slab holds raises, instead of returning the buffer's previous contents.
@@ -25,9 +26,10 @@ from ..util.threads import threads
 from .chunks import Codec, digest, stored_offsets
 from .dtype_conversion import convert
 from .errors import CorruptError, IncompleteError, UsageError
-from .files import BLOCK_BYTES, Files, scratch
+from .files import BLOCK_BYTES, open_files, scratch
 from .geometry import StridedCopy, is_flat, pieces_of, region_size, taken, united
 from .model import Checkpoint, Region, Slab, TensorState
+from .objects import REQUESTS_IN_FLIGHT, STRIDE_GAP_BYTES, Objects, RangeRead, requests_for
 from .strided import copy as strided_copy
 
 GAP_BYTES: Final = 16 << 10
@@ -93,8 +95,11 @@ class Reader:
         """The number of bytes that callers have requested."""
         self._count = threading.Lock()
         self._verify = verify
-        self._files = Files(checkpoint.root, links=checkpoint.foreign)
+        self._files = open_files(checkpoint.root, links=checkpoint.foreign)
         self._local = threading.local()
+        self._gap = GAP_BYTES
+        if isinstance(self._files, Objects):
+            self._gap, jobs = STRIDE_GAP_BYTES, max(jobs, REQUESTS_IN_FLIGHT)
         self._pool = threads(jobs, "checkpoint-read") if jobs > 1 else None
 
     @property
@@ -199,7 +204,9 @@ class Reader:
             full_chunks = (bool(slab.digests) and self._verify) or slab.codec != "raw"
             for low, high in self._blocks(slab, found, item, full_chunks=full_chunks):
                 inside = [c for c in found if c.source * item < high and (c.source + c.extent) * item > low]
-                tasks.append(partial(self._block, tensor, slab, inside, low, high, out))
+                task = partial(self._block, tensor, slab, inside, low, high, out)
+                remote = isinstance(self._files, Objects)
+                tasks.append(RangeRead(slab.span.file, *_stored_range(slab, low, high), task) if remote else task)
         if held != size:
             problem = "elements are missing" if held < size else "elements are stored twice"
             raise IncompleteError(problem, name=tensor.name, state=tensor.state, region=region, held=held, wanted=size)
@@ -208,7 +215,7 @@ class Reader:
     def _blocks(self, slab: Slab, found: list[StridedCopy], item: int, *, full_chunks: bool) -> Iterator[Range]:
         """Yield the byte ranges to read: each at most BLOCK_BYTES, and aligned to chunks if `full_chunks`."""
         chunk = slab.chunk_bytes if full_chunks else item
-        ranges = needed(found, item, chunk if full_chunks else GAP_BYTES)
+        ranges = needed(found, item, chunk if full_chunks else self._gap)
         step = max(BLOCK_BYTES // chunk, 1) * chunk
         reached = 0
         for low, high in ranges:
@@ -219,6 +226,9 @@ class Reader:
                 low = reached = stop
 
     def _run(self, tasks: list[Callable[[], None]]) -> None:
+        if isinstance(self._files, Objects) and (reads := [task for task in tasks if isinstance(task, RangeRead)]):
+            assert len(reads) == len(tasks)
+            tasks = [partial(self._files.serve, request) for request in requests_for(reads)]
         if self._pool is None or len(tasks) < 2:
             for task in tasks:
                 task()
@@ -322,6 +332,14 @@ class Reader:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _stored_range(slab: Slab, low: int, high: int) -> Range:
+    """Return the range of the file that stores bytes [low, high) of a slab."""
+    if slab.codec != "raw":
+        offsets = stored_offsets(slab)
+        low, high = offsets[low // slab.chunk_bytes], offsets[-(-high // slab.chunk_bytes)]
+    return slab.span.offset + low, slab.span.offset + high
 
 
 def _parts(region: Region | None, tensor: TensorState, size: int) -> Iterator[Region]:

@@ -24,6 +24,7 @@ class View(Reader):
 
     def __init__(self, checkpoint: Checkpoint, sources: Iterable[Reader]) -> None:
         super().__init__(checkpoint, verify=False)
+        self._pool = None  # fill() need not be thread-safe
         self.sources: tuple[Reader, ...] = tuple(sources)
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:

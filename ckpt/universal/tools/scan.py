@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import xxhash
 
 from ..chunks import digest, stored_offsets
-from ..files import Files, scratch
+from ..files import AnyFiles, scratch
 from ..model import Slab
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def gaps(slabs: Sequence[Slab], file_bytes: int) -> list[tuple[int, int]]:
     return [*found, (reached, file_bytes)] if reached < file_bytes else found
 
 
-def rest_digest(files: Files, path: str, slabs: Sequence[Slab], file_bytes: int) -> str:
+def rest_digest(files: AnyFiles, path: str, slabs: Sequence[Slab], file_bytes: int) -> str:
     """xxh3-128 of the bytes that no slab covers."""
     state = xxhash.xxh3_128()
     for low, high in gaps(slabs, file_bytes):
@@ -87,7 +87,7 @@ def rest_digest(files: Files, path: str, slabs: Sequence[Slab], file_bytes: int)
 
 
 def scan(
-    files: Files,
+    files: AnyFiles,
     path: str,
     slabs: Sequence[Slab],
     pool: ThreadPoolExecutor,

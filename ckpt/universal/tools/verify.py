@@ -22,7 +22,7 @@ from ...util.threads import threads
 from ..disk import local_path
 from ..duplicate_check import differing
 from ..errors import CheckpointError, CorruptError
-from ..files import Files, probe
+from ..files import AnyFiles, open_files, probe
 from ..geometry import validate
 from ..inventory import fates
 from ..manifest import COMMIT, MANIFEST
@@ -173,14 +173,14 @@ class _Pass:
         if payload:
             for path in self._slabs:
                 names.setdefault(path, FileFacts(-1))
-        with contextlib.closing(Files(root, links=self._checkpoint.foreign)) as files:
+        with contextlib.closing(open_files(root, links=self._checkpoint.foreign)) as files:
             for path, facts in sorted(names.items()):
                 try:
                     self._file(files, path, facts, pool, payload=payload)
                 except CheckpointError as error:
                     self._findings.append(_from_error(error, path))
 
-    def _file(self, files: Files, path: str, facts: FileFacts, pool: ThreadPoolExecutor, *, payload: bool) -> None:
+    def _file(self, files: AnyFiles, path: str, facts: FileFacts, pool: ThreadPoolExecutor, *, payload: bool) -> None:
         held = self._slabs.get(path, []) if payload else []
         size = files.size(path)
         if facts.nbytes >= 0 and payload:
@@ -211,7 +211,9 @@ class _Pass:
         if entries != {(slab.span.offset, slab.span.nbytes) for slab in slabs if slab.span.nbytes}:
             self._add(path, 0, 0, None, "structure", "the header and the manifest disagree")
 
-    def _payload(self, files: Files, path: str, held: list[tuple[TensorState, Slab]], pool: ThreadPoolExecutor) -> None:
+    def _payload(
+        self, files: AnyFiles, path: str, held: list[tuple[TensorState, Slab]], pool: ThreadPoolExecutor
+    ) -> None:
         def compare(index: int, first: int, edges: Sequence[int], found: list[str]) -> None:
             tensor, slab = held[index]
             expected = slab.digests[first : first + len(found)]
