@@ -17,6 +17,12 @@ Points (`at=`):
     join, build, restore    during a recovery; `step` is the step of the rank's live state, so that a survivor can
                             be hit, and 0 for a replacement
     loading, evaluation     only with protect(): while a batch is loaded, and during an evaluation
+
+The kinds `nan` and `flip` corrupt a value instead of ending the process, and `layer=L` selects the layer:
+
+    forward:M               an element of the layer's output
+    backward:M              an element of the gradient of one of the layer's parameters, for that microbatch
+    exchange                the same, after the sum over microbatches and replicas
 """
 
 from __future__ import annotations
@@ -56,6 +62,14 @@ class FaultKind(IntEnum):
     LOOP = 6  # infinite Python loop
     OOM = 7  # allocate a tensor that does not fit in memory
     GONE = 8  # exit code 69: the device is gone, so no process on this host can replace the rank
+    NAN = 9  # one element of a tensor becomes NaN
+    FLIP = 10  # the highest exponent bit of one element of a tensor is inverted
+    DEVICE = 11  # from now on, everything that runs on this rank's device fails, in later processes too
+
+
+CORRUPTIONS: Final = (FaultKind.NAN, FaultKind.FLIP)
+"""The kinds that change a value and leave the process running."""
+CORRUPTION_POINTS: Final = ("forward", "backward", "exchange")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +81,13 @@ class ScriptedFault:
     at: str
     microbatch: int = -1
     step: int = -1
+    layer: int = -1
+    """The layer whose value is corrupted; -1 for the first one that the rank reaches."""
 
     def __str__(self) -> str:
         at = f"{self.at}:{self.microbatch}" if self.microbatch >= 0 else self.at
-        return f"rank={self.rank},step={self.step},at={at},kind={self.kind.name.lower()}"
+        layer = f",layer={self.layer}" if self.layer >= 0 else ""
+        return f"rank={self.rank},step={self.step},at={at},kind={self.kind.name.lower()}{layer}"
 
 
 def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
@@ -84,18 +101,25 @@ def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
         for field in part.split(","):
             key, sep, value = field.partition("=")
             key = key.strip().lower()
-            if not sep or key not in ("rank", "step", "at", "kind"):
-                raise ValueError(f"fault {part!r}: {field!r} is not one of rank=, step=, at=, kind=")
+            if not sep or key not in ("rank", "step", "at", "kind", "layer"):
+                raise ValueError(f"fault {part!r}: {field!r} is not one of rank=, step=, at=, kind=, layer=")
             if key in fields:
                 raise ValueError(f"fault {part!r}: {key}= is given twice; separate faults with ';'")
             fields[key] = value.strip().lower()
-        point, _, microbatch = fields.get("at", "user").partition(":")
+        corrupts = fields.get("kind", "").upper() in (kind.name for kind in CORRUPTIONS)
+        point, _, microbatch = fields.get("at", "backward" if corrupts else "user").partition(":")
         if point not in POINTS:
             raise ValueError(f"fault {part!r}: unknown point {point!r}; use one of {', '.join(POINTS)}")
         kind = fields.get("kind", "kill").upper()
         if kind not in FaultKind.__members__:
             known = ", ".join(member.lower() for member in FaultKind.__members__)
             raise ValueError(f"fault {part!r}: unknown kind {kind.lower()!r}; use one of {known}")
+        if corrupts and point not in CORRUPTION_POINTS:
+            raise ValueError(f"fault {part!r}: kind={kind.lower()} needs one of at={', '.join(CORRUPTION_POINTS)}")
+        if "layer" in fields and not corrupts:
+            raise ValueError(f"fault {part!r}: layer= applies only to kind=nan and kind=flip")
+        if not fields.get("layer", "0").isdecimal():
+            raise ValueError(f"fault {part!r}: layer must be the index of a layer, such as layer=3")
         try:
             faults.append(
                 ScriptedFault(
@@ -104,6 +128,7 @@ def parse_faults(text: str) -> tuple[ScriptedFault, ...]:
                     at=point,
                     microbatch=int(microbatch) if microbatch else -1,
                     step=int(fields.get("step", "-1")),
+                    layer=int(fields.get("layer", "-1")),
                 )
             )
         except ValueError:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
+from .bad_steps import StepRedone
 from .ids import NO_STEP
 from .plan import INITIAL_PARTITION, Partition, Stage
 
@@ -281,9 +282,8 @@ class Holds:
     """The fingerprint of the step after `step`, which has just been committed."""
 
 
-RankMessage = (
-    Hello | Ready | Join | Address | WhereAre | Restored | Committed | Pace | Suspect | Goodbye | Holds | Fingerprint
-)
+_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------

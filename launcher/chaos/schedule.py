@@ -25,7 +25,7 @@ from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_duration, parse_number
 
-ORDERED: Final = tuple(member.lower() for member in FaultKind.__members__)
+ORDERED: Final = tuple(kind.name.lower() for kind in FaultKind if kind <= FaultKind.GONE)
 """Faults that terminate a rank's process. The rank or its agent carries them out."""
 OF_RANKS: Final = (*ORDERED, "slow")
 OF_DISKS: Final = ("disk-full", "slow-disk")

@@ -27,6 +27,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.messages import (
     Address,
     Announce,
@@ -389,6 +390,10 @@ class Job:
     def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:
         """A rank reports how long its layers take."""
         return self._elastic.on_pace(now_ns, rank, pace)
+
+    def on_step_redone(self, redone: StepRedone) -> list[Action]:
+        """A rank reports a suspicious step that was computed again."""
+        return [Record(redone.event()), Announce(redone.line())]
 
     def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
         """A member's connection to another rank has broken."""

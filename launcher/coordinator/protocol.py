@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final
 
+from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.messages import (
     Address,
     Addresses,
@@ -446,6 +447,8 @@ def dispatch_rank(
             return job.on_suspect(now_ns, rank, generation, what)
         case Pace():
             return job.on_pace(now_ns, rank, message)
+        case StepRedone():
+            return job.on_step_redone(message)
         case Ready():
             return job.on_ready(now_ns, rank)
         case Goodbye(_, step, ledger):

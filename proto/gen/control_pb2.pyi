@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "step_redone")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +20,7 @@ class RankMessage(_message.Message):
     WHERE_ARE_FIELD_NUMBER: _ClassVar[int]
     PACE_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    STEP_REDONE_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
     address: Address
@@ -32,7 +33,8 @@ class RankMessage(_message.Message):
     where_are: WhereAre
     pace: Pace
     fingerprint: Fingerprint
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
+    step_redone: StepRedone
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ...) -> None: ...
 
 class HostSaid(_message.Message):
     __slots__ = ("said",)
@@ -325,6 +327,28 @@ class Committed(_message.Message):
     sealed_step: int
     due_step: int
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: _Optional[bool] = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ...) -> None: ...
+
+class StepRedone(_message.Message):
+    __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    TRIGGER_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    MICROBATCH_FIELD_NUMBER: _ClassVar[int]
+    LAYER_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    step: int
+    trigger: str
+    cause: str
+    action: str
+    rank: int
+    microbatch: int
+    layer: int
+    samples: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., trigger: _Optional[str] = ..., cause: _Optional[str] = ..., action: _Optional[str] = ..., rank: _Optional[int] = ..., microbatch: _Optional[int] = ..., layer: _Optional[int] = ..., samples: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Pace(_message.Message):
     __slots__ = ("generation", "seconds", "busy")

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import torch
 
-from holdfast.proto.faults import FaultKind, ScriptedFault
+from holdfast.proto.faults import CORRUPTIONS, FaultKind, ScriptedFault
 from holdfast.proto.lease import LeasePage, Word
 
 
@@ -45,6 +45,22 @@ def fire(kind: FaultKind) -> None:
             torch.empty(1 << 60, dtype=torch.uint8)
 
 
+def corrupt(kind: FaultKind, tensor: torch.Tensor) -> None:
+    """Change one element of a floating-point tensor in place, without autograd noticing.
+
+    FLIP inverts the highest exponent bit of the largest element below 2, which makes it larger by a factor of 2^128 in
+    float32. In any other element that bit is set, and the flip would make the value tiny.
+    """
+    values = tensor.data
+    sizes = values.abs()
+    place = torch.unravel_index(torch.where(sizes < 2, sizes, -1).argmax(), values.shape)
+    if kind is FaultKind.NAN:
+        values[place] = torch.nan
+    else:
+        bits = values.view({2: torch.int16, 4: torch.int32, 8: torch.int64}[values.element_size()])
+        bits[place] ^= 1 << 8 * values.element_size() - 2
+
+
 class Injector:
     """Scripted faults of one rank."""
 
@@ -52,19 +68,42 @@ class Injector:
         self.faults = tuple(faults)
         self._page = page
         self._faults = [(index, fault) for index, fault in enumerate(faults) if fault.rank == rank]
+        self._ordered: FaultKind | None = None
 
     def at(self, point: str, step: int = -1, microbatch: int = -1) -> None:
-        """Fire the faults that are scripted for `point`."""
+        """Fire the faults that are scripted for `point`, other than corruptions."""
         for index, fault in self._faults:
-            if (
-                fault.at == point
-                and fault.step in (-1, step)
-                and fault.microbatch in (-1, microbatch)
-                and not self._page.get(Word.FIRED_MASK) >> index & 1
-            ):
-                self._page.set(Word.FIRED_MASK, self._page.get(Word.FIRED_MASK) | 1 << index)
+            if fault.kind not in CORRUPTIONS and self._claim(index, point, step, microbatch):
                 fire(fault.kind)
 
+    @property
+    def may_corrupt(self) -> bool:
+        """Whether corruption() can return anything, so that callers can avoid looking for a tensor."""
+        return self._ordered is not None or any(fault.kind in CORRUPTIONS for _, fault in self._faults)
+
+    def corruption(self, point: str, step: int, microbatch: int = -1, layer: int = -1) -> FaultKind | None:
+        """Return the corruption that is due here, once. The caller applies it with corrupt(). -1 matches any layer."""
+        if self._ordered is not None and point != "forward":
+            kind, self._ordered = self._ordered, None
+            return kind
+        for index, fault in self._faults:
+            here = fault.kind in CORRUPTIONS and (layer < 0 or fault.layer in (-1, layer))
+            if here and self._claim(index, point, step, microbatch):
+                return fault.kind
+        return None
+
+    def _claim(self, index: int, point: str, step: int, microbatch: int) -> bool:
+        """Whether a fault is due and has not fired yet. If so, it is marked as fired."""
+        fault = self.faults[index]
+        if fault.at != point or fault.step not in (-1, step) or fault.microbatch not in (-1, microbatch):
+            return False
+        fired = self._page.get(Word.FIRED_MASK)
+        self._page.set(Word.FIRED_MASK, fired | 1 << index)
+        return not fired >> index & 1
+
     def ordered(self, kind: int) -> None:
-        """Fire a fault that was requested through the lease page."""
-        fire(FaultKind(kind))
+        """Fire a fault that was requested through the lease page. A corruption waits for the next gradient."""
+        if kind in CORRUPTIONS:
+            self._ordered = FaultKind(kind)
+        else:
+            fire(FaultKind(kind))

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced
 from holdfast.proto.messages import (
     Address,
@@ -69,14 +70,14 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed() | Pace() | Fingerprint():
+            case Committed() | Pace() | Fingerprint() | StepRedone():
                 return
         self._holds[type(message)] = message
 
     def opened(self, unsent: Iterable[RankMessage]) -> list[RankMessage]:
         """Return the first messages of a new stream. Of the last stream's `unsent`, only progress reports are kept."""
         holds = [one for one in self._holds.values() if one.generation >= self.target or isinstance(one, Goodbye)]
-        return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed)))]
+        return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed, StepRedone)))]
 
     def on_order(self, order: RankOrder) -> Fence | Addresses | Keep | None:
         """Handle an order, and return it if the caller must act on it.

@@ -26,6 +26,7 @@ from typing import NoReturn, Protocol, TypeVar
 import torch
 
 from holdfast.proto import env
+from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
@@ -290,6 +291,13 @@ class Session:
         """Report how fast this rank computes. Never blocks."""
         if self._member is not None:
             self._member.say(pace)
+
+    def redone(self, redone: StepRedone) -> None:
+        """Report a suspicious step that was computed again. Never blocks."""
+        if self._member is None:
+            log.warning("%s", redone.line())
+        else:
+            self._member.say(redone)
 
     def imported(self, modules: list[str]) -> None:
         """Report the script's imports, so that later processes can preload them."""

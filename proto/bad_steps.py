@@ -1,0 +1,60 @@
+"""The report of a step that was computed again because its result was suspicious."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+_TRIGGERS: Final = {
+    "loss": "a non-finite loss",
+    "gradient": "a non-finite gradient",
+    "spike": "a spike in the loss or the gradient norm",
+    "state": "non-finite weights, buffers or optimizer state",
+}
+_CAUSES: Final = {
+    "transient": "a redo gave another result, so the fault was transient",
+    "device": "another device gave a good result, so the device is at fault",
+    "data": "a redo gave the same result, so the cause is the data or the model",
+}
+_ACTIONS: Final = {
+    "continued": "training continues",
+    "skipped": "the update is skipped",
+    "stopped": "the job stops before this step",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StepRedone:
+    """A control message from a rank: a suspicious step was redone. The location's fields are -1 where unknown."""
+
+    generation: int
+    step: int
+    trigger: str
+    """What was suspicious: "loss", "gradient", "spike" or "state"."""
+    cause: str
+    """One of "transient", "device" and "data"."""
+    action: str
+    """One of "continued", "skipped" and "stopped"."""
+    rank: int = -1
+    """The rank that computed the first wrong value."""
+    microbatch: int = -1
+    layer: int = -1
+    samples: tuple[int, ...] = ()
+    """The dataset indices of that microbatch."""
+
+    def event(self) -> dict[str, object]:
+        """Return the entry for the event log, without the unknown fields."""
+        event: dict[str, object] = {"event": "step_redone", "generation": self.generation, "step": self.step}
+        event |= {"trigger": self.trigger, "cause": self.cause, "action": self.action, **self._place()}
+        return event | ({"samples": list(self.samples)} if self.samples else {})
+
+    def line(self) -> str:
+        """Return one line for the operator."""
+        place = [f"{name} {value}" for name, value in self._place().items()]
+        place += [f"samples {list(self.samples)}"] if self.samples else []
+        where = f" ({', '.join(place)})" if place else ""
+        return f"step {self.step} had {_TRIGGERS[self.trigger]}{where}: {_CAUSES[self.cause]}; {_ACTIONS[self.action]}"
+
+    def _place(self) -> dict[str, int]:
+        known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer}
+        return {name: value for name, value in known.items() if value >= 0}
