@@ -3,6 +3,7 @@
     HoldfastError                 prints its fields: message [generation=7 rank=3]
     ├─ ConfigError                operator: nothing has started                     effect none      exit 2
     ├─ PeerLost                   rank: abort communication, join a new generation  effect unknown
+    ├─ DeviceFault                agent: check the device, and move the rank        effect unknown
     ├─ SnapshotError
     │  ├─ SnapshotIncomplete      ckpt: lists the missing pieces                    effect none
     │  └─ SnapshotCorrupt         ckpt: checksum mismatch, treated as missing       effect none
@@ -16,7 +17,8 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+import re
+from typing import ClassVar, Final, Literal
 
 from . import exit_codes as exits
 
@@ -59,6 +61,28 @@ class PeerLost(HoldfastError):
     """Communication with a peer has failed. This does not show which side failed; the agent determines that."""
 
     handled_by: ClassVar[str] = "rank"
+
+
+class DeviceFault(HoldfastError):
+    """A rank has evidence that its device is at fault, such as wrong results, although it might pass a probe.
+
+    Left uncaught, it makes the agent try the rank on another device (docs/guides/bad-devices.md).
+    """
+
+    handled_by: ClassVar[str] = "agent"
+
+
+_DEVICE_MESSAGE: Final = re.compile(
+    r"\b(CUDA|HIP)( driver)? error\b|\b(CUBLAS|CUDNN|HIPBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)"
+    r"|uncorrectable (ECC|NVLink) error|unhandled cuda error|Triton Error \[CUDA\]"
+)
+
+
+def is_device_error(error: BaseException) -> bool:
+    """Whether the device may have caused `error`: DeviceFault, torch.AcceleratorError or its RuntimeError forms."""
+    if isinstance(error, DeviceFault) or any(kind.__name__ == "AcceleratorError" for kind in type(error).__mro__):
+        return True
+    return isinstance(error, RuntimeError) and _DEVICE_MESSAGE.search(str(error)) is not None
 
 
 class StaleGeneration(HoldfastError):

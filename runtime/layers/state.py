@@ -18,7 +18,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.snapshot_metadata import MASTER
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.plan import Plan
 
 from ..device import rng
@@ -52,6 +52,8 @@ def make_layer(
         try:
             module = layer() if filled else unfilled(layer, device)
         except (RuntimeError, ValueError, TypeError) as error:
+            if is_device_error(error):
+                raise
             raise ConfigError(f"layer {unit} cannot be built: {one_line(error)}") from error
     if module is None and not filled:
         return make_layer(layer, unit, seed, device)
@@ -341,6 +343,8 @@ def _make_optimizer(
     try:
         made: Any = make(parameters)
     except (RuntimeError, ValueError, TypeError) as error:
+        if is_device_error(error):
+            raise
         raise ConfigError(f"the optimizer cannot be created: {one_line(error)}") from error
     if not isinstance(made, torch.optim.Optimizer):
         raise ConfigError(f"the optimizer function must return a torch optimizer, got {type(made).__qualname__}")

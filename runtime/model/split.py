@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, is_device_error
 
 from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
@@ -106,7 +106,7 @@ class SplitModel:
             with torch.set_grad_enabled(train), cast:
                 return trace_model(self.parts, forward, self._device)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if is_out_of_memory(error):
+            if is_out_of_memory(error) or is_device_error(error):
                 raise
             name = type(self.module).__name__
             raise ConfigError(f"{name} or its loss fails on the first microbatch: {one_line(error)}") from error

@@ -21,7 +21,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.lease import Phase
 from holdfast.proto.plan import Plan
 
@@ -456,7 +456,7 @@ def _crossed(tensor: torch.Tensor) -> torch.Tensor:
 
 def _is_device_error(error: Exception) -> bool:
     """Whether the device failed or ran out of memory, which says nothing about the user's layers."""
-    return isinstance(error, torch.AcceleratorError) or is_out_of_memory(error)
+    return is_device_error(error) or is_out_of_memory(error)
 
 
 def _seed(device: torch.device, *parts: int) -> None:
