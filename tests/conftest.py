@@ -18,6 +18,7 @@ from typing import Any, Final
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before anything imports torch
 os.environ.setdefault("HOLDFAST_REPORT", "0")  # a report takes 5 MB, and there are hundreds of jobs
+os.environ["XDG_STATE_HOME"] = str(Path(__file__).parents[1] / "build" / "state")  # no secret in the real home
 # Scripts that the tests start import `support` too.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
 

@@ -17,7 +17,11 @@
 gpus=${SLURM_GPUS_PER_NODE:-1} # N or TYPE:N
 run=${RUN:-$SLURM_SUBMIT_DIR/run}
 
+# Only processes with this secret can join the job. srun passes the variable to every node.
+HOLDFAST_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
+export HOLDFAST_TOKEN
+
 # Without these three options srun kills all tasks when one node is lost.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 \
-    holdfast run --nproc-per-node "${gpus##*:}" \
+    holdfast run --require-auth --nproc-per-node "${gpus##*:}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@"

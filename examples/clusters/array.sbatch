@@ -21,8 +21,9 @@ task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
 end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$task" --format %e)}
 [[ $end =~ ^[0-9]+$ ]] && export SLURM_JOB_END_TIME=$end
 
+# Only hosts that can read the private file $run/.rendezvous.secret, which Holdfast creates, can join the job.
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
-    --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+    --require-auth --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@" &
 agent=$!
 

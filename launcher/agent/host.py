@@ -64,7 +64,8 @@ class HostServices:
         self.site = site
         self.job = job = bootstrap.job if bootstrap is not None else run.options.job
         run.use_folder_of(job)
-        self.token = token = bootstrap.token if bootstrap is not None else run.token
+        self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
+        run.admission.warn()
         saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
         max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity

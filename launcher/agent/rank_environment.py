@@ -44,8 +44,8 @@ class RankEnvironment:
             env.ADDRESS: site.address,
             env.HOST: str(site.index),
         }
-        # By default Gloo resolves the host's own name, which many systems map to 127.0.1.1.
-        if site.several and GLOO not in os.environ and (interface := interface_of(site.address)):
+        # By default Gloo resolves the host's own name, which may be 127.0.1.1 or, in a one-host job, a public address.
+        if (site.several or self.run.local) and GLOO not in os.environ and (interface := interface_of(site.address)):
             variables[GLOO] = interface
         if daemons.protector is not None:
             variables[env.PROTECTOR] = daemons.protector.name

@@ -20,6 +20,7 @@ from .exit_code import OnDisk
 from .forkserver.import_env import Setting
 from .forkserver.standby_pool import Zygote
 from .memory_dir.folder import MemoryFolder
+from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap
 from .services.checkpoint_options import Saving
 
@@ -55,10 +56,14 @@ class LocalRun:
     """What the agent or spare on this host was asked to do, and the outcome."""
 
     options: JobOptions
-    token: str = field(repr=False)
+    admission: Admission
     saving: Saving
     settings: tuple[Setting, ...] = ()
     """Changes that the script makes to its environment, which the fork server applies before it imports torch."""
+    local: bool = False
+    """Whether this is a one-host job that listens on loopback only."""
+    ranks_open_store: bool = False
+    """Whether the user has asked torch to let rank 0 open the store of `init_process_group`."""
     zygote: Zygote | None = None
     """A fork server that was started before the arguments were parsed."""
     memory: MemoryFolder | None = None

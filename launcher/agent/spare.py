@@ -22,6 +22,7 @@ from ..processes import tell
 from .host import HostServices
 from .host_spec import Site
 from .ranks.spawner import Program, may_fork, python_argv
+from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap, own_address, running
 from .rendezvous.store_deadlines import join_timeout_s
 from .run_context import LocalRun
@@ -36,13 +37,13 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
     """Serve a running job until it ends. Returns False if there is none, so that this host should start one."""
     from torch.distributed.run import parse_min_max_nnodes
 
-    several = parse_min_max_nnodes(arguments.nnodes)[1] > 1
+    several = parse_min_max_nnodes(arguments.nnodes)[1] > 1 and not run.local
     timeout_s = join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf)
     if arguments.join:
-        bootstrap = _ask(arguments.join)
+        bootstrap = _ask(arguments.join, run.admission)
     elif arguments.spare:
-        bootstrap = _await_job(run.options.endpoint, timeout_s)
-    elif several and (found := running(run.options.endpoint, timeout_s=timeout_s)) is not None:
+        bootstrap = _await_job(run.options.endpoint, run.admission, timeout_s)
+    elif several and (found := running(run.options.endpoint, run.admission, timeout_s=timeout_s)) is not None:
         bootstrap = found
     else:
         return False
@@ -50,9 +51,9 @@ def serve_as_spare(arguments: argparse.Namespace, run: LocalRun) -> bool:
     return True
 
 
-def _await_job(endpoint: str, timeout_s: float) -> Bootstrap:
+def _await_job(endpoint: str, admission: Admission, timeout_s: float) -> Bootstrap:
     logged = False
-    while (found := running(endpoint, spare=True, timeout_s=timeout_s)) is None:
+    while (found := running(endpoint, admission, spare=True, timeout_s=timeout_s)) is None:
         if not logged:
             tell(f"this spare is waiting for a job at the rendezvous {endpoint}")
             logged = True
@@ -60,15 +61,15 @@ def _await_job(endpoint: str, timeout_s: float) -> Bootstrap:
     return found
 
 
-def _ask(coordinator: str) -> Bootstrap:
-    token = os.environ.get(env.TOKEN, "")
-    if not token:
-        raise ConfigError(f"--join needs {env.TOKEN}, the secret with which the job was started")
+def _ask(coordinator: str, admission: Admission) -> Bootstrap:
+    if admission.secret.origin != "given":
+        raise ConfigError(f"--join needs {env.TOKEN} or --token-file, the secret with which the job was started")
+    token = admission.token
     try:
         with ControlClient(coordinator, token) as client:
             state = client.status(JOIN_S, wait=True)  # it may be about to take over
     except PeerLost as error:
-        raise ConfigError(f"--join: no coordinator answers at {coordinator}: {error}") from None
+        raise ConfigError(f"--join: no coordinator answers at {coordinator} to this secret: {error}") from None
     if state.get("standby"):
         raise ConfigError(
             f"--join: the coordinator at {coordinator} is not the leader; holdfast status shows the leader"

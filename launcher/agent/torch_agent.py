@@ -35,6 +35,7 @@ from .host import HostServices
 from .host_spec import Site
 from .ranks.spawner import Program, may_fork, python_argv
 from .rendezvous.bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
+from .rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store
 from .restarts import Restarts
 from .run_context import LocalRun
 from .startup_guard import StartupGuard
@@ -53,6 +54,7 @@ class HoldfastAgent(LocalElasticAgent):
         self._host: HostServices | None = None
         self._epoch = 0
         self._restarts = Restarts()
+        self._rank_store: Any = None
         self._left_rendezvous = False
         self._stopped = False  # by a signal
         spec = self._worker_group.spec
@@ -73,8 +75,17 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         self._guard.watch(None)
-        with self._guard.rendezvous(worker_group.spec.rdzv_handler):
+        run, handler = self._local_run, worker_group.spec.rdzv_handler
+        # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
+        own_store = run.local and not run.ranks_open_store and handler.get_backend() == "c10d"
+        with (
+            self._guard.rendezvous(handler),
+            torch_compat.extra_environment({UNSHARED_STORE: "1"} if own_store else {}),
+        ):
             super()._rendezvous(worker_group)
+        if own_store:  # a new one for each start, so that ranks do not read the addresses of dead ranks
+            self._rank_store = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
+            worker_group.master_addr, worker_group.master_port = LOOPBACK, self._rank_store.port
 
     def _awaited(self) -> bool:
         site = self._host.site if self._host is not None else None
@@ -85,8 +96,10 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         spec = worker_group.spec
+        sharing = {UNSHARED_STORE: "0"} if self._rank_store is not None else {}
         if not isinstance(spec.entrypoint, str):
-            return super()._start_workers(worker_group)  # type: ignore[no-any-return]
+            with torch_compat.extra_environment(sharing):
+                return super()._start_workers(worker_group)  # type: ignore[no-any-return]
         if self._host is not None and self._host.memory is not None:
             self._host.memory.restart()
         with self._guard.exchange():
@@ -98,9 +111,10 @@ class HoldfastAgent(LocalElasticAgent):
         self._guard.may_restart = self._remaining_restarts > 0
         self._guard.watch(self._host)
         if self._host.site.leads and self._host.site.several:
-            publish(self._restarts.store, self._host.bootstrap(), ALONE if self._host.site.hosts == 1 else PLAIN)
+            phase = ALONE if self._host.site.hosts == 1 else PLAIN
+            publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
         self._restarts.begin(self._host)
-        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch)
+        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing
         if self._protects and NCCL_ERRORS not in os.environ:
             ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
         supervisor.attached = False
@@ -120,7 +134,7 @@ class HoldfastAgent(LocalElasticAgent):
         return pids
 
     def _open_host(self, worker_group: WorkerGroup) -> HostServices:
-        spec, options = worker_group.spec, self._local_run.options
+        spec, options, admission = worker_group.spec, self._local_run.options, self._local_run.admission
         assert isinstance(spec.entrypoint, str)
         site = Site(
             index=int(worker_group.group_rank or 0),
@@ -134,7 +148,9 @@ class HoldfastAgent(LocalElasticAgent):
         if site.several:
             site = replace(site, address=own_address(options.local_address, options.endpoint))
         with self._guard.exchange():
-            bootstrap = None if site.leads else receive(self._restarts.store)
+            if site.several:
+                admission.agree(self._restarts.gather)
+            bootstrap = None if site.leads else receive(self._restarts.store, admission)
         return HostServices(self._local_run, site, bootstrap)
 
     def _leave_rendezvous(self) -> None:

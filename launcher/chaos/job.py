@@ -138,8 +138,8 @@ class JobUnderTest:
         paths = [base / own.parent.name / own.name for base in bases] or [own]
         entries = [entry for path in paths if (entry := registry.read(path)) and registry.is_alive(entry)]
         self.records |= {entry.events for entry in entries if entry.events}
-        for address in {entry.coordinator for entry in entries}:
-            yield ControlClient(address, self._token)
+        for address, token in {(entry.coordinator, entry.token) for entry in entries}:
+            yield ControlClient(address, token)
 
     def status(self) -> Status | None:
         """Return the leader's status, or None if no leader responds."""

@@ -14,6 +14,7 @@ import secrets
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
@@ -28,7 +29,10 @@ from holdfast.proto.recovery.fallback import MODES
 
 from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
+from ..agent.rendezvous.admission import Admission
 from ..agent.rendezvous.bootstrap import endpoint_of
+from ..agent.rendezvous.identity import identity_of
+from ..agent.rendezvous.secret import folder_secret, given_secret, home_secret
 from ..agent.services import checkpoint_options
 from ..options import DEFAULT, MANAGED_BUDGET, JobOptions, Limits, Recovering
 from .values import given_options, naming, unused_options
@@ -73,7 +77,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="SPEC",
         help="faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill",
     )
-    add("--metrics", default="", metavar="[HOST:]PORT", help="serve /metrics for Prometheus and /healthz over HTTP")
+    add(
+        "--metrics",
+        default="",
+        metavar="[HOST:]PORT",
+        help="serve /metrics for Prometheus and /healthz over HTTP (default HOST: all addresses, or 127.0.0.1 in a "
+        "one-host job)",
+    )
     add("--snapshots", choices=("on", "off"), default="on", help="take in-memory snapshots (default on)")
     add(
         "--transport",
@@ -192,11 +202,19 @@ def _add_hosts(add: Callable[..., object]) -> None:
         default="",
         metavar="HOST:PORT",
         help="join a running job whose rendezvous is gone, through the coordinator that holdfast status shows; needs "
-        "HOLDFAST_TOKEN",
+        "HOLDFAST_TOKEN or --token-file",
     )
 
 
 def _add_security(add: Callable[..., object]) -> None:
+    add(
+        "--token-file",
+        default="",
+        metavar="FILE",
+        help="file with the secret that admits a host to the job (default: HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE, or a "
+        "private file that Holdfast creates beside --rdzv-file or in your home folder)",
+    )
+    add("--require-auth", action="store_true", help="fail instead of warning if the hosts share no private secret")
     add(
         "--encrypt-transfers",
         action="store_true",
@@ -299,6 +317,16 @@ def tls_variables(arguments: argparse.Namespace, environment: Mapping[str, str])
     if variables and missing:
         raise ConfigError(f"--tls-cert, --tls-key and --tls-ca must be given together; add {' and '.join(missing)}")
     return variables | ({env.ENCRYPT_TRANSFERS: "1"} if arguments.encrypt_transfers else {})
+
+
+def plan_admission(arguments: argparse.Namespace, environment: Mapping[str, str], *, several: bool) -> Admission:
+    """Find this host's secret. It creates a file only if the job may have `several` hosts. Raises ConfigError."""
+    secret = given_secret(arguments.token_file, environment)
+    if secret is None and (several or arguments.spare) and not arguments.join:
+        file = arguments.rdzv_file
+        secret = folder_secret(Path(file).absolute()) if file else home_secret(environment)
+    place = arguments.rdzv_file or endpoint_of(arguments)
+    return Admission(secret, identity_of(arguments, environment), place, required=arguments.require_auth)
 
 
 def plan_recovering(arguments: argparse.Namespace) -> Recovering:

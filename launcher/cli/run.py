@@ -17,7 +17,6 @@ import importlib.util
 import io
 import os
 import re
-import secrets
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -29,7 +28,6 @@ from typing import Final, NoReturn
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.ckpt.util.gc_pause import uncollected
-from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
@@ -41,11 +39,12 @@ from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, 
 from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
+from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
 from ..agent.run_context import LocalRun, RunFolder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
 from ..processes import tell
-from .arguments import add_options, job_options, parse_on_cluster, tls_variables, unused_run_options
+from .arguments import add_options, job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
 from .run_help import arrange_help
 
 LAST_CALL_S: Final = 30.0  # torchrun's default for last_call_timeout
@@ -115,12 +114,15 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     settings = _settings(arguments)
     if settings.open:
         options = replace(options, standbys=0)
-    token = os.environ.get(env.TOKEN) or secrets.token_hex(16)
     saving = plan_saving(arguments, most)
     end_time = scheduler_env.end_time(os.environ)
+    local = is_local_job(arguments, most)
+    admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
     if unused:
         tell(f"warning: {'; '.join(unused)}")
-    return arguments, LocalRun(options=options, token=token, saving=saving, settings=settings.given, end_time=end_time)
+    return arguments, LocalRun(
+        options=options, admission=admission, local=local, saving=saving, settings=settings.given, end_time=end_time
+    )
 
 
 def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
@@ -220,7 +222,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
         arguments.max_restarts = 0
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
-        with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments.metrics, run):
+        with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments, run):
             for number in tuple(early):
                 signal.raise_signal(number)
             _take_part(arguments, run)
@@ -279,12 +281,14 @@ def _take_part(arguments: argparse.Namespace, run: LocalRun) -> None:
     """Start a job with the other hosts, or join the running job as a spare."""
     from ..agent.spare import serve_as_spare
 
-    if arguments.nnodes not in ("1", "1:1"):
+    if run.local:
+        torch_compat.use_store(bound_store)
+    elif arguments.nnodes not in ("1", "1:1"):
         if arguments.rdzv_file:
             return _meet_by_file(arguments, run)
         if scheduler_env.dns_may_lag(os.environ):
             await_name(run.options.endpoint, run.options.host_wait_s)
-        place(arguments)
+        place(arguments, run.admission)
     if not serve_as_spare(arguments, run):
         _start(arguments, run)
 
@@ -318,7 +322,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
     last_call = re.search(r"last_call_timeout=(\d+)", arguments.rdzv_conf)
     run_id = "" if arguments.rdzv_id == "none" else arguments.rdzv_id
     path = Path(arguments.rdzv_file).absolute()
-    rendezvous = FileRendezvous(path, run_id, run.options, lambda: run.host)
+    rendezvous = FileRendezvous(path, run_id, run.options, run.admission, lambda: run.host)
     code, finished = None, False
     try:
         least = least if run.options.max_hosts else max(least, 2)  # only an elastic job grows from one host
@@ -342,12 +346,14 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a requeued job resumes
 
 
-def _metrics(bind: str, run: LocalRun) -> contextlib.AbstractContextManager[object]:
+def _metrics(arguments: argparse.Namespace, run: LocalRun) -> contextlib.AbstractContextManager[object]:
     """Serve metrics. This starts before the rendezvous, which may take longer than a liveness probe waits."""
-    if not bind:
+    if not (bind := arguments.metrics):
         return contextlib.nullcontext()
     from ..agent.telemetry.metrics import serving
 
+    if run.local and bind.isdecimal() and not arguments.rdzv_file:  # a cluster's probes come from another address
+        bind = f"{LOOPBACK}:{bind}"
     return serving(bind, lambda: not run.host or run.host.is_alive(), lambda: run.host.status() if run.host else None)
 
 
@@ -422,7 +428,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Entry point of `holdfast run`. Returns the exit code."""
     argv = sys.argv[1:] if argv is None else list(argv)
     # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
-    os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
+    os.environ.setdefault(UNSHARED_STORE, "1")
     # PID 1 never receives a signal for which it has no handler, and raising here would break the import of torch.
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
@@ -433,7 +440,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     run = None
     try:
         arguments, run = parse(argv)
-        run.zygote = zygote
+        run.zygote, run.ranks_open_store = zygote, ranks_open_store
         if quiet:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
         launch(arguments, run, early)

@@ -95,8 +95,8 @@ def launch(
     Args:
         script: Path of the training script.
         arguments: Command-line arguments for the script.
-        storage: A folder shared by all nodes, for checkpoints, the event log and the rendezvous. A later call with the
-            same folder resumes the job.
+        storage: A folder shared by all nodes, for checkpoints, the event log, the rendezvous and the secret that
+            admits a node. A later call with the same folder resumes the job.
         nnodes: Number of nodes that train.
         nproc_per_node: Number of ranks on each node.
         spares: Number of additional nodes that wait to replace lost ones. Requires `nnodes` of at least 2.

@@ -69,7 +69,7 @@ class Pod:
     """Pod number `index` of a manifest's Job, at the address of host `on`."""
 
     def __init__(self, hosts: Hosts, training: Training, kind: str, index: int, on: int, *, bare: bool = False) -> None:
-        """`bare`: without --rdzv-file and --local-addr, as under Kubeflow's own runtime."""
+        """`bare`: with a Secret, and without --rdzv-file and --local-addr, as under Kubeflow's own runtime."""
         self.host, self.index, self._job = hosts[on], index, JOBS[kind]
         self._spec = self._job["template"]["spec"]
         (self._container,) = self._spec["containers"]
@@ -81,6 +81,7 @@ class Pod:
         }
         env = {one["name"]: fields[one["valueFrom"]["fieldRef"]["fieldPath"]] for one in self._container["env"]}
         env |= {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "PATH": f"{training.folder}/bin:{os.environ['PATH']}"}
+        env |= {"HOLDFAST_TOKEN": "from a Secret"} if bare else {}
         trainer = TRAINJOB["spec"]["trainer"]
         if kind == "trainjob":
             env |= {"PET_NNODES": str(trainer["numNodes"]), "PET_NPROC_PER_NODE": "1"}

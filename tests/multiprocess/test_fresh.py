@@ -22,7 +22,7 @@ from support import jobs  # noqa: E402
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli", "run"]
-OURS = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "TORCHELASTIC_USE_AGENT_STORE"}
+OURS = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "TORCHELASTIC_USE_AGENT_STORE", "MASTER_ADDR", "GLOO_SOCKET_IFNAME"}
 """Variables that differ, beside HOLDFAST_*: docs/reference/torchrun-compatibility.md."""
 PER_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
 

@@ -17,7 +17,7 @@ from support.hosts import wait_for  # noqa: E402
 from support.loopback import LoopbackJob  # noqa: E402
 
 DEADLINE_S = 120.0
-TOKEN = "test-token"
+TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token
 SCRIPT = """
 import hashlib, pathlib, sys, time, torch, holdfast
 kind, folder = sys.argv[1], pathlib.Path(sys.argv[2])

@@ -21,7 +21,7 @@ from support.jobs import reference  # noqa: E402
 START_S, END_S = 240.0, 240.0
 STEPS = 24
 WIDTH = 300  # 6.5 MB of state: images of several blocks
-TOKEN = "of-replicated-jobs"
+TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token
 ASK = """
 import json, sys
 from holdfast.ckpt.parity.client import ProtectorClient

@@ -11,7 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,13 +38,21 @@ class LoopbackJob:
         self._reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._reserved.bind(("127.0.0.1", 0))
 
-    def start(self, host: int, *arguments: str) -> None:
+    @property
+    def port(self) -> int:
+        """The port of the rendezvous."""
+        return int(self._reserved.getsockname()[1])
+
+    def start(self, host: int, *arguments: str, meet: bool = True, variables: Mapping[str, str] | None = None) -> None:
+        """Start a host. Without `meet`, it gets none of the options that name the job and its rendezvous."""
         own = self.folder / f"host{host}"
         own.mkdir(parents=True, exist_ok=True)
-        meet = ["--nnodes", str(self.hosts), "--node-rank", str(host), "--master-addr", "127.0.0.1"]
-        meet += ["--master-port", str(self._reserved.getsockname()[1]), "--job-id", self.name]
-        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", *meet, "--events", str(own / "events.jsonl")]
+        place = ["--nnodes", str(self.hosts), "--node-rank", str(host), "--master-addr", "127.0.0.1"]
+        place += ["--master-port", str(self.port), "--job-id", self.name]
+        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", *(place if meet else ())]
+        command += ["--events", str(own / "events.jsonl")]
         env = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": str(own), "TMPDIR": str(own)}
+        env |= variables or {}
         with (own / "output").open("wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             self.agents[host] = warm.Popen(

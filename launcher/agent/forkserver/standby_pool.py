@@ -36,7 +36,19 @@ ZYGOTE_RETRY_MOST_S: Final = 60.0
 ASSIGN_TIMEOUT_S: Final = 2.0
 SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
 FLAGS: Final = frozenset(  # options without a value; a test compares them with the parser's
-    ["-h", "--help", "-m", "--module", "--no-python", "--run-path", "--virtual-local-rank", "--standalone", "--spare"]
+    [
+        "-h",
+        "--help",
+        "-m",
+        "--module",
+        "--no-python",
+        "--run-path",
+        "--virtual-local-rank",
+        "--standalone",
+        "--spare",
+        "--require-auth",
+        "--encrypt-transfers",
+    ]
 )
 ROOM: Final = "." * 200
 ZYGOTE_ENVIRONMENT: Final = {

@@ -26,6 +26,7 @@ from ..forkserver.run_script import Assignment
 from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
 from ..gpus import place_variables
+from ..rendezvous.loopback import bound_store
 from ..torch_compat import numa_command, numa_cpus
 from .watcher import Slot
 
@@ -136,11 +137,7 @@ class Starter:
 
     def open_store(self, address: str) -> str:
         """Open a store on a free port for the ranks that start now. It replaces the store of the previous ranks."""
-        import torch.distributed as dist
-
-        self._opened = dist.TCPStore(  # type: ignore[attr-defined]
-            address, 0, is_master=True, wait_for_workers=False
-        )
+        self._opened = bound_store(address, 0, is_master=True, wait_for_workers=False)
         return join(address, self._opened.port)
 
     def meet(self, store: str, order: Adopt) -> None:

@@ -3,8 +3,8 @@
     first host ── publish ──▶ rendezvous store    ──▶ receive ── the other hosts
                           └─▶ rendezvous endpoint ──▶ running ── hosts that arrive later (spares, returning hosts)
 
-Anyone who can reach the rendezvous can read the job's token there, like all of torchrun's data. If HOLDFAST_TOKEN is
-set to the same secret on every host, the token is not published.
+Anyone who can reach the rendezvous can read and write it, so the job's token is never published. Each host derives it
+from what is (admission.py).
 """
 
 from __future__ import annotations
@@ -12,25 +12,24 @@ from __future__ import annotations
 import argparse
 import contextlib
 import ipaddress
-import json
-import os
 import socket
 import threading
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import readable
-from holdfast.proto import env
 from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
 
 from ...processes import tell
 from ..torch_compat import guesses_store_is_local
+from .admission import Admission
 from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
 
 KEY: Final = "holdfast/bootstrap"
+NOTICE: Final = "holdfast/notice"
 PHASE: Final = "holdfast/phase"
 PLAIN, MANAGED, MEETING = b"plain", b"managed", b"meeting"
 """Phases: no rank has protected its state yet; ranks have, and the job accepts spares; a new rendezvous is under way.
@@ -48,7 +47,7 @@ class Bootstrap:
     """The information that a host needs to join a job."""
 
     job: str
-    token: str
+    token: str = field(repr=False)
     coordinator: str
     host: str
     world_size: int
@@ -59,27 +58,23 @@ class Bootstrap:
     max_ranks: int = 0
     """The number of ranks that the job may grow to."""
 
-    def encoded(self) -> str:
-        """Encode as JSON. The token is omitted if every host has it in its environment."""
-        public = replace(self, token="") if os.environ.get(env.TOKEN) else self
-        return json.dumps(asdict(public))
+    def encoded(self, admission: Admission) -> str:
+        """Encode everything except the token, so that other hosts can verify it."""
+        return admission.describe({name: value for name, value in asdict(self).items() if name != "token"})
 
     @staticmethod
-    def decoded(text: str | bytes) -> Bootstrap:
-        """Decode from JSON. Raises ConfigError."""
+    def decoded(text: str | bytes, admission: Admission) -> Bootstrap:
+        """Decode, and derive the token. Raises ConfigError if this host is not admitted."""
+        fields = admission.accept(text)
         try:
-            found = Bootstrap(**json.loads(text))
-        except (ValueError, TypeError) as error:
+            return Bootstrap(**fields, token=admission.token)
+        except TypeError as error:
             raise ConfigError(f"the rendezvous holds something other than a Holdfast job: {error}") from None
-        token = found.token or os.environ.get(env.TOKEN, "")
-        if not token:
-            raise ConfigError(f"the first host was started with {env.TOKEN} set: set it to the same secret here")
-        return replace(found, token=token)
 
 
-def publish(store: Any, bootstrap: Bootstrap, phase: bytes) -> None:
+def publish(store: Any, bootstrap: Bootstrap, phase: bytes, admission: Admission) -> None:
     """Publish the job to the hosts of this rendezvous and to those that arrive after it."""
-    text = bootstrap.encoded()
+    text = bootstrap.encoded(admission)
     announce(store, phase)
     store.set(KEY, text)
     _base(store).set(KEY, text)
@@ -100,9 +95,9 @@ def _base(store: Any) -> Any:
     return _base(store.underlying_store) if hasattr(store, "underlying_store") else store
 
 
-def receive(store: Any) -> Bootstrap:
-    """Wait for what the first host publishes. Raises ConfigError if this host cannot reach it."""
-    found = Bootstrap.decoded(store.get(KEY))
+def receive(store: Any, admission: Admission) -> Bootstrap:
+    """Wait for what the first host publishes. Raises ConfigError if this host cannot join or reach it."""
+    found = Bootstrap.decoded(store.get(KEY), admission)
     if found.host != socket.gethostname() and found.coordinator.startswith(("127.", "localhost", "[::1]")):
         raise ConfigError(
             f"the coordinator on {found.host} listens on {found.coordinator}, which this host cannot reach; "
@@ -111,13 +106,13 @@ def receive(store: Any) -> Bootstrap:
     return found
 
 
-def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) -> Bootstrap | None:
+def running(endpoint: str, admission: Admission, *, spare: bool = False, timeout_s: float = JOIN_S) -> Bootstrap | None:
     """The job at this rendezvous, if one is running and accepts spares. Waits until that is known.
 
     A job that is ALONE is asked to restart with this host, unless this host is a `spare`.
 
     Raises:
-        ConfigError: The job's coordinator is unreachable.
+        ConfigError: This host is not admitted, or the job's coordinator is unreachable.
         TryAgain: The rendezvous accepts a connection and then does not answer for `timeout_s`.
     """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -129,6 +124,7 @@ def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) ->
             store = TCPStore(host, port, is_master=False, timeout=timedelta(seconds=CONNECT_S))
             if not store.check([KEY]):
                 return None
+            admission.accept(store.get(KEY))  # first, so that a host of another job changes nothing
             phase = store.get(PHASE)
         if phase == PLAIN:
             tell(f"a job is running at {endpoint}: this host joins when its ranks protect their state or restart")
@@ -144,7 +140,7 @@ def running(endpoint: str, *, spare: bool = False, timeout_s: float = JOIN_S) ->
                 with deadline(endpoint, timeout_s):
                     phase = store.get(PHASE)
         with deadline(endpoint, timeout_s):
-            return receive(store) if phase == MANAGED else None
+            return receive(store, admission) if phase == MANAGED else None
     except (OSError, ValueError, RuntimeError):
         return None
 
@@ -209,12 +205,18 @@ def endpoint_of(arguments: argparse.Namespace) -> str:
     return arguments.rdzv_endpoint or join(arguments.master_addr, arguments.master_port)
 
 
-def place(arguments: argparse.Namespace) -> None:
+def place(arguments: argparse.Namespace, admission: Admission) -> None:
     """Pass to torch's rendezvous the addresses that it would otherwise guess from host names, which may not resolve.
 
-    Also set a deadline for its first connection, which the c10d backend makes before there is an agent to guard it.
+    Also set a deadline for its first connection, which the c10d backend makes before there is an agent to guard it,
+    and make a host of another job leave at that point, before torch counts it.
     """
-    bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf))
+    same_arguments = arguments.rdzv_backend != "static"  # with --node-rank, each host has a command of its own
+
+    def enter(store: Any) -> None:
+        admission.check_notice(store.compare_set(NOTICE, "", admission.notice()), same_arguments=same_arguments)
+
+    bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf), enter)
     endpoint = endpoint_of(arguments)
     arguments.local_addr = own_address(arguments.local_addr or "", endpoint)
     if arguments.rdzv_backend == "c10d" and "is_host" not in arguments.rdzv_conf:

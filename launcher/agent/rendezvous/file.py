@@ -4,6 +4,7 @@
     missing or stale    starts a round: opens a lobby, and assigns node ranks once enough hosts are in it
     gathering           waits in that lobby; a host that leaves meanwhile is not counted
     running             joins the leader as a spare (spare.py)
+    another job's       exits, once a write shows that the other job is alive
     ended               exits with the job's code if it has the same --rdzv-id, since it was still queued at the end
 
 Hosts with a node rank then go through torchrun's static rendezvous. After that, the leader's host keeps the file up to
@@ -35,6 +36,7 @@ from ...options import JobOptions
 from ...processes import tell
 from ..control.liveness_port import refuses
 from ..run_context import RunningHost
+from .admission import Admission, OtherJob
 from .bootstrap import CONNECT_S, Bootstrap, own_address
 from .file_format import RendezvousFile, Round
 
@@ -58,12 +60,16 @@ class NodeRank:
 class FileRendezvous:
     """One host's side of the rendezvous."""
 
-    def __init__(self, path: Path, run_id: str, options: JobOptions, host: Callable[[], RunningHost | None]) -> None:
+    def __init__(
+        self, path: Path, run_id: str, options: JobOptions, admission: Admission, host: Callable[[], RunningHost | None]
+    ) -> None:
         """`run_id` is shared by all starts of one job and by no other job. It is empty if there is no such name."""
         self._file = RendezvousFile(path)
         self._run_id = run_id
         self._options = options
+        self._admission = admission
         self._host = host
+        self._foreign: Round | None = None  # the last state of a round to which this host is not admitted
         self._deadline = time.monotonic() + options.host_wait_s
         self._seen: tuple[Round | None, float] = (None, 0.0)
         self._round: Round | None = None  # the round that this host is part of
@@ -78,8 +84,8 @@ class FileRendezvous:
         A job starts when it has `most` hosts, or `last_call_s` after it had `least`. A `spare` takes no place.
 
         Raises:
-            ConfigError: The file cannot be used.
-            TryAgain: --host-wait has passed.
+            ConfigError: The file cannot be used, or its job has another secret.
+            TryAgain: --host-wait has passed, or another job is using the file.
         """
         try:
             self._file.path.parent.mkdir(parents=True, exist_ok=True)
@@ -90,7 +96,7 @@ class FileRendezvous:
                 met: NodeRank | Bootstrap | None = None
                 if found is None or self._is_stale(found):
                     met = None if spare else self._begin(found, least, most, last_call_s)
-                elif met := (self._join(found) if found.bootstrap else None if spare else self._queue(found)):
+                elif met := self._enter(found, spare=spare):
                     self._round = found
                 if met is not None:
                     self._thread.start()
@@ -131,8 +137,22 @@ class FileRendezvous:
         if time.monotonic() > self._deadline:
             raise TryAgain(f"--rdzv-file {self._file.path}: {what} after {self._options.host_wait_s:g} s (--host-wait)")
 
-    def _join(self, found: Round) -> Bootstrap | None:
-        bootstrap = Bootstrap.decoded(found.bootstrap)
+    def _enter(self, found: Round, *, spare: bool) -> NodeRank | Bootstrap | None:
+        """Join or queue for a round that is not stale. Returns None if this host should read the file again."""
+        try:
+            if found.bootstrap:
+                return self._join(Bootstrap.decoded(found.bootstrap, self._admission))
+            self._admission.check_notice(found.notice)
+        except ConfigError as error:
+            before, self._foreign = self._foreign, found
+            if before is None or before.name != found.name or before == found:
+                return None  # the other job may be dead, and then its round becomes stale
+            if isinstance(error, OtherJob):  # it may be this job's predecessor, which a scheduler is still stopping
+                raise TryAgain(error.message) from None
+            raise
+        return None if spare else self._queue(found)
+
+    def _join(self, bootstrap: Bootstrap) -> Bootstrap | None:
         with contextlib.suppress(PeerLost), ControlClient(bootstrap.coordinator, bootstrap.token) as client:
             if not client.status(CONNECT_S).get("standby"):
                 return bootstrap
@@ -159,7 +179,8 @@ class FileRendezvous:
 
         address = own_address(self._options.local_address, "")
         listener, where = listen(address, backlog=socket.SOMAXCONN)
-        new = Round(name=secrets.token_hex(16), run_id=self._run_id, lobby=where, doors=[where])
+        notice = self._admission.notice()
+        new = Round(name=secrets.token_hex(16), run_id=self._run_id, notice=notice, lobby=where, doors=[where])
         with contextlib.closing(Lobby(listener, new.name)) as lobby:
             if not self._file.begin(new, stale) or not self._gather(lobby, new, least, most, last_call_s):
                 return None
@@ -204,7 +225,7 @@ class FileRendezvous:
                 host.end(TryAgain("no coordinator answers, and other hosts are restarting the job from disk"))
             leading = host.leading() if host is not None else None
             if leading is not None:
-                current = replace(current, lobby="", bootstrap=leading[0].encoded(), doors=leading[1])
+                current = replace(current, lobby="", bootstrap=leading[0].encoded(self._admission), doors=leading[1])
             self._is_writer = leading is not None or (self._is_writer and not current.bootstrap)
             if self._is_writer and (current != self._round or time.monotonic() - written_at > BEAT_S):
                 self._round, written_at = replace(current, beat=current.beat + 1), time.monotonic()

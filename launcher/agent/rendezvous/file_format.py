@@ -8,7 +8,7 @@ link(2) fails if the name exists, even on NFS and on file systems without locks.
 
 * A round has at most one successor, and a late write of an old round never hides a newer one.
 * Clocks of different hosts are never compared.
-* Only the owner can read the files, which contain the job's token.
+* Only the owner can read the files, which contain neither the job's secret nor its token.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ class Round:
     name: str
     """A random name."""
     run_id: str = ""
+    notice: str = ""
+    """`Admission.notice()` of the host that started the round."""
     lobby: str = ""
     """HOST:PORT where hosts gather, until the job has enough."""
     bootstrap: str = ""

@@ -10,7 +10,7 @@ import contextlib
 import os
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
@@ -80,13 +80,17 @@ def deadline(endpoint: str, seconds: float) -> Iterator[None]:
         raise _no_answer(endpoint, seconds)
 
 
-def bound_connecting(seconds: float) -> None:
-    """Make torch's rendezvous backends give up on a store that does not answer within `seconds`."""
-    use_store(partial(_open_store, seconds))
+def bound_connecting(seconds: float, enter: Callable[[Any], None] = lambda store: None) -> None:
+    """Make torch's rendezvous backends give up on a store that does not answer within `seconds`.
+
+    `enter` is called with the store before it counts this host among its clients, and may raise.
+    """
+    use_store(partial(_open_store, seconds, enter))
 
 
 def _open_store(
     seconds: float,
+    enter: Callable[[Any], None],
     host: str,
     port: int,
     world_size: int | None = None,
@@ -98,9 +102,16 @@ def _open_store(
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     if is_master:
-        return TCPStore(host, port, world_size, True, timeout, **options)
+        store = TCPStore(host, port, None, True, timeout, **options)
+        enter(store)
+        # torch asks for a multi-tenant server, so a second store shares it. That one waits for the other hosts.
+        return store if world_size is None else TCPStore(host, store.port, world_size, True, timeout, **options)
     with deadline(join(host, port), seconds):
-        store = TCPStore(host, port, world_size, False, min(timeout, timedelta(seconds=seconds)), **options)
+        connect_timeout = min(timeout, timedelta(seconds=seconds))
+        store = TCPStore(host, port, None, False, connect_timeout, **options)
+        enter(store)
+        if world_size is not None:
+            store = TCPStore(host, port, world_size, False, connect_timeout, **options)
     store.set_timeout(timeout)
     return store
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import json
 import signal
 import socket
 import time
@@ -19,8 +20,11 @@ import pytest
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher import scheduler_env as scheduler
 from holdfast.launcher.agent.preemption import TimeLimit
+from holdfast.launcher.agent.rendezvous.admission import Admission
 from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
+from holdfast.launcher.agent.rendezvous.identity import Identity
+from holdfast.launcher.agent.rendezvous.secret import folder_secret
 from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
@@ -32,6 +36,8 @@ from holdfast.launcher.options import JobOptions
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, TryAgain
+
+from support.hosts import wait_for
 
 SRUN = {
     "SLURM_JOB_ID": "1234567", "SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID": "2",
@@ -101,7 +107,8 @@ def comer(tmp_path: Path) -> Iterator[Any]:
 
         def make(run_id: str = "a", **options: float) -> FileRendezvous:
             asked = JobOptions(local_address="127.0.0.1", **{"host_wait_s": 60.0, **options})
-            made = FileRendezvous(tmp_path / "file", run_id, asked, lambda: None)
+            admission = Admission(folder_secret(tmp_path / "file"), Identity(run_id), "file")
+            made = FileRendezvous(tmp_path / "file", run_id, asked, admission, lambda: None)
             stack.callback(made.close, None)
             return made
 
@@ -128,6 +135,29 @@ def test_a_round_with_an_open_port_is_replaced_only_after_writes_stop(comer: Any
         with pytest.raises(TryAgain, match="no job that this host can join"):
             comer(host_wait_s=0.2).meet(1, 2, 0.0, spare=False)
         assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
+
+
+def test_a_host_of_another_job_leaves_a_live_round_without_taking_a_place(comer: Any, tmp_path: Path) -> None:
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(comer("a").meet, 2, 2, 0.0, spare=False)
+        wait_for((tmp_path / "file").exists, 30.0)
+        try:
+            with pytest.raises(TryAgain, match=r"not admitted.*has --rdzv-id a, not b"):
+                comer("b").meet(2, 2, 0.0, spare=False)
+        finally:
+            second = comer("a").meet(2, 2, 0.0, spare=False)
+        assert (first.result().rank, second.rank) == (0, 1)
+
+
+def test_a_file_from_before_admission_still_opens_and_its_token_is_not_used(comer: Any, tmp_path: Path) -> None:
+    job = {"job": "j", "token": "published", "coordinator": "127.0.0.1:1", "host": "h", "world_size": 2}
+    listener, liveness_port = listen("127.0.0.1")
+    old = {"name": "old", "run_id": "a", "lobby": "", "bootstrap": json.dumps(job), "doors": [liveness_port], "beat": 3}
+    (tmp_path / "file").write_text(json.dumps(old | {"exit_code": 1}))
+    assert comer().meet(2, 2, 0.0, spare=False) == 1
+    (tmp_path / "file").write_text(json.dumps(old | {"exit_code": None}))
+    with listener:
+        assert comer(host_lease_s=0.1).meet(1, 2, 0.0, spare=False).hosts == 1
 
 
 @pytest.mark.parametrize("text", ["", "notes", "[]", '{"name": "../x"}'])

@@ -12,6 +12,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from holdfast.launcher.agent.host_spec import Site
+from holdfast.launcher.agent.rendezvous.admission import Admission
 from holdfast.launcher.agent.rendezvous.bootstrap import (
     ALONE,
     MANAGED,
@@ -22,17 +23,20 @@ from holdfast.launcher.agent.rendezvous.bootstrap import (
     publish,
     running,
 )
+from holdfast.launcher.agent.rendezvous.identity import Identity
+from holdfast.launcher.agent.rendezvous.secret import Secret
 from holdfast.launcher.cli.run import parse
 from holdfast.proto.errors import ConfigError
 
 from support.hosts import wait_for
 
+SECRET = Secret("token", "given", "a test")
+HOST = Admission(SECRET, Identity(), "the store")
 JOB = Bootstrap("job", "token", "10.0.0.1:7", "another host", world_size=1)
 
 
 @pytest.fixture
-def store(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.delenv("HOLDFAST_TOKEN", raising=False)
+def store() -> Any:
     return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=30))
 
 
@@ -57,10 +61,10 @@ def test_a_single_host_listens_beyond_loopback_only_if_its_job_can_grow(options:
 def test_an_arriving_host_requests_a_restart_and_follows_the_jobs_response(
     store: Any, answer: bytes, found: Bootstrap | None
 ) -> None:
-    publish(store, JOB, ALONE)
+    publish(store, JOB, ALONE, HOST)
     assert not is_awaited(store)
     with ThreadPoolExecutor() as pool:
-        coming = pool.submit(running, f"127.0.0.1:{store.port}")
+        coming = pool.submit(running, f"127.0.0.1:{store.port}", HOST)
         try:
             wait_for(lambda: is_awaited(store), 30.0)
         finally:
@@ -69,6 +73,13 @@ def test_an_arriving_host_requests_a_restart_and_follows_the_jobs_response(
 
 
 def test_a_job_that_listens_on_loopback_of_another_host_is_refused_with_advice(store: Any) -> None:
-    publish(store, replace(JOB, coordinator="127.0.0.1:7"), MANAGED)
+    publish(store, replace(JOB, coordinator="127.0.0.1:7"), MANAGED, HOST)
     with pytest.raises(ConfigError, match="give --local-addr"):
-        running(f"127.0.0.1:{store.port}")
+        running(f"127.0.0.1:{store.port}", HOST)
+
+
+def test_a_host_that_is_not_admitted_does_not_make_the_job_restart(store: Any) -> None:
+    publish(store, JOB, ALONE, HOST)
+    with pytest.raises(ConfigError, match="not admitted"):
+        running(f"127.0.0.1:{store.port}", Admission(replace(SECRET, key="another"), Identity(), "the store"))
+    assert not is_awaited(store)
