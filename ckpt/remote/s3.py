@@ -57,6 +57,10 @@ class S3Store:
         self._fs = s3fs.S3FileSystem(skip_instance_cache=True, use_listings_cache=False, config_kwargs=config)
         self._fs.retries = 1
         self._fs.read_timeout = REQUEST_S
+        try:
+            self._fs.connect()
+        except (ValueError, boto.BotoCoreError, boto.ClientError) as error:
+            raise translated(error) from error
 
     def _call(self, method: str, nbytes: int = 0, **arguments: Any) -> Any:
         async def request() -> Any:

@@ -2,6 +2,7 @@
 
     python -m holdfast.ckpt.saver --smp NAME --job ID --page FILE --dir FOLDER --every N --keep N --keep-best N
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
+                                  [--compression none|zstd]
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
 
@@ -30,7 +31,7 @@ from ..memory.client import SmpClient
 from .multihost import MultiHostSaver
 from .service import Options, Saver
 from .shared_page import SaverPage
-from .step_selection import folder_of
+from .step_selection import COMPRESSIONS, folder_of
 
 log = logging.getLogger("holdfast.saver")
 
@@ -40,7 +41,8 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--smp", required=True, metavar="NAME", help="abstract socket of the snapshot manager")
     add("--page", required=True, metavar="FILE", help="page shared with the ranks")
-    add("--dir", required=True, type=os.path.abspath, metavar="FOLDER")
+    add("--dir", required=True, metavar="FOLDER", help="a folder or a URL")
+    add("--compression", choices=COMPRESSIONS, default="none")
     add("--every", required=True, type=int, metavar="N", help="steps between checkpoints")
     add("--keep", required=True, type=int, metavar="N")
     add("--keep-best", type=int, default=0, metavar="N")
@@ -65,7 +67,7 @@ def main(argv: Sequence[str]) -> int:
     if arguments.news_fd < 0:
         logging.getLogger().setLevel(logging.WARNING)  # stderr is the user's terminal
     options = Options(
-        folder=folder_of(Path(arguments.dir), arguments.trainer),
+        folder=folder_of(arguments.dir, arguments.trainer).absolute(),
         every=arguments.every,
         keep=arguments.keep,
         keep_best=arguments.keep_best,
@@ -73,6 +75,7 @@ def main(argv: Sequence[str]) -> int:
         start=arguments.start,
         job=arguments.job,
         trainer=arguments.trainer,
+        archive=arguments.compression == "zstd",
     )
 
     def report(news: dict[str, Any]) -> None:

@@ -9,9 +9,12 @@
       HOST.failed-WHY   an empty file, so that it fits on a full disk
       checkpoint/       merged by the leader, and committed by renaming it to runs/step-00000010
 
+In object storage the files are objects (board.py), the hosts upload their tensors straight to runs/step-00000010, and
+HOST.part is the manifest of what a host has uploaded.
+
 RUN identifies the run of the job and HOST one saver process, so files from an earlier run or from a restarted saver are
-never mistaken for part of this attempt. The protocol needs neither locks nor synchronized clocks: a file appears by
-rename with its complete content and never changes, every poll lists the folder again, and the waiting host measures
+never mistaken for part of this attempt. The protocol needs neither locks nor synchronized clocks: a file appears
+with its complete content and never changes, every poll lists the folder again, and the waiting host measures
 silence with its own clock.
 
 Invariant: no host waits longer than SILENT_S for a host without heartbeats, or waits for a removed attempt.
@@ -27,14 +30,16 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable
-from pathlib import Path
 from typing import Any, Final, Self
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 
+from ..remote.location import Place
+from ..remote.retry import UnavailableError, within
 from ..universal.disk import Disk, explained
 from ..universal.retention import leftovers
-from .step_selection import Holdings, name_of
+from .board import board_at
+from .step_selection import BRIEF_S, Holdings, name_of
 
 BEAT_S: Final = 1.0
 SILENT_S: Final = 10.0
@@ -48,10 +53,13 @@ def attempt_name(step: int, run: str, host: str) -> str:
     return f".{name_of(step)}.tmp-{run}-{os.urandom(8).hex()}@{host}"
 
 
-def begun(folder: Path, run: str) -> list[Path]:
-    """Return the existing attempt folders of this run."""
+def begun(folder: Place, run: str) -> list[Place]:
+    """Return the folders of this run's attempts that are under way."""
     try:
-        return [path for path in leftovers(folder) if f".tmp-{run}-" in path.name]
+        with within(BRIEF_S):
+            return [
+                path for path in leftovers(folder) if f".tmp-{run}-" in path.name and board_at(path, Disk()).is_open()
+            ]
     except OSError:
         return []
 
@@ -59,12 +67,12 @@ def begun(folder: Path, run: str) -> list[Path]:
 class Attempt:
     """One host's side of an attempt. As a context manager it sends heartbeats and publishes its own failure."""
 
-    def __init__(self, folder: Path, host: str, disk: Disk) -> None:
+    def __init__(self, folder: Place, host: str, disk: Disk) -> None:
         self.folder: Final = folder
         self.id: Final = folder.name.partition("@")[0].rpartition("-")[2]
         self.leader: Final = folder.name.partition("@")[2]
         self._host = host
-        self._disk = disk
+        self._board = board_at(folder, disk)
         self._held: tuple[int, Holdings] = (0, {})
         self._heard: dict[str, tuple[str, float]] = {}  # host -> its last heartbeat, and when that was first seen
         self._looked_s = 0.0
@@ -76,10 +84,8 @@ class Attempt:
     def publish(self, what: str, value: Any) -> None:
         """Publish a value to the other hosts, under a name that has not been used yet."""
         path = self.folder / f"{self._host}.{what}"
-        aside = self.folder / f".{path.name}"
         with explained(path, "publishing checkpoint progress to other hosts"):
-            self._disk.write_file(aside, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
-            self._disk.rename(aside, path)
+            self._board.put(path.name, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
 
     def hold(self, held: Holdings) -> None:
         """Publish this host's complete snapshots if they have changed."""
@@ -91,8 +97,8 @@ class Attempt:
     def _beat(self) -> None:
         for count in itertools.count(1):
             with contextlib.suppress(OSError):  # the other hosts notice the missing heartbeat
-                os.close(self._disk.open(self.folder / f"{self._host}.beat-{count:09}"))
-                self._disk.unlink(self.folder / f"{self._host}.beat-{count - 1:09}")
+                self._board.touch(f"{self._host}.beat-{count:09}")
+                self._board.unlink(f"{self._host}.beat-{count - 1:09}")
             if self._left.wait(BEAT_S):
                 return
 
@@ -101,7 +107,10 @@ class Attempt:
     def names(self) -> set[str]:
         """Return the names published so far. Raises SnapshotIncomplete if the attempt is over."""
         try:
-            return {name for name in os.listdir(self.folder) if not name.startswith(".")}
+            return self._board.names()
+        except UnavailableError:  # a failure to report, unlike the end of an attempt
+            with explained(self.folder, "following a checkpoint's progress"):
+                raise
         except OSError as error:
             raise SnapshotIncomplete("this attempt is over", reason=error.strerror) from None
 
@@ -155,7 +164,7 @@ class Attempt:
     def __enter__(self) -> Self:
         if self.leader == self._host:
             with explained(self.folder, "creating the checkpoint folder"):
-                self._disk.mkdir(self.folder)
+                self._board.create()
         self._beats.start()
         return self
 
@@ -163,7 +172,7 @@ class Attempt:
         if isinstance(error, HoldfastError) and not isinstance(error, PeerLost):  # PeerLost is not this host's failure
             reason = re.sub(r"[^\w ,-]+", " ", error.message)[:_REASON_MAX]
             with contextlib.suppress(OSError):  # the others then notice that its heartbeats stop
-                os.close(self._disk.open(self.folder / f"{self._host}.failed-{reason}"))
+                self._board.touch(f"{self._host}.failed-{reason}")
         self._left.set()
         self._beats.join()
 

@@ -1,4 +1,4 @@
-"""The checkpoint saver of a multi-host job. Each host runs one, and they write together to a shared folder.
+"""The checkpoint saver of a multi-host job. Each host runs one, and they write together to a folder or bucket.
 
     leader        a step is due ──▶ rank 0 names the step that all ranks retain ──▶ start an attempt (attempt.py)
     every host    publish the steps that it has
@@ -14,12 +14,14 @@ host that stops alone leads that checkpoint itself.
 
 service.py has the main loop and the handling of failures. Invariants:
 
-* A checkpoint is committed by one rename, after every chosen host has reported that its part is durable.
+* A checkpoint is committed, by one rename or by object_commit.py, after every chosen host has reported that its part is
+  durable.
 * A failed attempt leaves either no folder or one that the next leader removes.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import threading
@@ -36,21 +38,26 @@ from ..dtypes import ITEM_BYTES
 from ..memory.client import HalfInfo, SmpClient
 from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
+from ..remote.location import Location, Place
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError
+from ..universal.manifest import decode, encode
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
 from ..universal.retention import remove_hidden
+from ..universal.write.object_commit import commit
 from ..universal.write.save import Part, save_universal
+from ..universal.write.upload import upload_payload
 from ..universal.write.writer import Assembled, WriteOptions, Writer
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
+from .board import ObjectBoard
 from .compose import Composed, compose
 from .parts import Work, assign, merge, renamed, written_as
 from .service import Options, Saver, interrupted
 from .share_description import Description, RemoteBytes, describe
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, take
-from .step_selection import Holdings, committed_steps, common, holders, holdings, name_of, next_due
+from .step_selection import Holdings, common, holders, holdings, name_of, next_due
 
 log = logging.getLogger("holdfast.saver")
 
@@ -87,7 +94,7 @@ class MultiHostSaver(Saver):
         self._run = run
         self._host = f"{host}.{os.urandom(4).hex()}"  # a restarted saver counts as a different host
         self._leads = False
-        self._known: set[Path] = set()
+        self._known: set[Place] = set()
         """Attempts that this host has started or taken part in."""
         self._look_at = 0.0
 
@@ -123,10 +130,10 @@ class MultiHostSaver(Saver):
         while wanted > max(self._newest_saved(), 0):
             other = self._begun()
             if other is not None:
-                since, before = time.monotonic(), committed_steps(self._options.folder)
+                since, before = time.monotonic(), self._committed()
                 wanted, until = self._join(other) or wanted, time.monotonic() + AGAIN_S
                 # If a leader timed out on a lost host, do not let every other host repeat that wait in turn.
-                may_lead = time.monotonic() - since < SILENT_S or committed_steps(self._options.folder) != before
+                may_lead = time.monotonic() - since < SILENT_S or self._committed() != before
             elif leads or (may_lead and time.monotonic() > until):
                 saved = self._lead(max(held[0]) if leads else wanted, last=True)
                 if saved or self._begun() is None:  # otherwise it yielded to another attempt
@@ -155,13 +162,13 @@ class MultiHostSaver(Saver):
         self._leads = 0 in held
         return self._leads
 
-    def _begun(self) -> Path | None:
+    def _begun(self) -> Place | None:
         """Return another host's attempt that this host has not taken part in, if any."""
         return next((path for path in begun(self._options.folder, self._run) if path not in self._known), None)
 
     # ---- every host -----------------------------------------------------------------------------------
 
-    def _join(self, folder: Path) -> int:
+    def _join(self, folder: Place) -> int:
         """Take part in an attempt until it is over. Returns its step if it is the final checkpoint, else 0."""
         self._known.add(folder)
         last = 0
@@ -199,11 +206,20 @@ class MultiHostSaver(Saver):
             work = assign(composed.parts, hosts)
             if self._host in work:
                 own = list(_own(attempt, work[self._host], {one.slot: one for one in taken}))
-                options = WriteOptions(id=attempt.id)
-                save_universal(attempt.folder / f"{self._host}.part", own, options=options, disk=self._disk)
+                self._store_part(attempt, step, own, chosen.index(self._host))
             return composed, work, copied
         finally:
             free(taken)
+
+    def _store_part(self, attempt: Attempt, step: int, own: list[Part], number: int) -> None:
+        """Make this host's part durable, and then publish it."""
+        target, archive = self._options.folder / name_of(step), self._options.archive
+        if isinstance(target, Location):
+            part = upload_payload(target, own, checkpoint_id=attempt.id, writer=number, archive=archive)
+            attempt.publish("part", json.loads(encode(part)))
+        else:
+            options = WriteOptions(id=attempt.id, archive=archive)
+            save_universal(str(attempt.folder / f"{self._host}.part"), own, options=options, disk=self._disk)
 
     # ---- the leader-----------------------------------------------------------------------------------
 
@@ -261,6 +277,11 @@ class MultiHostSaver(Saver):
     def _commit(self, attempt: Attempt, composed: Composed, work: Work, step: int, *, last: bool) -> Checkpoint:
         """Merge the parts of all hosts into one checkpoint. Files are moved, not copied."""
         attempt.gather("part", work)
+        target, archive = self._options.folder / name_of(step), self._options.archive
+        if isinstance(target, Location):
+            details = composed.rated(self._metric(composed, step, last=last))
+            return commit(_uploaded(attempt, work, target), details, archive=archive)
+        assert isinstance(attempt.folder, Path)
         parts = {host: open_checkpoint(attempt.folder / f"{host}.part") for host in work}
         names = renamed(parts)
         layout = merge(work, parts, names)
@@ -269,18 +290,29 @@ class MultiHostSaver(Saver):
             self._disk.mkdir(folder)
             for (host, path), name in names.items():
                 self._disk.mkdir((folder / name).parent)
-                self._disk.rename(parts[host].root / path, folder / name)
+                self._disk.rename(attempt.folder / f"{host}.part" / path, folder / name)
         facts = {name: parts[host].files[path] for (host, path), name in names.items()}
         details = composed.rated(self._metric(composed, step, last=last))
-        with Writer(self._options.folder / name_of(step), disk=self._disk) as writer:
+        with Writer(target, WriteOptions(archive=archive), self._disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self._disk))
             return writer.commit(details)
 
-    def _remove(self, folder: Path) -> None:
+    def _remove(self, folder: Place) -> None:
         try:
-            remove_hidden(folder, self._disk)
+            if isinstance(folder, Location):
+                ObjectBoard(folder).remove()
+            else:
+                remove_hidden(folder, self._disk)
         except (CheckpointError, OSError) as error:
             log.info("could not remove %s: %s", folder, error)
+
+
+def _uploaded(attempt: Attempt, work: Work, target: Location) -> Checkpoint:
+    """Describe the tensors and files that all hosts have uploaded."""
+    parts = {host: decode(attempt.read(host, "part"), home=target, root=target, metadata={}) for host in work}
+    layout = merge(work, parts, {(host, path): path for host, part in parts.items() for path in part.files})
+    files = {path: facts for part in parts.values() for path, facts in part.files.items()}
+    return Checkpoint(target, "holdfast", layout.states, id=attempt.id, files=files)
 
 
 def _own(attempt: Attempt, chosen: list[tuple[Part, int, int]], taken: dict[int, Taken]) -> Iterator[Part]:

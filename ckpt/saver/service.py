@@ -31,16 +31,22 @@ from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import HalfInfo, SmpClient
 from ..parity.client import PARITY_SLOT
-from ..universal.disk import Disk
+from ..remote.location import Location, Place
+from ..remote.retry import within
+from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError, StorageError
 from ..universal.model import Checkpoint
 from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
+from ..universal.write.object_commit import commit, new_id
 from ..universal.write.save import save_universal
+from ..universal.write.upload import upload_payload
+from ..universal.write.writer import WriteOptions
+from .bucket import remove_abandoned
 from .compose import Composed, compose
 from .disk_space import is_disk_full, may_not_fit, plan_early_prune
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, ranks_of, take
-from .step_selection import committed_steps, common, holdings, name_of, next_due, pick, pick_last
+from .step_selection import BRIEF_S, KnownSteps, committed_steps, common, holdings, name_of, next_due, pick, pick_last
 
 log = logging.getLogger("holdfast.saver")
 
@@ -59,7 +65,7 @@ _METRIC_BYTES_MAX: Final = 1 << 20
 class Options:
     """When and where to save checkpoints, and how many to retain."""
 
-    folder: Path
+    folder: Place
     every: int
     keep: int
     keep_best: int
@@ -69,6 +75,8 @@ class Options:
     job: str
     trainer: int = 1
     """Number of the script's trainer to save. Its final checkpoint is written when the ranks reach the next one."""
+    archive: bool = False
+    """Compress the tensors with zstd."""
 
 
 class Saver:
@@ -93,6 +101,7 @@ class Saver:
         self._slots: Collection[int] = range(options.world_size)
         self._divided: dict[int, Collection[int]] = {}
         """Maps a partition number to its ranks, as recorded in their snapshots."""
+        self._committed = KnownSteps(options.folder)
         self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
         self._last_reason = ""
@@ -231,7 +240,7 @@ class Saver:
         return True
 
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
-        self._saved = max(self._saved, step)
+        self._saved, self._committed.last[step] = max(self._saved, step), checkpoint.root
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
         self._last_reason, self._page.failed = "", False
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
@@ -246,12 +255,16 @@ class Saver:
         self._prepare_folder()
         try:
             details = composed.rated(self._metric(composed, step, last=last))
+            if isinstance(path, Location):
+                payload = upload_payload(path, composed.parts, checkpoint_id=new_id(), archive=options.archive)
+                return commit(payload, details, archive=options.archive)
+            how = WriteOptions(archive=options.archive)
             try:
-                return save_universal(path, composed.parts, details, disk=self._disk)
+                return save_universal(path, composed.parts, details, how, self._disk)
             except StorageError as error:
                 if not self._made_room(error):
                     raise
-            return save_universal(path, composed.parts, details, disk=self._disk)
+            return save_universal(path, composed.parts, details, how, self._disk)
         finally:
             composed.parts.clear()  # views of memory that is about to be freed
 
@@ -286,7 +299,7 @@ class Saver:
         first = reason.partition("[")[0] != self._last_reason
         self._last_reason = reason.partition("[")[0]
         storage = isinstance(error, StorageError) or is_disk_full(error)
-        if is_disk_full(error) and len(committed_steps(self._options.folder)) == 1:
+        if is_disk_full(error) and len(self._committed()) == 1:
             reason += "; the only checkpoint is not removed to make room, so the disk must hold two"
         self._report({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
         return False
@@ -294,18 +307,21 @@ class Saver:
     # ---- the folder -----------------------------------------------------------------------------------
 
     def _newest_saved(self) -> int:
-        return max([self._options.start, *committed_steps(self._options.folder)])
+        return max([self._options.start, *self._committed()])
 
     def _candidates(self) -> list[Candidate]:
         there = committed_steps(self._options.folder)
-        return [Candidate(path.name, step, metric_of(path)) for step, path in there.items()]
+        rates = self._options.keep_best > 0
+        return [Candidate(path.name, step, metric_of(path) if rates else None) for step, path in there.items()]
 
     def _prepare_folder(self) -> None:
         """Before each checkpoint, recreate the folder if it was moved away, and prune early if space is short."""
+        if isinstance(self._options.folder, Location):
+            return
         with contextlib.suppress(OSError):  # the write reports the error
             self._options.folder.mkdir(parents=True, exist_ok=True)
         there = committed_steps(self._options.folder)
-        if there and (self._was_full or may_not_fit(there[max(there)])):
+        if there and (self._was_full or may_not_fit(self._options.folder / name_of(max(there)))):
             self._prune_early()
 
     def _made_room(self, error: HoldfastError) -> bool:
@@ -332,13 +348,18 @@ class Saver:
             write_latest(options.folder, name_of(step), self._disk)
             names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
             prune(options.folder, names, self._disk)
+            if isinstance(options.folder, Location):
+                remove_abandoned(options.folder, step)
         except CheckpointError as error:
             self._report({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
 
     def _clear_leftovers(self) -> None:
         """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
+        if isinstance(self._options.folder, Location):
+            return  # there are no locks, so _tidy() removes them once a later step is committed
         with contextlib.suppress(OSError):
             for path in interrupted(self._options.folder):
+                assert isinstance(path, Path)
                 fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -350,19 +371,28 @@ class Saver:
                     os.close(fd)
 
 
-def interrupted(folder: Path) -> list[Path]:
+def interrupted(folder: Place) -> list[Place]:
     """Return the folders of uncommitted checkpoints, including one that is still being written."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError), within(BRIEF_S):
         found = [path for path in leftovers(folder) if path.name.startswith(".step-")]
-        return [path for path in found if path.is_dir() and not path.is_symlink()]
+        return [path for path in found if isinstance(path, Location) or (path.is_dir() and not path.is_symlink())]
     return []
 
 
-def metric_of(path: Path) -> float | None:
+def _trainer_state(path: Place) -> bytes:
+    file = path / "state" / "trainer.json"
+    if isinstance(file, Location):  # an outage raises, or the best checkpoint would be pruned as one without a metric
+        with explained(file, "reading a checkpoint's metric"), contextlib.suppress(FileNotFoundError):
+            return file.read_range(0, _METRIC_BYTES_MAX)
+        return b""
+    with file.open("rb") as stream:
+        return stream.read(_METRIC_BYTES_MAX)
+
+
+def metric_of(path: Place) -> float | None:
     """Return the metric recorded in a checkpoint, or None if it has none."""
     try:
-        with (path / "state" / "trainer.json").open("rb") as file:
-            value = json.loads(file.read(_METRIC_BYTES_MAX)).get("metric")
+        value = json.loads(_trainer_state(path)).get("metric")
     except (OSError, ValueError, AttributeError, RecursionError):
         return None
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None

@@ -1,4 +1,4 @@
-"""Which step the saver writes, under which name, and when the next is due. The only I/O is one folder listing.
+"""Which step the saver writes, under which name, and when the next is due. The only I/O is listing a folder.
 
 folder/step-00000010  step-00000020 ...     every committed checkpoint counts, whatever "latest" points to
 
@@ -7,21 +7,29 @@ due = 20:   snapshots of all ranks ──▶ first step >= 20 that is complete o
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
-from pathlib import Path
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import HalfInfo
+from ..remote.location import Location, Place
+from ..remote.retry import within
+from ..universal.disk import explained, place_of
+from ..universal.errors import ObjectStoreError
 from ..universal.retention import committed
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 EVERY: Final = 1000
 KEEP: Final = 3
 """Defaults for the steps between checkpoints and the number of checkpoints to retain."""
+BRIEF_S: Final = 5.0
+"""The time limit of requests to an object store that snapshots or a recovery may be waiting for."""
+COMPRESSIONS: Final = ("none", "zstd")
 Holdings = Mapping[int, Collection[int]]
 """Maps a slot to the steps for which a host has a complete snapshot."""
 
@@ -31,19 +39,58 @@ def name_of(step: int) -> str:
     return f"step-{step:08}"
 
 
-def folder_of(folder: Path | str, trainer: int) -> Path:
+def folder_of(folder: Place | str, trainer: int) -> Place:
     """Return the checkpoint folder of one of the script's trainers. Each trainer counts its own steps."""
-    return Path(folder) if trainer == 1 else Path(folder) / f"trainer-{trainer}"
+    return place_of(folder) if trainer == 1 else place_of(folder) / f"trainer-{trainer}"
 
 
-def committed_steps(folder: Path | str) -> dict[int, Path]:
-    """Map each committed checkpoint's step to its path, in ascending order. Empty if the folder is missing."""
+def _names(folder: Place) -> list[str]:
+    if isinstance(folder, Location):
+        with explained(folder, "listing checkpoints"):
+            return [path.name for path in folder.iterdir()]
     try:
-        names = sorted(os.listdir(folder))
+        return sorted(os.listdir(folder))
     except OSError:
-        return {}
-    found = {int(match[1]): Path(folder) / name for name in names if (match := NAME.match(name))}
-    return {step: path for step, path in sorted(found.items()) if committed(path)}
+        return []
+
+
+def trainer_folders(folder: Place) -> list[Place]:
+    """Return the checkpoint folders of the script's trainers after the first."""
+    return [folder / name for name in _names(folder) if name.startswith("trainer-")]
+
+
+def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int, Place]:
+    """Map the step of each committed checkpoint, or of the `newest` few, to its path, in ascending order.
+
+    The result is empty if the folder is missing. Raises ObjectStoreError if a store does not answer.
+    """
+    base = place_of(folder)
+    found = {int(match[1]): base / name for name in _names(base) if (match := NAME.match(name))}
+    steps = itertools.islice((step for step in sorted(found, reverse=True) if committed(found[step])), newest)
+    return {step: found[step] for step in sorted(steps)}
+
+
+class KnownSteps:
+    """The checkpoints in a folder, for a process that must not wait for an object store during an outage."""
+
+    _NEWEST: Final = 4
+    """Each checkpoint costs two requests."""
+
+    def __init__(self, folder: Place) -> None:
+        self._folder = folder
+        self.last: dict[int, Place] = {}
+        """The last answer."""
+
+    def __call__(self) -> dict[int, Place]:
+        """Like committed_steps(). Of an object store it returns the newest few, or the last answer after BRIEF_S."""
+        if not isinstance(self._folder, Location):
+            self.last = committed_steps(self._folder)
+            return self.last
+        with contextlib.suppress(OSError, ObjectStoreError):
+            self._folder.connect()  # imports take time, which must not count as an outage
+            with within(BRIEF_S):
+                self.last = committed_steps(self._folder, self._NEWEST)
+        return self.last
 
 
 def next_due(last: int, every: int) -> int:

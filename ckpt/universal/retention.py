@@ -5,7 +5,8 @@
       latest                             one line with the name of a checkpoint; replaced by a rename
 
 A pure function decides what to remove. The commit point of a removal is a rename to a hidden name, which precedes the
-deletion of any file, so a crash leaves the checkpoint either complete or hidden. Invariants:
+deletion of any file, so a crash leaves the checkpoint either complete or hidden. In object storage it is the deletion
+of COMMIT, and a request that fails raises ObjectStoreError. Invariants:
 
 * "latest" is only ever set to a checkpoint that is committed at that time;
 * plan_prune() never selects the newest committed checkpoint or a protected one.
@@ -24,9 +25,10 @@ from typing import Final, Literal
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.text import decode
 
-from .disk import Disk, explained, local_path
+from ..remote.location import Location, Place
+from .disk import Disk, explained, place_of
 from .errors import IncompleteError, UsageError
-from .manifest import COMMIT
+from .manifest import COMMIT, MANIFEST
 
 POINTER: Final = "latest"
 ITERATION: Final = "latest_checkpointed_iteration.txt"
@@ -42,34 +44,47 @@ class Candidate:
     metric: float | None = None
 
 
-def committed(folder: Path) -> bool:
+def committed(folder: Place) -> bool:
     """Whether a folder has a COMMIT file. This does not verify the data."""
+    if isinstance(folder, Location):  # write/object_commit.py explains why COMMIT alone is not enough there
+        with explained(folder, "looking for a checkpoint"):
+            return (folder / COMMIT).is_file() and (folder / MANIFEST).is_file()
     return (folder / COMMIT).is_file()
 
 
-def write_latest(folder: Path | str, name: str, disk: Disk | None = None) -> None:
+def write_latest(folder: Place | str, name: str, disk: Disk | None = None) -> None:
     """Point "latest" to a committed checkpoint in the folder. A crash before the rename keeps the old pointer."""
-    base, disk = local_path(folder), disk or Disk()
+    base, disk = place_of(folder), disk or Disk()
     if "/" in name or name.startswith(".") or not committed(base / name):
         raise UsageError("latest must point to a committed checkpoint in its own folder", name=name, folder=str(base))
-    with explained(base / POINTER, "updating the latest pointer"):
-        disk.replace_file(base / POINTER, name.encode() + b"\n")
+    pointer, line = base / POINTER, name.encode() + b"\n"
+    with explained(pointer, "updating the latest pointer"):
+        if isinstance(pointer, Location):
+            pointer.write_bytes(line)
+        else:
+            disk.replace_file(pointer, line)
 
 
-def read_pointer(file: Path) -> str:
+def read_pointer(file: Place) -> str:
     """The name or number in a file such as "latest", which users edit; "" if it is not text. Raises OSError."""
-    with file.open("rb") as stream, contextlib.suppress(InputError):
-        return decode(stream.read(4096)).strip()
+    with contextlib.suppress(InputError):
+        if isinstance(file, Location):
+            return decode(file.read_range(0, 4096)).strip()
+        with file.open("rb") as stream:
+            return decode(stream.read(4096)).strip()
     return ""
 
 
-def read_latest(folder: Path | str) -> Path:
+def read_latest(folder: Place | str) -> Place:
     """Return the checkpoint that "latest" points to. Raises IncompleteError if there is none."""
-    base = local_path(folder)
+    base = place_of(folder)
     try:
         name = read_pointer(base / POINTER)
     except FileNotFoundError:
         raise IncompleteError("no checkpoint here yet", folder=str(base), file=POINTER) from None
+    except OSError:
+        with explained(base / POINTER, "reading the latest pointer"):
+            raise
     if not name or "/" in name or name.startswith(".") or not committed(base / name):
         raise IncompleteError("latest does not point to a committed checkpoint", folder=str(base), name=repr(name))
     return base / name
@@ -97,17 +112,33 @@ def plan_prune(
     return [one.name for one in reversed(newest) if one.name not in kept]
 
 
-def prune(folder: Path | str, names: Iterable[str], disk: Disk | None = None) -> None:
+def prune(folder: Place | str, names: Iterable[str], disk: Disk | None = None) -> None:
     """Remove checkpoints. Each is first hidden by a rename, so a crash never leaves a partial one visible."""
-    base, disk = local_path(folder), disk or Disk()
+    base, disk = place_of(folder), disk or Disk()
     for name in names:
         if "/" in name or name.startswith(".") or not name:
             raise UsageError("the name does not refer to a checkpoint in this folder", name=repr(name))
-        hidden = base / f".{name}.removed-{os.urandom(4).hex()}"
         with explained(base / name, "removing a checkpoint"):
+            if isinstance(base, Location):
+                remove_objects(base / name)
+                continue
+            hidden = base / f".{name}.removed-{os.urandom(4).hex()}"
             disk.rename(base / name, hidden)
             disk.fsync_directory(base)
             disk.remove_tree(hidden)
+
+
+def remove_objects(folder: Location) -> None:
+    """Delete everything under a prefix, COMMIT first. Raises OSError.
+
+    The tensor files go last, because their names show the next retention pass that a saver wrote this prefix.
+    """
+    for name in (COMMIT, MANIFEST):
+        (folder / name).unlink()
+    for path in sorted(folder.files(), key=lambda path: path.endswith(".safetensors")):
+        (folder / path).unlink()
+    for name in (COMMIT, MANIFEST):  # a delayed writer may have committed the files that were just deleted
+        (folder / name).unlink()
 
 
 def remove_hidden(folder: Path, disk: Disk) -> None:
@@ -121,7 +152,8 @@ def remove_hidden(folder: Path, disk: Disk) -> None:
         disk.remove_tree(hidden)
 
 
-def leftovers(folder: Path | str) -> list[Path]:
+def leftovers(folder: Place | str) -> list[Place]:
     """List the hidden folders left by interrupted writes and removals. This includes any write in progress."""
     marks = (".tmp-", ".removed-")
-    return sorted(p for p in local_path(folder).iterdir() if p.name.startswith(".") and any(m in p.name for m in marks))
+    found: Iterable[Place] = place_of(folder).iterdir()
+    return sorted((p for p in found if p.name.startswith(".") and any(m in p.name for m in marks)), key=str)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.address import join
 
@@ -114,15 +115,19 @@ class HostDaemons:
     def make_saver(self, saving: Saving) -> SaverProcess:
         """Create a checkpoint saver with these settings, without starting it."""
         site, local = self._site, self._local
-        if site.leads and site.several and saving.folder is not None:
+        if site.leads and site.several and saving.folder is not None and saving.by_option:
             mark(saving.folder, local.job, local.token)
         host = self._label if site.several else ""
         return SaverProcess(local, saving, smp=self.smp.name, world_size=site.world_size, events=self.events, host=host)
 
-    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None) -> None:
+    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None, compression: str = "none") -> None:
         """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
         if self.saver is None:
-            self.saving = replace(self.saving, folder=Path(folder), every=every or self.saving.every, by_script=True)
+            every = every or self.saving.every
+            compression = self.saving.compression if compression == "none" else compression
+            self.saving = replace(
+                self.saving, folder=locate(folder), every=every, compression=compression, by_script=True
+            )
             self.saver = self.make_saver(self.saving)
             self.saver.child.start()
             self.saver.child.watch(loop)

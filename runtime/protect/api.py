@@ -176,9 +176,9 @@ def protect(
             load_state_dict(), such as schedulers, scalers, samplers and averages. Random generators of torch, numpy and
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
         every: Steps between snapshots. A failure repeats the steps since the last one.
-        checkpoint_dir: A folder, shared by all hosts, for universal checkpoints. They are written from memory
-            periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes from the newest one.
-            `holdfast run --checkpoint-dir` overrides this argument and `checkpoint_every`.
+        checkpoint_dir: A folder that all hosts share, or an s3:// or gs:// URL, for universal checkpoints. They are
+            written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
+            from the newest one. `holdfast run --checkpoint-dir` overrides this argument and `checkpoint_every`.
         checkpoint_every: Steps between checkpoints. The default is 1000.
         **named: More objects to protect, each with the name that it has in checkpoints.
 

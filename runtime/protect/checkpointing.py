@@ -22,11 +22,13 @@ from typing import Final
 from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.remote.location import Location, locate
+from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
-from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps
+from holdfast.ckpt.saver.step_selection import EVERY, KEEP, KnownSteps, committed_steps
+from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.inputs.values import parse_path
 
 from ..rank.config import Identity
 
@@ -48,13 +50,19 @@ class CheckpointRequest:
             return identity
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
-        folder = parse_path(self.folder, "checkpoint_dir").absolute()
+        folder = locate(self.folder, "checkpoint_dir").absolute()
         try:
-            folder.mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=folder).close()
+            if not isinstance(folder, Location):
+                folder.mkdir(parents=True, exist_ok=True)
+                tempfile.TemporaryFile(dir=folder).close()
+            elif not identity.incarnation:
+                prepare(folder)
+            # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
+            there = KnownSteps(folder)() if identity.incarnation else committed_steps(folder, 1)
         except OSError as error:
             raise ConfigError(f"checkpoint_dir {folder} cannot be written: {error.strerror}") from None
-        there = committed_steps(folder)
+        except CheckpointError as error:
+            raise ConfigError(f"checkpoint_dir: {error}") from None
         resume = f"{max(there)}:{there[max(there)]}" if there else identity.resume
         return replace(identity, checkpoints=str(folder), resume=resume)
 

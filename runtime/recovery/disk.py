@@ -13,16 +13,18 @@ verified; a checkpoint found to be bad is not offered again.
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from pathlib import Path
 from typing import Any, Final
 
 import torch
 
+from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of
 from holdfast.ckpt.snapshot_metadata import Origin, is_from_trainer
-from holdfast.ckpt.universal.errors import CheckpointError
+from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
@@ -50,12 +52,15 @@ class Checkpoints:
         identity = session.identity
         self._owner = owner
         self._session = session
-        self._folder = str(folder_of(identity.checkpoints, session.trainer)) if identity.checkpoints else ""
+        self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
+        self._known = KnownSteps(self._folder) if self._folder else dict
         self._bad: set[int] = set()
         step, _, self._path = identity.resume.partition(":")
         self._start = int(step) if self._path else NO_STEP
         if session.trainer > 1:  # --resume names the first trainer's checkpoint; later ones use their own folder
-            there = committed_steps(self._folder) if self._folder and self._path else {}
+            there = self._known() if self._path else {}
+            if self._folder and self._path and not there and identity.incarnation == 0:
+                there = committed_steps(self._folder)  # raises in an outage, which must not restart it from step 0
             self._start = max(there, default=NO_STEP)
             self._path = str(there.get(self._start, ""))
         if self.resumes and identity.incarnation == 0:
@@ -67,11 +72,16 @@ class Checkpoints:
         return self._start != NO_STEP
 
     def steps(self) -> list[int]:
-        """Return the steps that this rank could restore from disk."""
-        found = set(committed_steps(self._folder)) if self._folder else set()
-        if self.resumes and committed(Path(self._path)):
+        """Return the steps that this rank could restore from disk. Waits only briefly for an object store."""
+        found = set(self._known())
+        if self.resumes and self._start not in found and not self._start_is_gone():
             found.add(self._start)
         return sorted(found - self._bad)
+
+    def _start_is_gone(self) -> bool:
+        with contextlib.suppress(ObjectStoreError), within(BRIEF_S):
+            return not committed(locate(self._path))
+        return False
 
     def check(self) -> None:
         """Raise a one-line ConfigError unless the job's starting checkpoint matches this model."""
@@ -90,7 +100,7 @@ class Checkpoints:
         step = formed.resume_step
         if formed.sources[self._session.identity.rank].rung != "disk":
             return []
-        path = self._path if step == self._start else str(committed_steps(self._folder).get(step, ""))
+        path = self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
         try:
             checkpoint = open_checkpoint(path)
             old = self._examine(checkpoint)

@@ -1,7 +1,7 @@
 """S3 servers on loopback: moto in a thread for quick tests, and SeaweedFS as a real server.
 
-Import a fixture into a test module to use it. Each one sets dummy credentials and its endpoint in the environment, which
-child processes inherit, so that no client looks for a metadata service or a real account.
+Each fixture sets dummy credentials and its endpoint in the environment, which child processes inherit, so that no
+client looks for a metadata service or a real account.
 """
 
 from __future__ import annotations
@@ -166,6 +166,11 @@ class Seaweed:
             return (self.root / "ready").read_bytes() == b"ready"
         except OSError:
             return False
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
 
     def kill(self) -> None:
         if self._process is not None:

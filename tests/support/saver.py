@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from holdfast.ckpt.remote.location import Place
 from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.universal.disk import Disk
@@ -59,8 +60,9 @@ def page(tmp_path: Path) -> Iterator[SaverPage]:
 class Run:
     """A saver in a thread."""
 
-    def __init__(self, shelf: Shelf, page: SaverPage, folder: Path, disk: Disk | None = None, **options: Any) -> None:
-        folder.mkdir(exist_ok=True)
+    def __init__(self, shelf: Shelf, page: SaverPage, folder: Place, disk: Disk | None = None, **options: Any) -> None:
+        if isinstance(folder, Path):
+            folder.mkdir(exist_ok=True)
         chosen = {"every": 10, "keep": 3, "keep_best": 0, "world_size": 2, "start": -1, "job": "j", **options}
         self.news: list[dict[str, Any]] = []
         self.page = page

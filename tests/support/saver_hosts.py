@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from holdfast.ckpt.remote.location import Place
 from holdfast.ckpt.saver.multihost import MultiHostSaver
 from holdfast.ckpt.saver.service import Options
 from holdfast.ckpt.saver.shared_page import SaverPage
@@ -38,12 +39,12 @@ def states(name: str, step: int) -> dict[tuple[str, str], Any]:
 class HostOf:
     """One host with its snapshots, its shared page, and a saver in a thread. `disk` injects faults."""
 
-    def __init__(self, root: Path, folder: Path, name: str, world: int, disk: Disk | None = None) -> None:
+    def __init__(self, root: Path, folder: Place, name: str, world: int, disk: Disk | None = None, **more: Any) -> None:
         self.shelf, self.news = Shelf(), list[dict[str, Any]]()
         root.mkdir(parents=True, exist_ok=True)
         SaverPage.create(root / name)
         self.page = SaverPage(root / name)
-        options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j")
+        options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j", **more)
         connect: Any = self.shelf.connect
         self.saver = MultiHostSaver(connect, self.page, options, self.news.append, disk, run=RUN, host=name)
         self.thread = threading.Thread(target=self.saver.run)
@@ -80,9 +81,9 @@ def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     monkeypatch.setattr("holdfast.ckpt.saver.multihost.LOOK_S", 0.05)
     made: list[HostOf] = []
 
-    def make(*disks: Disk | None, world: int = 0) -> list[HostOf]:
+    def make(*disks: Disk | None, world: int = 0, folder: Place = runs, **more: Any) -> list[HostOf]:
         for number, disk in enumerate(disks):
-            made.append(HostOf(tmp_path / "pages", runs, f"host{number}", world or len(disks), disk))
+            made.append(HostOf(tmp_path / "pages", folder, f"host{number}", world or len(disks), disk, **more))
         return made
 
     yield make
@@ -110,7 +111,7 @@ def await_(ready: Any, what: Any = "") -> None:
         threading.Event().wait(0.005)
 
 
-def check(path: Path, step: int, names: list[str]) -> None:
+def check(path: Place, step: int, names: list[str]) -> None:
     """Assert that the checkpoint is intact and has the bytes of `step`."""
     assert verify(path) == []
     found = open_checkpoint(path)

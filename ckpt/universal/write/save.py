@@ -109,10 +109,14 @@ def _disjoint(plan: TensorState, parts: list[Part]) -> Chosen:
 
 
 def _put(writer: Writer, part: Part, start: int, stop: int) -> None:
+    if data := bytes_of(part, start, stop):
+        writer.put(part.name, part.state, data, (start, stop))
+
+
+def bytes_of(part: Part, start: int, stop: int) -> memoryview:
+    """Return the bytes of elements [start, stop) of the part's tensor."""
     data = memoryview(part.data() if callable(part.data) else part.data)
     item = ITEM_BYTES[part.dtype]
     if data.nbytes != (part.stop - part.start) * item:
         raise UsageError("a part's size does not match its range", name=part.name, state=part.state, bytes=data.nbytes)
-    if data.nbytes:
-        data = data.cast("B")[(start - part.start) * item : (stop - part.start) * item]
-        writer.put(part.name, part.state, data, (start, stop))
+    return data.cast("B")[(start - part.start) * item : (stop - part.start) * item] if data.nbytes else memoryview(b"")

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -57,6 +57,32 @@ class Details:
     aliases: Mapping[str, str] = field(default_factory=dict)
     completeness: Mapping[str, Kept] = field(default_factory=dict)
     parents: tuple[str, ...] = ()
+
+
+def small_files(details: Details, layout: FileLayout, payload: Iterable[str], *, archive: bool) -> dict[str, bytes]:
+    """Return the metadata files and the index of the weights, by path. `payload` has the paths of the other files."""
+    for topic in details.metadata:
+        if not TOPIC.match(topic):
+            raise UsageError("the metadata topic is not a valid file name", topic=repr(topic))
+    files = {f"state/{topic}.json": canonical(value) for topic, value in details.metadata.items()}
+    if not archive and any(path.startswith("weights/") for path in payload):
+        files[WEIGHT_INDEX] = weight_index(layout)
+    return files
+
+
+def described(payload: Checkpoint, details: Details, files: Mapping[str, FileFacts]) -> Checkpoint:
+    """Add the details and the list of all files to a checkpoint's tensors, and validate the result."""
+    checkpoint = replace(
+        payload,
+        aliases=dict(details.aliases),
+        groups=details.groups,
+        steps=dict(details.steps),
+        metadata=dict(details.metadata),
+        completeness=dict(details.completeness),
+        files=files,
+    )
+    validate(checkpoint)
+    return checkpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,26 +251,10 @@ class Writer:
         details = details or Details()
         stage, disk = self._filled(), self._disk
         states, facts = stage.finished()
-        for topic, value in details.metadata.items():
-            if not TOPIC.match(topic):
-                raise UsageError("the metadata topic is not a valid file name", topic=repr(topic))
-            self._write(f"state/{topic}.json", canonical(value))
-        if not self.options.archive and any(path.startswith("weights/") for path in facts):
-            self._write(WEIGHT_INDEX, weight_index(stage.layout))
-        checkpoint = Checkpoint(
-            root=self.target,
-            format="holdfast",
-            states=states,
-            aliases=dict(details.aliases),
-            groups=details.groups,
-            steps=dict(details.steps),
-            metadata=dict(details.metadata),
-            completeness=dict(details.completeness),
-            opaque=dict(self._opaque),
-            id=stage.id,
-            files={**facts, **self._extra},
-        )
-        validate(checkpoint)
+        for path, data in small_files(details, stage.layout, facts, archive=self.options.archive).items():
+            self._write(path, data)
+        payload = Checkpoint(self.target, "holdfast", states, opaque=dict(self._opaque), id=stage.id)
+        checkpoint = described(payload, details, {**facts, **self._extra})
         manifest = encode(checkpoint, parents=details.parents)
         with explained(self.target, "committing a checkpoint"):
             self._sync({**facts, **self._extra})

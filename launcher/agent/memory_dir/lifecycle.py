@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.remote.location import Location
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
@@ -39,7 +40,7 @@ class HostMemory:
         try:
             self.folder = folder = inherited or MemoryFolder(job, number=max(0, site.index))
             folder.kept, folder.hosts = 1 if site.hosts == 1 else KEPT, site.hosts
-            if inherited is None and saving.folder is not None and saving.asked == LATEST and site.index >= 0:
+            if inherited is None and isinstance(saving.folder, Path) and saving.asked == LATEST and site.index >= 0:
                 load_from_disk(folder, saving.folder)
         except OSError as error:
             log.info("%s is not set: %s", env.MEMORY, error)  # not a warning, because few scripts use it
@@ -75,10 +76,17 @@ class HostMemory:
 def save_to_disk(memory: MemoryFolder, saving: Saving, run_folder: Path | None) -> bool | None:
     """Copy the script's newest checkpoint to --checkpoint-dir. Without one, copy it to `run_folder` if the job failed.
 
+    It is never uploaded: if --checkpoint-dir is a URL, it is copied to `run_folder`.
+
     Returns:
         Whether the checkpoint is on disk, or None if there was nothing to copy.
     """
     folder = saving.folder or (run_folder if saving.rescue and not memory.ended_well else None)
+    if isinstance(folder, Location):
+        if run_folder is None and memory.path.is_dir() and any(memory.held().values()):
+            tell(f"the checkpoint in {env.MEMORY} is lost: it can only be saved to a local --checkpoint-dir")
+            return False
+        folder = run_folder
     if folder is None or not memory.path.is_dir():
         return None
     try:

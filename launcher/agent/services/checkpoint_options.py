@@ -8,15 +8,20 @@ checkpoint to resume from.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import hmac
 import os
 import threading
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps
+from holdfast.ckpt.remote.location import Location, Place, locate
+from holdfast.ckpt.saver.bucket import prepare
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, trainer_folders
+from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.retention import committed
@@ -45,12 +50,13 @@ _POLL_S: Final = 0.1
 class Saving:
     """The validated checkpoint options. If `folder` is None, no checkpoints are written while the job runs."""
 
-    folder: Path | None = None
+    folder: Place | None = None
     every: int = EVERY
     keep: int = KEEP
     keep_best: int = 0
+    compression: str = "none"
     grace_s: float = 20.0
-    resume: Path | None = None
+    resume: Place | None = None
     start: int = NO_STEP
     """Step of `resume`."""
     asked: str = ""
@@ -78,7 +84,8 @@ class Saving:
 
     def refreshed(self) -> Saving:
         """Resolve `latest` again, since a previous job may have saved while this host waited. Raises ConfigError."""
-        there = committed_steps(self.folder) if self.folder is not None and self.asked == LATEST else {}
+        with _reaching("--resume"):
+            there = committed_steps(self.folder) if self.folder is not None and self.asked == LATEST else {}
         if max(there, default=NO_STEP) <= self.start:
             return self
         resume, start = _start(LATEST, there)
@@ -89,7 +96,7 @@ class Saving:
         if told is None:
             return replace(self, resume=None, start=NO_STEP) if self.asked == LATEST else self
         step, _, path = told.partition(":")
-        return replace(self, resume=Path(path) if path else None, start=int(step or NO_STEP))
+        return replace(self, resume=locate(path) if path else None, start=int(step or NO_STEP))
 
 
 DEFAULT: Final = Saving()
@@ -102,8 +109,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--checkpoint-dir",
         default="",
         metavar="DIR",
-        help="write checkpoints to DIR/step-NNNNNNNN in the background; all hosts must share DIR. Without this "
-        "option, only the newest state of a stopped or failed run is saved, in the run's folder; 'none' disables that",
+        help="write checkpoints to DIR/step-NNNNNNNN in the background; DIR is a folder that all hosts share, or an "
+        "s3:// or gs:// URL. Without this option, only the newest state of a stopped or failed run is saved, in the "
+        "run's folder; 'none' disables that",
     )
     add(
         "--checkpoint-every",
@@ -128,6 +136,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "validation (default %(default)s)",
     )
     add(
+        "--checkpoint-compression",
+        choices=COMPRESSIONS,
+        default=DEFAULT.compression,
+        help="compress checkpoints without loss; only Holdfast can then read the weights (default %(default)s)",
+    )
+    add(
         "--checkpoint-grace",
         type=argument_type(_grace),
         default=DEFAULT.grace_s,
@@ -138,8 +152,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--resume",
         default="",
         metavar="latest|PATH",
-        help="resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH; "
-        "the parallel layout may differ from the checkpoint's",
+        help="resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH, "
+        "which may be a URL; the parallel layout may differ from the checkpoint's",
     )
 
 
@@ -148,8 +162,17 @@ def _grace(text: str) -> float:
     return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
 
 
+@contextlib.contextmanager
+def _reaching(option: str) -> Iterator[None]:
+    """Report a failed request to an object store as a ConfigError."""
+    try:
+        yield
+    except CheckpointError as error:
+        raise ConfigError(f"{option}: {error}") from None
+
+
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
-    """Validate the options. The only side effect is creating the folder. Raises a one-line ConfigError."""
+    """Validate the options. The only side effect is preparing the folder. Raises a one-line ConfigError."""
     for name in ("checkpoint_every", "checkpoint_keep"):
         if getattr(arguments, name) < 1:
             raise ConfigError(f"--{name.replace('_', '-')} must be at least 1, got {getattr(arguments, name)}")
@@ -158,25 +181,31 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     if not arguments.checkpoint_grace > 0:
         raise ConfigError(f"--checkpoint-grace must be above 0 seconds, got {arguments.checkpoint_grace}")
     rescue = arguments.checkpoint_dir != NONE
-    folder = Path(arguments.checkpoint_dir).absolute() if arguments.checkpoint_dir and rescue else None
+    folder = (
+        locate(arguments.checkpoint_dir, "--checkpoint-dir").absolute() if arguments.checkpoint_dir and rescue else None
+    )
     if arguments.resume == LATEST and folder is None:
         raise ConfigError("--resume latest needs --checkpoint-dir; or give --resume the path of a checkpoint")
     if folder is not None and arguments.snapshots == "off":
         raise ConfigError(
             "--checkpoint-dir needs snapshots, because checkpoints are written from them: remove --snapshots off"
         )
-    there = committed_steps(folder) if folder is not None else {}
-    own = arguments.resume == LATEST and not there and folder is not None and (folder / OWN).is_dir()
+    with _reaching("--checkpoint-dir"):
+        if isinstance(folder, Location):
+            prepare(folder)
+        there = committed_steps(folder) if folder is not None else {}
+    own = arguments.resume == LATEST and not there and isinstance(folder, Path) and (folder / OWN).is_dir()
     resume, start = _start("" if own else arguments.resume, there)
-    if folder is not None:
-        if hosts == 1:
-            check_history(folder, start, asked=bool(arguments.resume))
+    if folder is not None and hosts == 1:
+        check_history(folder, start, asked=bool(arguments.resume))
+    if isinstance(folder, Path):
         _check_folder(folder)
     return Saving(
         folder=folder,
         every=arguments.checkpoint_every,
         keep=arguments.checkpoint_keep,
         keep_best=arguments.checkpoint_keep_best,
+        compression=arguments.checkpoint_compression,
         grace_s=arguments.checkpoint_grace,
         resume=resume,
         start=start,
@@ -185,7 +214,8 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     )
 
 
-def _start(asked: str, there: dict[int, Path]) -> tuple[Path | None, int]:
+@_reaching("--resume")
+def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
     """Return the checkpoint to resume from and its step."""
     if not asked:
         return None, NO_STEP
@@ -196,9 +226,10 @@ def _start(asked: str, there: dict[int, Path]) -> tuple[Path | None, int]:
         step = max(there)
         path = there[step]
     else:
-        path = Path(asked).absolute()
-        if not path.is_dir():
-            raise ConfigError(f"--resume: no such folder: {asked}")
+        path = locate(asked, "--resume").absolute()
+        with explained(path, "looking for a checkpoint"):
+            if not path.is_dir():
+                raise ConfigError(f"--resume: no such folder: {asked}")
         if not committed(path):
             inside = committed_steps(path)
             hint = f"; the newest checkpoint inside it is {inside[max(inside)]}" if inside else ""
@@ -215,7 +246,8 @@ def _start(asked: str, there: dict[int, Path]) -> tuple[Path | None, int]:
     return path, int(trainer["step"])
 
 
-def check_history(folder: Path, start: int, *, asked: bool) -> None:
+@_reaching("--checkpoint-dir")
+def check_history(folder: Place, start: int, *, asked: bool) -> None:
     """Raise ConfigError if a job starting at step `start` would write a second history into the folder."""
     there = committed_steps(folder)
     newest = max(there, default=NO_STEP)
@@ -225,7 +257,7 @@ def check_history(folder: Path, start: int, *, asked: bool) -> None:
             f"{folder} has checkpoints up to step {newest}, but {what}: pass --resume latest to continue from there, "
             "or use another --checkpoint-dir"
         )
-    later = [path.name for path in sorted(folder.glob("trainer-*")) if committed_steps(path)]
+    later = [path.name for path in trainer_folders(folder) if committed_steps(path)]
     if later and not there:
         raise ConfigError(f"{folder} has checkpoints from an earlier run in {later[0]}: use another --checkpoint-dir")
 
@@ -243,7 +275,7 @@ def _check_folder(folder: Path) -> None:
 # ---- whether all hosts see the same folder -----------------------------------------------------------------
 
 
-def mark(folder: Path, job: str, token: str) -> None:
+def mark(folder: Place, job: str, token: str) -> None:
     """On the first host, write a proof derived from the job token into the folder. Raises ConfigError on failure.
 
     The other hosts look for it. Hosts that wrote to separate folders would never complete a checkpoint, and without
@@ -251,15 +283,18 @@ def mark(folder: Path, job: str, token: str) -> None:
     """
     path = _proof_path(folder, job)
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        for old in path.parent.glob("*.job"):
-            old.unlink(missing_ok=True)
-        path.write_text(_proof(job, token))
+        if isinstance(path, Path):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        for old in path.parent.iterdir():
+            if old.name.endswith(".job"):
+                with contextlib.suppress(FileNotFoundError):
+                    old.unlink()
+        path.write_bytes(_proof(job, token))
     except OSError as error:
         raise ConfigError(f"--checkpoint-dir {folder} cannot be written: {error.strerror}") from None
 
 
-def refusal(folder: Path | None, job: str, token: str, bootstrap: Bootstrap | None) -> str:
+def refusal(folder: Place | None, job: str, token: str, bootstrap: Bootstrap | None) -> str:
     """Return why this host cannot share the job's checkpoints, or "". `bootstrap` is None on the first host."""
     if bootstrap is None or bootstrap.checkpoints is None:
         return ""
@@ -270,28 +305,30 @@ def refusal(folder: Path | None, job: str, token: str, bootstrap: Bootstrap | No
         )
     if folder is None or _sees(folder, job, token):
         return ""
+    if isinstance(folder, Location):
+        return f"--checkpoint-dir {folder} is not the same place as on {bootstrap.host}: check the URL and the endpoint"
     return (
         f"--checkpoint-dir {folder} is not the same folder as on {bootstrap.host}: hosts write a checkpoint "
         "together, so it must be on a shared file system"
     )
 
 
-def _sees(folder: Path, job: str, token: str) -> bool:
+def _sees(folder: Place, job: str, token: str) -> bool:
     deadline, turn = time.monotonic() + SEEN_S, threading.Event()
     while True:
         try:
-            if hmac.compare_digest(_proof_path(folder, job).read_text(), _proof(job, token)):
+            if hmac.compare_digest(_proof_path(folder, job).read_bytes(), _proof(job, token)):
                 return True
-        except (OSError, UnicodeDecodeError):
+        except OSError:
             pass
         if time.monotonic() > deadline:
             return False
         turn.wait(_POLL_S)
 
 
-def _proof_path(folder: Path, job: str) -> Path:
+def _proof_path(folder: Place, job: str) -> Place:
     return folder / PROOFS / f"{job}.job"
 
 
-def _proof(job: str, token: str) -> str:
-    return hmac.new(token.encode(), f"checkpoint folder of {job}".encode(), "sha256").hexdigest()
+def _proof(job: str, token: str) -> bytes:
+    return hmac.new(token.encode(), f"checkpoint folder of {job}".encode(), "sha256").hexdigest().encode()

@@ -25,7 +25,7 @@ from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.shared_page import SaverPage
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.saver.step_selection import KnownSteps, folder_of
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldBefore
@@ -302,7 +302,7 @@ class SaverProcess(Service):
         self._fixed = saver_arguments(
             smp=smp,
             page=self.page,
-            folder=saving.folder,
+            folder=str(saving.folder),
             every=saving.every,
             keep=saving.keep,
             keep_best=saving.keep_best,
@@ -321,7 +321,8 @@ class SaverProcess(Service):
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
         start = self._saving.start if self._running == 1 else NO_STEP
-        return [*self._fixed, "--trainer", str(self._running), "--start", str(start)]
+        own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
+        return [*self._fixed, *own]
 
     def on_start(self, pid: int) -> None:
         """Log the start. The event names the job, because other hosts identify the log by its first line."""
@@ -404,7 +405,7 @@ class SaverProcess(Service):
         """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""
         assert self._saving.folder is not None
         start = self._saving.start if self._trainer == 1 else NO_STEP
-        step = max([start, *committed_steps(folder_of(self._saving.folder, self._trainer))])
+        step = max([start, *KnownSteps(folder_of(self._saving.folder, self._trainer))()])
         missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
         if not self._saved and trained > max(step, 0):
             missing = f"the state after step {trained}"

@@ -1,0 +1,147 @@
+"""Uploads tensors from memory to object storage, as the payload files of a checkpoint. Nothing is staged on disk.
+
+    parts ──▶ layout ──▶ for each file, on one of JOBS threads: header ▸ chunks ▸ digests ──▶ one streaming upload
+
+The name of every file contains the checkpoint's id, so two attempts at one checkpoint never write the same object.
+object_commit.py makes the files a checkpoint. Each thread holds a few upload parts, and with compression at most one
+file of COMPRESSED_FILE_BYTES_MAX.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from ...remote.location import Location
+from ..chunks import Buffer, Codec, chunk_bytes_for, digest
+from ..disk import explained
+from ..layout import PlannedFile, make_layout
+from ..model import Checkpoint, FileFacts, Slab, TensorState
+from ..safetensors_header import build_header, parse_header
+from .archive import packed_slab
+from .save import Chosen, Part, bytes_of, choose_parts
+
+JOBS: Final = 8
+FILE_BYTES_MAX: Final = 256 << 20
+"""Files are the unit of parallelism. A larger tensor gets a file of its own."""
+COMPRESSED_FILE_BYTES_MAX: Final = 32 << 20
+"""The header precedes the data and has its compressed sizes, so a larger file has to be compressed twice."""
+
+_Source = Callable[[int], Iterator[Buffer]]
+"""Yields the bytes of a tensor in chunks of a given size."""
+_Written = tuple[list[Slab], FileFacts]
+
+
+def upload_payload(
+    target: Location, parts: Sequence[Part], *, checkpoint_id: str, writer: int = 0, archive: bool = False
+) -> Checkpoint:
+    """Upload the tensors, and describe them and their files. The first error stops all uploads.
+
+    Args:
+        target: The checkpoint's prefix.
+        parts: The data. If they leave a gap, IncompleteError is raised before any upload.
+        checkpoint_id: Identifies this attempt. See object_commit.new_id().
+        writer: Distinguishes the hosts that upload files for one attempt.
+        archive: Compress the chunks with zstd.
+    """
+    chosen = choose_parts(parts)
+    limit = COMPRESSED_FILE_BYTES_MAX if archive else FILE_BYTES_MAX
+    layout = make_layout(chosen, tile=False, file_bytes_max=limit, checkpoint_id=checkpoint_id)
+    ranges = {plan.key: found for plan, found in chosen.items()}
+    members: dict[str, list[TensorState]] = {file.path: [] for file in layout.files}
+    for tensor in sorted(layout.states.values(), key=lambda one: (one.slabs[0].span.offset, one.nbytes)):
+        members[tensor.slabs[0].span.file].append(tensor)
+    errors: list[BaseException] = []
+    states: dict[tuple[str, str], TensorState] = {}
+    facts: dict[str, FileFacts] = {}
+    lock = threading.Lock()
+
+    def chunks(tensor: TensorState, size: int) -> Iterator[Buffer]:
+        for chunk in _chunks(ranges[tensor.key], size):
+            if errors:
+                raise errors[0]
+            yield chunk
+
+    def upload(file: PlannedFile) -> None:
+        path = f"{file.path.removesuffix('.safetensors')}.{checkpoint_id}-{writer}.safetensors"
+        tensors = members[file.path]
+        slabs = [replace(one.slabs[0], span=replace(one.slabs[0].span, file=path)) for one in tensors]
+        try:
+            with explained(target / path, "uploading a checkpoint"):
+                send = _send_compressed if archive else _send_raw
+                slabs, written = send(target / path, file, slabs, [partial(chunks, one) for one in tensors])
+        except BaseException as error:
+            errors.append(error)
+            raise
+        with lock:
+            facts[path] = written
+            states.update({one.key: replace(one, slabs=(slab,)) for one, slab in zip(tensors, slabs, strict=True)})
+
+    with ThreadPoolExecutor(JOBS, thread_name_prefix="checkpoint-upload") as pool:
+        list(pool.map(upload, sorted(layout.files, key=lambda file: -file.nbytes)))
+    return Checkpoint(target, "holdfast", dict(sorted(states.items())), id=checkpoint_id, files=facts)
+
+
+def _chunks(ranges: Chosen, size: int) -> Iterator[Buffer]:
+    """Yield consecutive ranges in chunks of `size` bytes. Only a chunk that spans two ranges is copied."""
+    carried = b""
+    for part, start, stop in ranges:
+        rest = bytes_of(part, start, stop)
+        while len(carried) + len(rest) >= size and rest:
+            head, rest = rest[: size - len(carried)], rest[size - len(carried) :]
+            yield carried + head if carried else head
+            carried = b""
+        carried += rest
+    if carried:
+        yield carried
+
+
+def _send_raw(place: Location, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
+    digests: list[list[str]] = [[] for _ in slabs]
+
+    def blocks() -> Iterator[Buffer]:
+        yield file.header
+        for slab, source, found in zip(slabs, sources, digests, strict=True):
+            for chunk in source(slab.chunk_bytes):
+                found.append(digest(chunk))
+                yield chunk
+
+    place.upload(blocks(), file.nbytes)
+    written = [replace(slab, digests=tuple(found)) for slab, found in zip(slabs, digests, strict=True)]
+    return written, FileFacts(file.nbytes, digest(file.header))
+
+
+def _send_compressed(place: Location, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
+    codec = Codec()
+
+    def stored(index: int) -> Iterator[Buffer]:
+        for chunk in sources[index](chunk_bytes_for(slabs[index].nbytes, archive=True)):
+            yield codec.compress(chunk, slabs[index].dtype) or chunk
+
+    fits = file.nbytes - len(file.header) <= COMPRESSED_FILE_BYTES_MAX
+    kept = {index: list(stored(index)) for index in range(len(slabs))} if fits else {}
+    sizes = [tuple(map(len, kept[index] if fits else stored(index))) for index in range(len(slabs))]
+    raw = parse_header(file.header[8:], file.nbytes, file.path)
+    rows = [(entry.name, "U8", (sum(one),), sum(one)) for entry, one in zip(raw.entries, sizes, strict=True)]
+    header = build_header(rows, raw.metadata)
+    written: list[Slab] = []
+
+    def blocks() -> Iterator[Buffer]:
+        yield header
+        at = len(header)
+        for index, slab in enumerate(slabs):
+            digests = []
+            for chunk in kept[index] if fits else stored(index):
+                digests.append(digest(chunk))
+                yield chunk
+            size = chunk_bytes_for(slab.nbytes, archive=True)
+            written.append(packed_slab(slab, at, size, sizes[index], tuple(digests)))
+            at += sum(sizes[index])
+
+    nbytes = len(header) + sum(map(sum, sizes))
+    place.upload(blocks(), nbytes)
+    return written, FileFacts(nbytes, digest(header))
