@@ -44,7 +44,7 @@ help:  ## list the targets
 venv: $(VENV)/.installed  ## create the virtual environment with torch, Holdfast and the development tools
 
 demo: $(VENV)/.package  ## train on four ranks, inject failures, and compare with an uninterrupted run
-	$(BIN)/python examples/demo.py $(ARGS)
+	$(BIN)/holdfast demo $(ARGS)
 
 demo-neighbours: $(VENV)/.package  ## rebuild killed stages from their neighbours, and plot the loss in loss.svg
 	$(BIN)/python examples/demo_neighbours.py $(ARGS)
@@ -74,7 +74,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster cuda
+LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -92,14 +92,14 @@ LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/pytho
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
-LONG_kills = $(call WITHIN,5,30) $(CAMPAIGN)campaign $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
+LONG_kills = $(call WITHIN,5,30) $(BIN)/holdfast bench campaign $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
 LONG_checkpoints = $(call WITHIN,4,40) $(CAMPAIGN)checkpoint_faults \
 	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
 LONG_resumes = $(call WITHIN,4,20) $(CAMPAIGN)resume_matrix \
 	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
 LONG_hosts = $(call WITHIN,6,120) $(CAMPAIGN)host_losses $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
-LONG_soak = $(call WITHIN,8,60) $(CAMPAIGN)soak $(call SIZED,--minutes 1 --layouts 2x2)
+LONG_soak = $(call WITHIN,8,60) $(BIN)/holdfast bench soak $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/holdfast bench goodput $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
@@ -109,7 +109,8 @@ LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/
 CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_jobset or sigterm_to_the_driver'
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
-LONG_cuda = $(call WITHIN,5,5) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda
+LONG_install = HOLDFAST_LONG=1 $(call WITHIN,15,15) $(BIN)/python $(PYTEST_LONG) tests/install
+LONG_cuda = $(call WITHIN,15,15) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda
 
 test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
 	@failed=; summary=; begun=$$(date +%s); \
@@ -144,7 +145,7 @@ interop-smoke: venv  ## convert each framework's own checkpoint to the universal
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q tests/interop/test_smoke.py $(ARGS)
 
-# The CUDA build of torch imports without a driver. It takes about 6 GB.
+# The newest torch release that Holdfast is tested with. Its CUDA build imports without a driver. It takes about 6 GB.
 CUDA_TORCH ?= torch==2.14.1
 cuda:
 	$(MAKE) $(VENV)/cuda/.package VENV=$(VENV)/cuda TORCH='$(CUDA_TORCH)'

@@ -1,10 +1,10 @@
 """Run the tests and measurements that only a real GPU can provide, and write them to one file.
 
-Run it in a checkout, on a host with at least two GPUs; four also cover a pipeline with replicas. It runs tests/gpu:
-NCCL with killed ranks under a Trainer, DDP and FSDP2, and attention. It then measures the time to page-lock memory,
-copy
-rates, the time to create a communicator and to free a killed process's memory, and looks for contexts on other GPUs.
-The results go to benchmarks/results/gpu.jsonl. The exit code is 1 if anything fails, and 0 on a machine without a GPU.
+Run it on a host with at least two GPUs; four also cover a pipeline with replicas. In a checkout, it first runs
+tests/gpu: NCCL with killed ranks under a Trainer, DDP and FSDP2, and attention. It measures the time to page-lock
+memory, copy rates, the time to create a communicator and to free a killed process's memory, and looks for contexts on
+other GPUs. The results go to gpu.jsonl in a checkout's benchmarks/results, and otherwise in holdfast-runs. The exit
+code is 1 if anything fails, and 0 on a machine without a GPU.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from xml.etree import ElementTree
 import torch
 import torch.distributed as dist
 
+from holdfast.benchmarks.harness.publish import destination
 from holdfast.runtime.comm.backends import backends_of, choose_transport
 from holdfast.runtime.device.backend import choose_device
 from holdfast.runtime.testing.report import BenchmarkReport, find_checkout
@@ -137,11 +138,11 @@ def main(argv: Sequence[str] = ()) -> int:
         return 0
     checkout = find_checkout(Path.cwd())
     if checkout is None:
-        parser.error("the GPU tests are not installed; run this in a Holdfast checkout")
-    path = arguments.results or checkout / "benchmarks" / "results" / "gpu.jsonl"
+        print("the GPU tests are left out, because they need a Holdfast checkout", file=sys.stderr)
+    path = arguments.results or destination("gpu", publish=True)[0]
     report, failed, nbytes = BenchmarkReport("GPU", results=path), [], arguments.mib << 20
     parts: dict[str, Callable[[], dict[str, Any]]] = {
-        "tests": partial(run_tests, checkout, arguments.k),
+        **({"tests": partial(run_tests, checkout, arguments.k)} if checkout else {}),
         "copies": partial(copies, nbytes),  # before this process uses any other GPU
         "communicator": communicator,
         "freeing": partial(freeing, nbytes),

@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from holdfast.examples.curve import Line, svg
-from holdfast.examples.demo import HERE, HOLDFAST
+from holdfast.launcher.cli.demo import HOLDFAST, SCRIPT
 
 RANKS = 4
 
@@ -40,7 +40,7 @@ def job(arguments: argparse.Namespace, out: Path, *options: str) -> list[str]:
     """The command both runs have in common."""
     return [
         *HOLDFAST, "run", "--nproc-per-node", str(RANKS), "--standbys", "1", "--events", str(out / "events.jsonl"),
-        *options, str(HERE / "pretrain.py"), "--preset", arguments.preset, "--steps", str(arguments.steps),
+        *options, str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--log-every", str(max(1, arguments.steps // 12)), "--microbatch-size", "2",
         "--step-log", str(out / "steps.jsonl"),
     ]  # fmt: skip

@@ -6,6 +6,7 @@ and none is imported by jobs that do not measure it.
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import subprocess
@@ -20,6 +21,13 @@ INSTALLS = {
     "deepspeed": [["setuptools>=77", "huggingface_hub"], ["--no-build-isolation", "deepspeed==0.19.8"]],
     "matplotlib": [["matplotlib>=3.8"]],
 }
+
+
+def require(package: str, purpose: str) -> None:
+    """Exit with code 2 and a one-line error unless an optional package is installed."""
+    if importlib.util.find_spec(package) is None:
+        print(f"holdfast: error: {purpose} needs {package}: pip install {package}", file=sys.stderr)
+        raise SystemExit(2)
 
 
 def packages_of(python: Path) -> Path:

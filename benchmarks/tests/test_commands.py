@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import importlib
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 
 from holdfast.benchmarks import gpu
 from holdfast.launcher.cli import bench
-from holdfast.proto.errors import ConfigError
 
 
-@pytest.mark.parametrize("name", bench.BENCHMARKS)
+@pytest.mark.parametrize("name", bench.BENCHMARKS | bench.CAMPAIGNS)
 def test_every_benchmark_imports_and_has_help(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    module = importlib.import_module(f"holdfast.benchmarks.{bench.BENCHMARKS[name][0]}")
+    module = importlib.import_module(f"holdfast.benchmarks.{(bench.BENCHMARKS | bench.CAMPAIGNS)[name][0]}")
     if hasattr(module, "__path__"):
         module = importlib.import_module(f"{module.__name__}.__main__")
     monkeypatch.setattr(sys, "argv", [name, "--help"])
@@ -27,12 +25,17 @@ def test_every_benchmark_imports_and_has_help(
     assert module.__doc__.splitlines()[0] in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", bench.CAMPAIGNS)
-def test_a_campaign_is_found_in_a_checkout_and_refused_elsewhere(name: str, tmp_path: Path) -> None:
-    here = Path(__file__).resolve().parent
-    assert bench.find_tests(name, here) == here.parents[1] / "tests"
-    with pytest.raises(ConfigError, match="run this in a Holdfast checkout"):
-        bench.find_tests(name, tmp_path)
+@pytest.mark.parametrize("name", ["checkpoint.compression", "throughput.real_size"])
+def test_a_missing_package_is_named_in_one_line(
+    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    module = importlib.import_module(f"holdfast.benchmarks.{name}")
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    monkeypatch.setattr(sys, "argv", [name])
+    with pytest.raises(SystemExit, match=r"^2$"):
+        module.main()
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.endswith("pip install transformers")
 
 
 def test_the_gpu_benchmark_passes_without_a_gpu(

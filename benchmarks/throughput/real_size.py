@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
 from holdfast.benchmarks.harness.publish import destination, reason, seconds, update_page
@@ -307,6 +308,8 @@ def main() -> int:
     )
     parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
     arguments = parser.parse_args()
+    if not arguments.only or {"model_pipeline", "model_replicas"} & set(arguments.only):
+        require("transformers", "a contest with the pretrained model")
     model = str(Path(arguments.model).resolve()) if Path(arguments.model).is_dir() else arguments.model
     settings = Settings(arguments.rounds, arguments.layers, model)
     complete = not arguments.only and settings == Settings(settings.rounds)

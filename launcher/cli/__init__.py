@@ -30,6 +30,7 @@ COMMANDS: Final = {
     "plan": ("holdfast.launcher.cli.plan", "preview the layer partition and throughput after losing ranks"),
     "chaos": ("holdfast.launcher.cli.chaos", "run a job and inject faults into it"),
     "advise": ("holdfast.launcher.cli.advise", "recommend the redundancy and intervals with the best goodput"),
+    "demo": ("holdfast.launcher.cli.demo", "train a small model while its ranks fail, and compare the result"),
     "bench": ("holdfast.launcher.cli.bench", "measure recovery and overhead"),
     "ckpt": ("holdfast.ckpt.cli", "inspect, verify, convert and merge checkpoints of any framework"),
     "version": ("", "print the version"),
@@ -37,6 +38,7 @@ COMMANDS: Final = {
 
 EXAMPLES: Final = """\
 examples:
+  holdfast demo
   holdfast run --nproc-per-node 4 train.py --config llama.toml
   holdfast status
   holdfast plan --layers 32 --stages 4 --replicas 2 --lost 3

@@ -1,6 +1,6 @@
 """`holdfast bench NAME`: run a benchmark in a process of its own.
 
-The benchmarks are installed as `holdfast.benchmarks`. The long campaigns are tests, so they need a checkout.
+The benchmarks are installed as `holdfast.benchmarks`.
 """
 
 from __future__ import annotations
@@ -10,10 +10,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Final
-
-from holdfast.proto.errors import ConfigError
 
 from .values import OneLineParser
 
@@ -41,16 +38,17 @@ BENCHMARKS: Final = {
     "survival": ("scale.survival", "the fraction of host and rack failures that each redundancy survives"),
     "long_report": ("scale.long_report", "time, memory and page size of holdfast report for long runs"),
     "checkpoints": ("checkpoint", "checkpoint conversion, saving and loading, against DeepSpeed, DCP and safetensors"),
+    "compression": ("checkpoint.compression", "size and speed of zstd checkpoints of a trained model, against raw"),
     "convergence": ("convergence", "loss under failures with CheckFree, CheckFree+, a stale stage and rollback"),
-    "gpu": ("gpu", "the tests that need a GPU, and GPU-to-host copy rates (needs a checkout)"),
+    "gpu": ("gpu", "GPU-to-host copy rates and, in a checkout, the tests that need a GPU"),
 }
 """Name -> its module below `holdfast.benchmarks`, and its description."""
 CAMPAIGNS: Final = {
-    "campaign": "seeded faults at every point of a step; each run must match the uninterrupted run bit for bit",
-    "soak": "ten minutes of mixed faults on four hosts; the result must match bit for bit (needs root)",
-    "cycles": "200 kills in one job; file descriptors, threads and memory must not grow",
+    "campaign": ("campaigns.kills", "seeded faults at every point of a step; each run must end bit-identical"),
+    "soak": ("campaigns.soak", "ten minutes of mixed faults on four hosts; it must end bit-identical (needs root)"),
+    "cycles": ("campaigns.cycles", "200 kills in one job; file descriptors, threads and memory must not grow"),
 }
-"""Name of a module in tests/long -> its description."""
+"""The same for the benchmarks that pass or fail."""
 
 EXAMPLES: Final = """examples:
   holdfast bench compare --short
@@ -60,30 +58,18 @@ EXAMPLES: Final = """examples:
 """
 
 
-def find_tests(name: str, start: Path) -> Path:
-    """Return the tests folder of the checkout that contains `start`. Raises ConfigError if there is none."""
-    for folder in (start, *start.parents):
-        if (folder / "tests" / "long" / f"{name}.py").is_file():
-            return folder / "tests"
-    raise ConfigError(f"cannot find tests/long/{name}.py, which is not installed; run this in a Holdfast checkout")
-
-
 def main(argv: Sequence[str]) -> int:
     """Run `holdfast bench`, and return the benchmark's exit code."""
     benchmarks = "\n".join(f"  {name:<16} {text}" for name, (_, text) in BENCHMARKS.items())
-    campaigns = "\n".join(f"  {name:<16} {text}" for name, text in CAMPAIGNS.items())
-    epilog = f"benchmarks:\n{benchmarks}\n\npass/fail campaigns (need a checkout):\n{campaigns}\n\n{EXAMPLES}"
+    campaigns = "\n".join(f"  {name:<16} {text}" for name, (_, text) in CAMPAIGNS.items())
+    epilog = f"benchmarks:\n{benchmarks}\n\npass/fail campaigns:\n{campaigns}\n\n{EXAMPLES}"
     parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
     parser.add_argument("name", choices=sorted([*BENCHMARKS, *CAMPAIGNS]), metavar="NAME", help="the benchmark to run")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="the benchmark's options; --help lists them")
     arguments = parser.parse_args(list(argv))
     # Files in the working directory must not shadow installed packages.
     environment = os.environ | {"PYTHONSAFEPATH": "1"}
-    if arguments.name in CAMPAIGNS:
-        module, tests = f"long.{arguments.name}", find_tests(arguments.name, Path.cwd())
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(tests)]))
-    else:
-        module = f"holdfast.benchmarks.{BENCHMARKS[arguments.name][0]}"
+    module = f"holdfast.benchmarks.{(BENCHMARKS | CAMPAIGNS)[arguments.name][0]}"
     return _run([sys.executable, "-m", module, *arguments.arguments], environment)
 
 

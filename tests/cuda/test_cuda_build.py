@@ -7,7 +7,6 @@ installs that build.
 import inspect
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,8 +15,6 @@ import torch.distributed as dist
 from holdfast.runtime.comm.backends import NcclBackends, backends_of, choose_transport
 from holdfast.runtime.comm.channel import RouteStore
 from holdfast.runtime.device import backend
-
-from support import jobs
 
 pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="needs the CUDA build of torch: run make long-cuda")
 GPU = torch.device("cuda", 0)
@@ -66,13 +63,6 @@ def test_the_gpu_benchmark_can_ask_for_contexts():
 def test_a_cuda_build_without_a_gpu_trains_on_the_cpu():
     assert backend.choose_device(None, 0).device.type == "cpu"
     assert not backend.uses_gpu()
-
-
-@pytest.mark.slow("a real job")
-def test_a_job_replaces_a_killed_rank_with_this_build(tmp_path):
-    script = Path(jobs.__file__).parent / "scripts" / "hostjob.py"
-    ended = jobs.job(tmp_path, 2, script, "--steps", "5", faults=["rank=1,step=3"])
-    assert (ended.code, ended.started()) == (0, {0: 1, 1: 2}), ended.err
 
 
 def test_the_fork_server_imports_its_modules_without_initializing_cuda():

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from holdfast.runtime.testing.final_state import differences
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
@@ -125,12 +126,7 @@ def options_of(code: str, policy: str, lease_s: float = 5.0, rank_lease_s: float
 
 def compare(ended: Any, expected: Any) -> list[str]:
     """List the differences from the uninterrupted run."""
-    import torch
-
-    state, wanted = ended.state(), expected.state()
-    if state.keys() != wanted.keys():
-        return [f"other tensors: {sorted(state.keys() ^ wanted.keys())[:4]}"]
-    return [f"{name} differs" for name, tensor in wanted.items() if not torch.equal(state[name], tensor)][:4]
+    return differences(ended.state(), expected.state())
 
 
 def start_in_waves(hosts: Hosts, arguments: list[str], options: list[str]) -> HostJob:

@@ -1,4 +1,4 @@
-"""`holdfast chaos` on a real job. Faults of whole hosts are in tests/long/soak.py, which `make test-long` runs."""
+"""`holdfast chaos` on a real job. Faults of whole hosts are in `holdfast bench soak`, which `make test-long` runs."""
 
 from __future__ import annotations
 

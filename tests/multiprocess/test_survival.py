@@ -14,21 +14,19 @@ from typing import Any
 import psutil
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from holdfast.ckpt.memory.client import SmpClient
+from holdfast.launcher import job_registry as registry
+from holdfast.runtime.testing.final_state import put_together
+from holdfast.runtime.testing.report import lines
+from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun, plan_faults, run_job, verify
 
-from holdfast.ckpt.memory.client import SmpClient  # noqa: E402
-from holdfast.launcher import job_registry as registry  # noqa: E402
-from holdfast.runtime.testing.report import lines  # noqa: E402
-
-from long.campaign import LAYOUTS, SCRIPT, Run, plan_faults, run_job, verify  # noqa: E402
-from support import warm  # noqa: E402
-from support.jobs import put_together  # noqa: E402
+from support import warm
 
 DEADLINE_S = 240.0
 
 
 @pytest.fixture(scope="module")
-def unbroken() -> dict[str, Run]:
+def unbroken() -> dict[str, FaultedRun]:
     """The reference run of each layout."""
     runs = {layout: run_job(layout, popen=warm.Popen) for layout in LAYOUTS}
     for run in runs.values():
@@ -39,7 +37,7 @@ def unbroken() -> dict[str, Run]:
 @pytest.mark.slow("kills at every point of a step, and the unbroken run that they share")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_seeded_kills_at_every_point_end_bit_identical_to_the_uninterrupted_run(
-    layout: str, unbroken: dict[str, Run]
+    layout: str, unbroken: dict[str, FaultedRun]
 ) -> None:
     faults = plan_faults(11, layout, 9)
     run = run_job(layout, faults, popen=warm.Popen)
@@ -48,7 +46,7 @@ def test_seeded_kills_at_every_point_end_bit_identical_to_the_uninterrupted_run(
     assert all(event["exact"] for event in run.recoveries())
 
 
-def test_layouts_agree_with_each_other(unbroken: dict[str, Run]) -> None:
+def test_layouts_agree_with_each_other(unbroken: dict[str, FaultedRun]) -> None:
     import torch
 
     one = put_together(unbroken["PP=4"].state.items())
@@ -58,16 +56,16 @@ def test_layouts_agree_with_each_other(unbroken: dict[str, Run]) -> None:
         assert [name for name in one if not torch.equal(one[name], other[name])] == [], layout
 
 
-def test_a_difference_of_one_bit_is_noticed(unbroken: dict[str, Run]) -> None:
+def test_a_difference_of_one_bit_is_noticed(unbroken: dict[str, FaultedRun]) -> None:
     run = unbroken["PP=4"]
     name = next(name for name, tensor in run.state.items() if tensor.is_floating_point() and tensor.dim())
     changed = run.state[name].clone()
     changed.view(-1)[0] = changed.view(-1)[0].nextafter(changed.new_tensor(9.0))
-    broken = Run(0, "", run.events, {**run.state, name: changed}, 0.0)
+    broken = FaultedRun(0, "", run.events, {**run.state, name: changed}, 0.0)
     assert verify(broken, run, []) != []
 
 
-def test_every_kind_of_fault_is_detected_and_survived(unbroken: dict[str, Run]) -> None:
+def test_every_kind_of_fault_is_detected_and_survived(unbroken: dict[str, FaultedRun]) -> None:
     kinds = {
         "stop": "stopped",
         "hang": "hung in backward",

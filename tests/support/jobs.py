@@ -13,10 +13,11 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from holdfast.runtime.testing.final_state import read_state
 
 from support import warm
 
@@ -40,10 +41,7 @@ class Ended:
 
     def state(self) -> dict[str, Any]:
         """Return the final state by name. Replicated tensors must be equal, and sharded tensors are assembled."""
-        from safetensors.torch import load_file
-
-        paths = sorted((self.folder / "out").glob("*.safetensors"))
-        return put_together(item for path in paths for item in load_file(path).items())
+        return read_state(self.folder / "out")
 
     def state_by_rank(self) -> dict[str, Any]:
         """Final state by file and name."""
@@ -64,24 +62,6 @@ class Ended:
             if event["event"] == "rank_started":
                 counts[event["rank"]] = counts.get(event["rank"], 0) + 1
         return counts
-
-
-def put_together(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Assemble tensors by name. Duplicates must be equal, and shards are named `name[start:stop]`."""
-    import torch
-
-    whole: dict[str, Any] = {}
-    parts: dict[str, list[tuple[int, Any]]] = {}
-    for name, tensor in named:
-        base, _, region = name.partition("[")
-        if region:
-            parts.setdefault(base, []).append((int(region.partition(":")[0]), tensor))
-        else:
-            assert torch.equal(whole.setdefault(name, tensor), tensor), f"replicas differ in {name}"
-    for name, found in parts.items():
-        shape = whole[name.partition("@")[0]].shape
-        whole[name] = torch.cat([tensor for _, tensor in sorted(found, key=lambda part: part[0])]).view(shape)
-    return whole
 
 
 def execute(

@@ -9,8 +9,9 @@ import torch
 from torch import nn
 from torch.utils.data import default_collate
 
+from holdfast.runtime.testing.final_state import put_together
+
 from support.crew import Crew
-from support.jobs import put_together
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 
 

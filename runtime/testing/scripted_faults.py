@@ -1,19 +1,9 @@
-"""Inject seeded faults at every point of a step and of a recovery. Each run must match the uninterrupted run.
-
-    holdfast bench campaign [--seeds 10] [--kills 10] [--kinds kill] [--layouts PP=4 ...]
-
-Each layout (PP=4, and DP=2 x PP=2 with and without ZeRO-1) runs once without faults, then once per seed with scripted
-faults. A run passes if it exits with code 0, its parameters and optimizer state are bit-identical to the reference,
-every fault fired, and only the affected ranks have a new pid. The exit code is 1 if any run fails. A run can be
-reproduced from its seed.
-"""
+"""Plans seeded faults for the pretraining example, runs it with them, and checks the run against a reference."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -24,7 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
+SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
 ZERO1 = "DP=2xPP=2 ZeRO-1"
 LAYOUTS = {"PP=4": ["--stages", "4"], "DP=2xPP=2": ["--stages", "2"], ZERO1: ["--stages", "2"]}
 OPTIONS = {ZERO1: ["--zero", "1"]}  # for `holdfast run`; LAYOUTS has the script's options
@@ -88,7 +78,7 @@ def hosted_microbatch(chance: random.Random, rank: int, layout: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class FaultedRun:
     """The results of a finished job."""
 
     code: int
@@ -112,7 +102,7 @@ class Run:
 
 def run_job(
     layout: str, faults: list[str] | None = None, *, timeout_s: float = 300.0, popen: Any = subprocess.Popen
-) -> Run:
+) -> FaultedRun:
     """Run the example on 4 ranks and wait for it. The job is terminated at the deadline."""
     import torch  # noqa: F401  (the comparison needs it; fail early)
     from safetensors.torch import load_file
@@ -141,10 +131,10 @@ def run_job(
         state: dict[str, Any] = {}
         for path in sorted((folder / "state").glob("*.safetensors")):
             state |= load_file(path)
-        return Run(process.returncode, output, events, state, seconds)
+        return FaultedRun(process.returncode, output, events, state, seconds)
 
 
-def verify(run: Run, reference: Run, faults: list[str]) -> list[str]:
+def verify(run: FaultedRun, reference: FaultedRun, faults: list[str]) -> list[str]:
     """Return a description of each check that the run failed."""
     import torch
 
@@ -162,53 +152,3 @@ def verify(run: Run, reference: Run, faults: list[str]) -> list[str]:
         if not 1 + hit[rank] - unsure[rank] <= len(pids) <= 1 + hit[rank]:
             wrong.append(f"rank {rank} was hit {hit[rank]} times and had {len(pids)} processes")
     return wrong
-
-
-def main() -> int:
-    """Run the campaign."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=5, help="runs per layout (5)")
-    parser.add_argument("--first-seed", type=int, default=0)
-    parser.add_argument("--kills", type=int, default=10, help="faults per run (10)")
-    parser.add_argument("--kinds", default="kill", help="comma-separated fault kinds (kill)")
-    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
-    parser.add_argument("--out", type=Path, help="write the summary to this file")
-    arguments = parser.parse_args()
-    summary: dict[str, Any] = {"benchmark": "campaign", "kills": 0, "runs": 0, "failed": [], "points": Counter()}
-    totals: list[float] = []
-    for layout in arguments.layouts:
-        reference = run_job(layout)
-        if reference.code:
-            print(reference.output)
-            return 1
-        for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
-            faults = plan_faults(seed, layout, arguments.kills, tuple(arguments.kinds.split(",")))
-            run = run_job(layout, faults)
-            wrong = verify(run, reference, faults)
-            print(
-                f"{layout} seed {seed}: {len(faults)} faults, {run.seconds:.0f} s: {'; '.join(wrong) or 'equal'}",
-                flush=True,
-            )
-            if wrong:
-                summary["failed"].append({"layout": layout, "seed": seed, "faults": faults, "wrong": wrong})
-                print(run.output[-3000:])
-            summary["kills"] += len(faults)
-            summary["runs"] += 1
-            summary["points"].update(fault.split("at=")[1].split(",")[0].partition(":")[0] for fault in faults)
-            totals += [event["total_ms"] for event in run.recoveries()]
-    if totals:
-        totals.sort()
-        summary["recovery_ms"] = {
-            "count": len(totals),
-            "median": statistics.median(totals),
-            "p90": totals[int(0.9 * (len(totals) - 1))],
-            "max": totals[-1],
-        }
-    print(json.dumps(summary))
-    if arguments.out:
-        arguments.out.write_text(json.dumps(summary, indent=1) + "\n")
-    return 1 if summary["failed"] else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

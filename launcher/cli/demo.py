@@ -1,7 +1,5 @@
 """Train a 4-stage decoder while its ranks fail, train it again without failures, and compare the results bit by bit.
 
-    python examples/demo.py [--steps 100] [--out demo-out]
-
 One rank is killed, one crashes and one hangs; each is replaced. Another loses its device, and the other three share its
 layers until it returns. A terminal shows the dashboard of `holdfast top`, and a pipe gets a line for each recovery. The
 exit code is 0 only if the job survived every fault, the rank returned, and all parameters and optimizer state are
@@ -18,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -26,14 +24,15 @@ from rich.live import Live
 from rich.text import Text
 from safetensors import deserialize
 
-from holdfast.launcher.event_log import claim
-from holdfast.launcher.observe.model import RunModel
-from holdfast.launcher.observe.records import RunRecords
-from holdfast.launcher.observe.report import write_report
-from holdfast.launcher.observe.screen import GREEN, GREY, RED, dashboard, progress
-from holdfast.launcher.observe.summary import duration, number, summarize
+from ..event_log import claim
+from ..observe.model import RunModel
+from ..observe.records import RunRecords
+from ..observe.report import write_report
+from ..observe.screen import GREEN, GREY, RED, dashboard, progress
+from ..observe.summary import duration, number, summarize
+from .values import OneLineParser
 
-HERE = Path(__file__).resolve().parent
+SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 GONE = 3
 """The rank that loses its device and is not replaced."""
@@ -51,7 +50,7 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
     job = f"{out.name}-{os.getpid()}"
     command = [
         *HOLDFAST, "run", "--nproc-per-node", "4", "--job-id", job, "--log-dir", str(out), *options,
-        str(HERE / "pretrain.py"), "--preset", arguments.preset, "--steps", str(arguments.steps),
+        str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
     for path in out.glob("state/rank-*.safetensors"):  # do not show or compare the results of an earlier demo
@@ -134,13 +133,21 @@ def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> di
     }
 
 
-def main() -> int:
+def main(argv: Sequence[str]) -> int:
+    """Entry point of `holdfast demo`; returns the exit code."""
+    try:
+        return _demonstrate(argv)
+    except KeyboardInterrupt:
+        return 130
+
+
+def _demonstrate(argv: Sequence[str]) -> int:
     """Both runs, the verdict and the report."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = OneLineParser("holdfast demo", __doc__ or "")
     parser.add_argument("--steps", type=int, default=100, help="optimizer steps of each run (100)")
     parser.add_argument("--preset", default="demo", help="size of the model (demo)")
     parser.add_argument("--out", type=Path, default=Path("demo-out"), help="for both runs and the report (demo-out)")
-    arguments = parser.parse_args()
+    arguments = parser.parse_args(list(argv))
     if arguments.steps < 100:
         parser.error("--steps must be at least 100, to leave room for every fault")
     folders, console = (arguments.out / "with-faults", arguments.out / "undisturbed"), Console(highlight=False)
@@ -163,10 +170,3 @@ def main() -> int:
     write_report([broken, unbroken], report, time.time())
     print(f"\n   report   {report.as_uri()}")
     return 0 if all(good for good, _ in lines.values()) else 1
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)

@@ -23,7 +23,8 @@ from typing import Any
 
 import psutil
 
-SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
+from holdfast.benchmarks.harness.launch import script_path
+
 RANKS = 4
 DEADLINE_S = 60.0
 
@@ -70,7 +71,8 @@ def main() -> int:
         events = Path(name, "events.jsonl")
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(RANKS), "--standbys", "1",
-            "--max-restarts", str(arguments.cycles + 10), "--events", str(events), str(SCRIPT), "--preset", "tiny",
+            "--max-restarts", str(arguments.cycles + 10), "--events", str(events),
+            script_path("examples.pretrain"), "--preset", "tiny",
             "--steps", "1000000", "--microbatches", "4", "--microbatch-size", "1", "--context", "32",
         ]  # fmt: skip
         job = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -19,12 +20,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.harness.launch import HOLDFAST
+from holdfast.runtime.testing.final_state import differences, read_state
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
-from long.host_losses import SCRIPT, compare
-from support import jobs
-
-HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
+SCRIPT = ("-m", "holdfast.runtime.testing.small_job")
 STEP_S = 0.5
 
 
@@ -32,7 +32,7 @@ def chaos(folder: Path, faults: list[str], run: list[str], script: list[str]) ->
     """Run `holdfast chaos` on the script, and return its report. The steps stop sleeping after the last fault."""
     folder.mkdir(parents=True)
     command = [*HOLDFAST, "chaos", "--json", "chaos.json", *faults, "--", *HOLDFAST, "run", "--events", "events.jsonl"]
-    command += [*run, str(SCRIPT), *script, "--hurry", str(folder / "hurry"), "--out", str(folder / "out")]
+    command += [*run, *SCRIPT, *script, "--hurry", str(folder / "hurry"), "--out", str(folder / "out")]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         for line in process.stderr:
             print(line, end="", file=sys.stderr, flush=True)
@@ -46,10 +46,11 @@ def chaos(folder: Path, faults: list[str], run: list[str], script: list[str]) ->
 def soak(work: Path, layout: str, seed: int, arguments: argparse.Namespace) -> dict[str, Any]:
     """Run one layout, and compare it with the uninterrupted run."""
     steps = ["--steps", str(int(60 * arguments.minutes / STEP_S) + 30)]
-    unbroken = jobs.Ended(0, "", "", [], work / f"unbroken-{steps[1]}")
-    if not (unbroken.folder / "out" / "rank-0.json").exists():  # all layouts share one reference
-        jobs.reference(unbroken.folder, SCRIPT, *steps, deadline_s=3600.0)
-    losses = {f"1:{one['step']}": one["loss"] for one in unbroken.told()}
+    unbroken = work / f"unbroken-{steps[1]}"
+    if not (unbroken / "rank-0.json").exists():  # all layouts share one reference
+        command, one_thread = [sys.executable, *SCRIPT, *steps, "--out", unbroken], {"OMP_NUM_THREADS": "1"}
+        subprocess.run(command, env=os.environ | one_thread, stdout=subprocess.DEVNULL, check=True)
+    losses = {f"1:{one['step']}": one["loss"] for one in json.loads((unbroken / "rank-0.json").read_text())}
     (work / "unbroken.json").write_text(json.dumps({"history": {"losses": losses, "ledgers": []}}))
     stages, replicas = layout.split("x")
     faults = ["--hosts", "4", "--kinds", arguments.kinds, "--every", "2s", "--duration", f"{arguments.minutes}m"]
@@ -64,7 +65,7 @@ def soak(work: Path, layout: str, seed: int, arguments: argparse.Namespace) -> d
         "survived": dict(Counter(one["fault"]["kind"] for one in found["faults"] if one["survived"])),
         "faults": len(found["faults"]),
         "from_disk": sum('"event":"recovery"' in line and '"disk":' in line for line in events),
-        "differs": compare(jobs.Ended(0, "", "", [], work / layout), unbroken),
+        "differs": differences(read_state(work / layout / "out"), read_state(unbroken)),
         **{key: found[key] for key in ("seed", "passed", "violations", "under_faults", "steps_compared", "spans_ms")},
     }
 

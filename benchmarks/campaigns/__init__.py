@@ -1,0 +1,1 @@
+"""Pass/fail campaigns: long series of faults that a job must survive."""
