@@ -28,7 +28,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
 from . import torch_compat
-from .forkserver.import_env import protects_state
+from .forkserver.import_env import opens_store, protects_state
 from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
 from .host import HostServices
@@ -60,6 +60,9 @@ class HoldfastAgent(LocalElasticAgent):
         spec = self._worker_group.spec
         python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
         self._protects = protects = python is not None and protects_state(python[0][0], is_module=python[1])
+        ranks_open = run.ranks_open_store or (python is not None and opens_store(python[0][0], is_module=python[1]))
+        # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
+        self._opens_rank_store = run.local and not ranks_open and spec.rdzv_handler.get_backend() == "c10d"
         self._guard = StartupGuard(run.options, protects=protects)
         # torch restarts all ranks when a host is waiting, but a managed job keeps its surviving ranks.
         torch_compat.wrap_nodes_waiting(
@@ -75,15 +78,10 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         self._guard.watch(None)
-        run, handler = self._local_run, worker_group.spec.rdzv_handler
-        # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
-        own_store = run.local and not run.ranks_open_store and handler.get_backend() == "c10d"
-        with (
-            self._guard.rendezvous(handler),
-            torch_compat.extra_environment({UNSHARED_STORE: "1"} if own_store else {}),
-        ):
+        unshared = {UNSHARED_STORE: "1"} if self._opens_rank_store else {}
+        with self._guard.rendezvous(worker_group.spec.rdzv_handler), torch_compat.extra_environment(unshared):
             super()._rendezvous(worker_group)
-        if own_store:  # a new one for each start, so that ranks do not read the addresses of dead ranks
+        if self._opens_rank_store:  # a new one for each start, so that ranks do not read the addresses of dead ranks
             self._rank_store = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
             worker_group.master_addr, worker_group.master_port = LOOPBACK, self._rank_store.port
 

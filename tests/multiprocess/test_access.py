@@ -174,3 +174,18 @@ def test_hosts_with_different_homes_warn_once_and_are_refused_under_require_auth
             for host in range(2):
                 (line,) = re.findall(r"^\[?holdfast.*", job.output(host), re.MULTILINE)  # c10d logs its store's exit
                 assert ("hosts have different secrets" if code else f"connect to 127.0.0.1:{job.port} can join") in line
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "os.environ['MASTER_PORT'] = sys.argv[1]; dist.init_process_group('gloo')",
+        "dist.init_process_group('gloo', f'tcp://127.0.0.1:{sys.argv[1]}', rank=0, world_size=1)",
+    ],
+    ids=["MASTER_PORT", "init_method"],
+)
+def test_a_one_host_script_can_choose_the_port_of_its_store(tmp_path: Path, line: str) -> None:
+    (tmp_path / "own.py").write_text(f"import os, sys, torch.distributed as dist\n{line}\n")
+    with LoopbackJob(tmp_path, 1) as job:
+        job.start(0, str(tmp_path / "own.py"), str(job.port), meet=False)
+        assert job.wait([0], DEADLINE_S) == [0], job.output()

@@ -27,6 +27,7 @@ AT_USE: Final = ("TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_", "TORCHELASTIC_", "TOR
 _PROTECTS: Final = re.compile(
     rb"^[^#\n]*\bholdfast(\.|[\w.]* import (\([^)]*|.*)\b)(protect|Trainer|accelerate|lightning|transformers)\b", re.M
 )
+_OPENS_STORE: Final = re.compile(rb"""^[^#\n]*(tcp://|\bTCPStore\(|MASTER_(PORT|ADDR)["']\] *=[^=])""", re.M)
 
 Setting = tuple[str, str, str]  # "set", "default" or "drop"; name; value
 
@@ -60,9 +61,18 @@ def settings_of_program(program: str, *, is_module: bool) -> Settings:
 
 def protects_state(program: str, *, is_module: bool) -> bool:
     """Whether the source of a script or module mentions protect(), Trainer or one of the framework integrations."""
+    return _mentions(_PROTECTS, program, is_module)
+
+
+def opens_store(program: str, *, is_module: bool) -> bool:
+    """Whether the source chooses the address of its store, so its ranks would not find one that the agent opens."""
+    return _mentions(_OPENS_STORE, program, is_module)
+
+
+def _mentions(pattern: re.Pattern[bytes], program: str, is_module: bool) -> bool:
     source = _source_of_module(program) if is_module else Path(program)
     try:
-        return source is not None and source.is_file() and _PROTECTS.search(source.read_bytes()) is not None
+        return source is not None and source.is_file() and pattern.search(source.read_bytes()) is not None
     except OSError:
         return False
 
