@@ -31,7 +31,8 @@ ARCHIVE_CHUNK_BYTES_MIN: Final = 256 << 10
 CHUNKS_PER_SLAB: Final = 128
 GAIN_MIN: Final = 0.05
 """A chunk that shrinks by less than this fraction is stored raw, because every later read pays for decompression."""
-LEVEL: Final = 3
+LEVEL: Final = 1
+"""Higher levels look for repetitions, which floats rarely have: level 3 takes twice as long for about the same size."""
 
 
 def digest(data: Buffer) -> str:
@@ -87,5 +88,8 @@ class Codec:
                 "a decompressed chunk does not have the size in the manifest", file=file, bytes=size, expected=nbytes
             )
         item = ITEM_BYTES[dtype]
-        raw = self._np.frombuffer(planes, self._np.uint8)
-        return memoryview(self._np.ascontiguousarray(raw.reshape(item, -1).T)).cast("B")
+        elements = self._np.empty((nbytes // item, item), self._np.uint8)
+        # One copy per plane is several times faster than numpy's transposition, whose inner loop would be one element.
+        for index, plane in enumerate(self._np.frombuffer(planes, self._np.uint8).reshape(item, -1)):
+            elements[:, index] = plane
+        return memoryview(elements).cast("B")
