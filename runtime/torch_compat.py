@@ -2,6 +2,7 @@
 
     DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
+    process groups            creating a group of ours in place of torch's, and torch's own inside it
     tensors and modules       the stack of torch function modes; version counters; a module's parameter table
 
 Each patch has a test in tests/unit/runtime/test_torch_compat.py that fails if torch changes what the patch relies on.
@@ -10,14 +11,19 @@ Run those first when upgrading torch. The callers decide when to apply a patch; 
 
 from __future__ import annotations
 
+import inspect
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
 from functools import wraps
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import BuiltinCommHookType
+from torch._C._distributed_c10d import BuiltinCommHookType, HashStore, PrefixStore, Store, _create_work_from_future
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, get_worker_info
@@ -246,3 +252,88 @@ def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:
     module = torch.nn.Module()
     vars(module)["_parameters"].update({str(number): one for number, one in enumerate(tensors)})
     return module
+
+
+# ---- process groups -----------------------------------------------------------------------------------------
+
+_c10d: Any = distributed_c10d
+_OUTER_BACKEND = "holdfast"
+_LONE_STORE_TIMEOUT = timedelta(seconds=1)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRequest:
+    """A process group that the script is creating, and of which this rank is a member."""
+
+    rank: int
+    size: int
+    name: str
+    backends: dict[str, str]
+    """Device type -> name of its backend."""
+    store: Store
+    create: Callable[[Store], Any]
+    """Creates torch's group with the script's options, without registering it. Collective, and repeatable."""
+
+
+def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Callable[[], bool]) -> None:
+    """Have init_process_group() and new_group() return what `make` returns, under the script's backend name.
+
+    While `is_alone()`, init_process_group() contacts no store.
+    """
+    helper, rendezvous = _c10d._new_process_group_helper, _c10d.rendezvous
+    signature = inspect.signature(helper)
+
+    def lone_rendezvous(url: str, rank: int = -1, world_size: int = -1, **named: Any) -> Iterator[Any]:
+        if not is_alone():
+            yield from rendezvous(url, rank, world_size, **named)
+            return
+        rank = rank if rank >= 0 else int(os.environ["RANK"])
+        yield HashStore(), rank, world_size if world_size > 0 else int(os.environ["WORLD_SIZE"])
+
+    def new_group(*arguments: Any, **named: Any) -> Any:
+        asked = signature.bind(*arguments, **named).arguments
+        config = _c10d.BackendConfig(asked["backend"])
+
+        def create(store: Store) -> Any:
+            register, _c10d._register_pg_in_world = _c10d._register_pg_in_world, lambda *_, **__: None
+            try:
+                return helper(**asked | {"store": store, "group_name": f"{asked['group_name']}-inner", "pg_tag": None})[
+                    0
+                ]
+            finally:
+                _c10d._register_pg_in_world = register
+
+        backends = {str(device): str(name) for device, name in config.get_device_backend_map().items()}
+        request = GroupRequest(
+            asked["group_rank"], asked["group_size"], asked["group_name"], backends, asked["store"], create
+        )
+        # The outer group is bound to no device, so that torch never splits a new communicator off its inner one.
+        outer = {"backend": _OUTER_BACKEND, "backend_options": lambda: make(request), "device_id": None}
+        group, store = helper(**asked | outer)
+        if store is not None:
+            _c10d._world.pg_map[group] = (asked["backend"], store)
+            _c10d._world.pg_backend_config[group] = str(config)
+            if is_alone():  # no other rank will ever set a key
+                store.set_timeout(_LONE_STORE_TIMEOUT)
+        return group, store
+
+    _c10d.Backend.register_backend(_OUTER_BACKEND, lambda _, create: create(), extended_api=True, devices=["cpu"])
+    _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
+
+
+def is_registered(group: Any) -> bool:
+    """Whether the script has not destroyed this group."""
+    return group in _c10d._world.pg_map
+
+
+def replace_store(group: Any, store: Store) -> None:
+    """Set the store through which groups are created later, if this is the default group."""
+    backend, _ = _c10d._world.pg_map[group]
+    _c10d._world.pg_map[group] = (backend, PrefixStore(f"{group.group_name}/", store))
+
+
+def completed_work(result: list[torch.Tensor]) -> Any:
+    """The work of an operation that has already completed."""
+    future: Any = torch.futures.Future()
+    future.set_result(result)
+    return _create_work_from_future(future)

@@ -19,7 +19,7 @@ from .mailbox import WAIT_S
 SOCKETS: Final = "sockets"
 TIMEOUT: Final = timedelta(seconds=2 * WAIT_S)
 """Longer than Holdfast's own limit: the coordinator detects failures, and a backend never has to."""
-_UNUSED_TAG: Final = 1
+_UNUSED_TAG: Final = 0x7FFF_FFFE
 
 
 def choose_transport(requested: str, device: torch.device, *, shared_device: bool) -> str:
@@ -108,11 +108,16 @@ class GlooBackends:
         return dist.ProcessGroupGloo(store, rank, size, options)
 
     def abort(self, backends: Sequence[Any]) -> None:
-        """See Backends. gloo's abort() does nothing, but a receive that times out closes all of its connections."""
+        """See Backends."""
         for backend in backends:
-            for peer in set(range(backend.size())) - {backend.rank()}:  # the first peers may be disconnected already
-                with contextlib.suppress(RuntimeError):
-                    backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+            abort_gloo(backend)
+
+
+def abort_gloo(backend: Any) -> None:
+    """End gloo's operations. Its abort() does nothing, but a receive that times out closes all of its connections."""
+    for peer in set(range(backend.size())) - {backend.rank()}:  # the first peers may be disconnected already
+        with contextlib.suppress(RuntimeError):
+            backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 class PluginBackends:

@@ -1,0 +1,109 @@
+"""Process groups that are reconnected underneath DDP and FSDP2, and setups that run alone from a record."""
+
+import hashlib
+import os
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+from holdfast.runtime.protect.ddp_buckets import fix_buckets
+from holdfast.runtime.protect.groups.registry import ProcessGroups
+from holdfast.runtime.protect.groups.setup_record import NotRecorded, SetupRecord
+from holdfast.runtime.testing.ranks import run_ranks
+
+from support import warm
+
+
+def set_up(rank, kind, prefix):
+    """A script up to protect(). In a process that is alone, `prefix` is None."""
+    store = {"store": dist.PrefixStore(prefix, rank.store)} if prefix else {}
+    dist.init_process_group("gloo", rank=rank.rank, world_size=rank.world_size, **store)
+    seed = [1234 if rank.rank == 0 else None]
+    dist.broadcast_object_list(seed)
+    names = [None] * rank.world_size
+    dist.all_gather_object(names, f"rank {rank.rank}")
+    pair = dist.new_group([0, 1])
+    if rank.rank < 2:
+        dist.barrier(pair)
+    assert (dist.get_backend(), names) == ("gloo", ["rank 0", "rank 1", "rank 2"])
+    torch.manual_seed(seed[0])
+    model = nn.Sequential(nn.Linear(9, 30), nn.BatchNorm1d(30), nn.Linear(30, 9))
+    if kind == "ddp":
+        return nn.parallel.DistributedDataParallel(model)
+    fully_shard(model[0])
+    return fully_shard(model)
+
+
+def train(rank, model, between=lambda: None):
+    if isinstance(model, nn.parallel.DistributedDataParallel):
+        fix_buckets(model)
+    optimizer = torch.optim.AdamW(model.parameters())
+    for step in range(3):
+        model(torch.randn(4, 9, generator=torch.Generator().manual_seed(10 * step + rank.rank))).sum().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        optimizer.zero_grad()
+        between()
+    tensors = [one.full_tensor() if isinstance(one, DTensor) else one for one in model.parameters()]
+    dist.destroy_process_group()
+    return hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in tensors)).hexdigest()
+
+
+def three_ways(rank, kind):
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    digests = [train(rank, set_up(rank, kind, "plain"))]
+    groups, stores = ProcessGroups.install(), (dist.PrefixStore(str(number), rank.store) for number in range(9))
+
+    def lose_a_rank():
+        """Ranks 0 and 1 wait in a collective that rank 2 never enters, until each aborts it."""
+        if rank.rank < 2:
+            work = dist.all_reduce(torch.ones(3), async_op=True)
+            aborter = threading.Thread(target=groups.abort)
+            aborter.start()
+            with pytest.raises(RuntimeError):
+                work.wait()
+            aborter.join()
+            with pytest.raises(dist.DistBackendError, match="another rank was lost"):
+                dist.barrier()
+        rank.meet(f"aborted {next(meetings)}")
+        groups.connect(next(stores))
+
+    meetings, model = iter(range(9)), set_up(rank, kind, "recorded")
+    record = groups.end_setup().encode()
+    digests.append(train(rank, model, lose_a_rank))
+    groups.__init__(SetupRecord.decode(record))  # as in a new process
+    model = set_up(rank, kind, None)
+    groups.end_setup()
+    groups.connect(next(stores))
+    return {"digests": [*digests, train(rank, model)], "record_bytes": len(record)}
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_training_has_the_bits_of_plain_gloo_after_reconnecting_and_after_a_setup_from_the_record(kind):
+    results = run_ranks(f"{Path(__file__).resolve()}:three_ways", 3, {"kind": kind}, popen=warm.Popen)
+    assert len({digest for result in results for digest in result["digests"]}) == 1
+    assert all(result["record_bytes"] < 4 * 2 * 9 * 30 for result in results)  # less than the weights
+
+
+def test_a_setup_that_differs_from_the_record_is_not_answered():
+    def recorded():
+        record = SetupRecord()
+        record.add("0", "allreduce", [torch.ones(2)], None)
+        return SetupRecord.decode(record.encode())
+
+    for call in (("1", "allreduce", 2), ("0", "broadcast", 2), ("0", "allreduce", 3)):
+        with pytest.raises(NotRecorded):
+            recorded().answer(*call[:2], [torch.zeros(call[2])])
+    with pytest.raises(NotRecorded, match="has not repeated"):
+        recorded().check_answered()
+    record, output = recorded(), torch.zeros(2)
+    record.answer("0", "allreduce", [output])
+    assert output.tolist() == [1, 1]
+    with pytest.raises(NotRecorded, match="after the last"):
+        record.answer("0", "barrier", [])
