@@ -51,7 +51,8 @@ def load(
     only by its order.
 
     Args:
-        path: A checkpoint in any format that `holdfast ckpt` reads. For a Holdfast run folder, its latest checkpoint.
+        path: The path or URL of a checkpoint in any format that `holdfast ckpt` reads. For a Holdfast run folder, its
+            latest checkpoint.
         state: The state to load for each parameter, such as "fp32" (the master copy) or "exp_avg". "weight" loads the
             complete model, including buffers, and uses the master copy of any parameter saved without its weight.
         names: The tensors to load. By default, all that have `state`.
@@ -62,7 +63,7 @@ def load(
         dim: The dimension to split into shards of `ceil(n / world)`, like DTensor's `Shard(dim)`, or a mapping from
             name to dimension. A tensor that is not in the mapping, or lacks that dimension, is loaded in full.
         verify: Whether to check the digests of the chunks that contain the requested data.
-        jobs: The number of threads that read and verify.
+        jobs: The number of threads that read and verify. Object storage uses at least 16.
 
     Returns:
         A dict from name to tensor: new tensors, or those of `into`. An empty shard has size 0 along `dim`. Tied names
@@ -72,6 +73,7 @@ def load(
         UsageError: An argument is invalid, or a tensor in `into` does not match.
         IncompleteError: A requested tensor is missing or incomplete.
         CorruptError: A digest does not match. The error names the file, tensor and byte range.
+        ObjectStoreError: An object store is unreachable or denied a request.
     """
     import torch
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from ..universal.errors import UsageError
 from ..universal.tools.adopt import adopt, covered_files, default_home
-from .arguments import Parser
+from .arguments import Parser, local_only
 from .console import Console, human
 from .source import open_path, resolve
 from .unchecked import as_json, as_lines
@@ -35,6 +35,8 @@ def add(parser: Parser) -> None:
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
+    for given in filter(None, (arguments.path, arguments.out)):
+        local_only(given, "adopt needs local folders: adopt a local copy, and upload NAME.holdfast next to NAME")
     path, is_holdfast = resolve(arguments.path, adopted=False)
     if is_holdfast:
         raise UsageError(
@@ -68,6 +70,6 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         reached = done
 
     with console.progress("adopt", total if arguments.digest else 0, lambda: reached):
-        adopt(checkpoint, home, digests=arguments.digest, jobs=arguments.jobs, progress=progress)
+        adopt(checkpoint, str(home), digests=arguments.digest, jobs=arguments.jobs, progress=progress)
     console.result(value, [*uncovered, f"{home}: {what}, {how}"])
     return 0

@@ -41,6 +41,7 @@ usage: holdfast ckpt VERB ... (holdfast ckpt VERB --help)
 
 Work with checkpoints without installing the framework that wrote them. Supported formats: DeepSpeed ZeRO, PyTorch
 DCP and FSDP2, Megatron, Hugging Face, torch.save and Holdfast. No code in a checkpoint is ever executed.
+Sources and targets are local paths, or s3:// and gs:// URLs.
 
 verbs:
 {verbs}

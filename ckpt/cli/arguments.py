@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from holdfast.proto.inputs.limits import VALUE_CHARS
-from holdfast.proto.inputs.values import path_argument, size_argument
+from holdfast.proto.inputs.values import size_argument
 
+from ..remote.location import Location, Place
+from ..universal.disk import place_of
 from ..universal.errors import UsageError
 
 JOBS_MAX: Final = 256
@@ -92,24 +94,29 @@ def add_writing(parser: Parser) -> None:
 
 
 def path(text: str) -> str:
-    """Argument type for a file or folder."""
-    parsed = path_argument(text)
-    return str(parsed) if text.startswith("~") else text
+    """Return a file, folder or URL as the verbs print it. Raises UsageError if it is invalid."""
+    parsed = place_of(text)
+    return str(parsed) if text.startswith("~") or "://" in text else text
 
 
-def parse_paths(arguments: argparse.Namespace) -> list[Path]:
+def parse_paths(arguments: argparse.Namespace) -> list[Place]:
     """Apply `path` to the SOURCES and TARGETS of any verb, in place. Return the sources."""
     sources = []
     for name in (*SOURCES, *TARGETS):
         if not (given := getattr(arguments, name, None)):
             continue
-        try:
-            parsed = [path(text) for text in given] if isinstance(given, list) else [path(str(given))]
-        except argparse.ArgumentTypeError as error:
-            raise UsageError(str(error)) from None
+        parsed = [path(text) for text in given] if isinstance(given, list) else [path(str(given))]
         setattr(arguments, name, parsed if isinstance(given, list) else parsed[0])
         sources += parsed if name in SOURCES else []
-    return [Path(text) for text in sources]
+    return [place_of(text) for text in sources]
+
+
+def local_only(text: str, reason: str) -> Path:
+    """Return a path argument for which a URL makes no sense. `reason` says why, and what to do instead."""
+    place = place_of(text)
+    if isinstance(place, Location):
+        raise UsageError(f"{place} is a URL, but {reason}")
+    return place
 
 
 def jobs(text: str) -> int:

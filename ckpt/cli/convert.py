@@ -11,10 +11,10 @@ the optimizer, so that does not count as a loss.
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 from typing import Any, Final
 
 from ..formats.configs import adapter_config, is_peft_model
+from ..universal.disk import place_of
 from ..universal.read import Reader
 from ..universal.tools.plan import Wanted
 from ..universal.view import View
@@ -90,7 +90,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
-        job = transfer.Transfer(target=Path(arguments.target), spec=spec, more=more, wanted=wanted)
+        job = transfer.Transfer(target=place_of(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Final
 
 from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, some
+from ..universal.disk import place_of
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
@@ -128,7 +128,9 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         parents = tuple(r.checkpoint.id for r in readers if r.checkpoint.id)
         wanted = Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop")
         read = sum(_read_bytes(merged, reader) for reader in readers)
-        job = transfer.Transfer(target=Path(arguments.out), spec=spec, wanted=wanted, parents=parents, bytes_read=read)
+        job = transfer.Transfer(
+            target=place_of(arguments.out), spec=spec, wanted=wanted, parents=parents, bytes_read=read
+        )
         return transfer.run(merged, job, arguments, console)
 
 

@@ -3,7 +3,7 @@
     prune CHECKPOINT OUT [--drop optimizer,rng]                      writes a smaller copy; the original stays
     prune RUNS --keep-last 3 [--keep-best 2 --metric trainer.loss]   removes old ones, never the newest
 
-A checkpoint is made unreadable by a single rename before any of its files is deleted.
+A checkpoint is made unreadable before any of its files is deleted: by a rename, or at a URL by deleting COMMIT.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from ..universal.disk import Disk
+from ..remote.location import Location, Place
+from ..universal.disk import Disk, explained, place_of
 from ..universal.errors import UsageError
 from ..universal.retention import Candidate, committed, plan_prune, prune
 from ..universal.tools.adopt import default_home
@@ -94,7 +95,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         note_own_format(source, spec, console)
         with View(pruned(source, drops), [reader]) as view:
             wanted = Wanted(weights_only=spec == transfer.HOLDFAST)
-            job = transfer.Transfer(target=Path(arguments.target), spec=spec, wanted=wanted)
+            job = transfer.Transfer(target=place_of(arguments.target), spec=spec, wanted=wanted)
             return transfer.run(view, job, arguments, console)
 
 
@@ -102,9 +103,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
-    folder = Path(arguments.source)
-    if not folder.is_dir():
-        raise UsageError("no such folder", path=str(folder))
+    folder = place_of(arguments.source)
+    with explained(folder, "listing a folder"):
+        if not folder.is_dir():
+            raise UsageError("no such folder", path=str(folder))
     if arguments.keep_last < 1:
         raise UsageError(
             "--keep-last must be at least 1: the newest checkpoint is always kept", keep_last=arguments.keep_last
@@ -147,7 +149,10 @@ def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, 
     return plan_prune(found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best)
 
 
-def _size(path: Path) -> int:
+def _size(path: Place) -> int:
+    if isinstance(path, Location):
+        with explained(path, "listing a folder"):
+            return sum(entry.nbytes for entry in path.files().values())
     files = [Path(folder, name) for folder, _, names in os.walk(path) for name in names] if path.is_dir() else [path]
     return sum(file.lstat().st_size for file in files)
 

@@ -18,18 +18,20 @@ from pathlib import Path
 from typing import Final
 
 from ..dtypes import ITEM_BYTES
+from ..remote.location import Place
 from ..universal.chunks import digest
 from ..universal.disk import Disk, explained
-from ..universal.errors import CheckpointError, UsageError
+from ..universal.errors import CheckpointError, ObjectStoreError, UsageError
 from ..universal.files import open_files
 from ..universal.geometry import boxes_of_flat
 from ..universal.manifest import COMMIT, MANIFEST
 from ..universal.model import Checkpoint, Region, Slab
+from ..universal.objects import read_range
 from ..universal.open import load
 from ..universal.read import Reader
 from ..universal.tools.scan import gaps
 from ..universal.tools.verify import FileFault, verify
-from .arguments import Parser
+from .arguments import Parser, local_only
 from .console import Console
 from .source import open_path, resolve
 from .verify import DigestedChunk, chunks_of, code_of, describe
@@ -58,7 +60,9 @@ def add(parser: Parser) -> None:
 
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
-    path, is_holdfast = resolve(arguments.path)
+    given = local_only(arguments.path, "objects cannot be changed in place: repair a local copy, and upload that")
+    found, is_holdfast = resolve(given)
+    path = _local(found)
     if not is_holdfast:
         raise UsageError(
             "cannot repair without digests: adopt checkpoints with --digest while they are intact", path=str(path)
@@ -77,7 +81,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
                 lost.append(damage)
                 continue
             if not arguments.dry_run:
-                _write_ranges(checkpoint.root / damage.slab.span.file, [damage.in_file], data)
+                _write_ranges(_local(checkpoint.root) / damage.slab.span.file, [damage.in_file], data)
             rebuilt += 1
         if not arguments.dry_run:
             made += _restore_headers(checkpoint, copies)
@@ -93,6 +97,11 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     }
     console.result(value, _lines(path, damages, rebuilt, made, lost, left, dry_run=arguments.dry_run))
     return code_of(left) or (1 if lost else 0)
+
+
+def _local(place: Place) -> Path:
+    assert isinstance(place, Path), "only the copies may be at a URL"
+    return place
 
 
 def _lines(
@@ -151,6 +160,8 @@ def _from_tensor(damage: DigestedChunk, reader: Reader, state: str, dtype: str) 
         item = ITEM_BYTES[tensor.dtype]
         wanted = regions(slab, damage.low // item, damage.high // item)
         data = b"".join(reader.read(*other.key, part, dtype=dtype) for part in wanted)
+    except ObjectStoreError:
+        raise
     except CheckpointError:  # the copy is damaged here too, or its dtype cannot be converted
         return None
     return data if digest(data) == damage.digest else None
@@ -181,17 +192,20 @@ def _restore_manifest(path: Path, copies: list[Reader], *, dry_run: bool) -> lis
                 if not dry_run:
                     disk = Disk()
                     for name in (MANIFEST, COMMIT):
+                        with explained(other / name, "reading a copy"):
+                            data = (other / name).read_bytes()
                         with explained(path / name, "repairing a checkpoint"):
                             disk.mkdir(path)
-                            disk.replace_file(path / name, (other / name).read_bytes())
+                            disk.replace_file(path / name, data)
                 return [MANIFEST, COMMIT]
         raise error
 
 
-def _same_save(path: Path, other: Path) -> bool:
+def _same_save(path: Path, other: Place) -> bool:
     """Return whether two folders come from the same save: their MANIFEST or their COMMIT files are identical."""
     pairs = [(path / name, other / name) for name in (MANIFEST, COMMIT)]
-    return any(a.is_file() and b.is_file() and a.read_bytes() == b.read_bytes() for a, b in pairs)
+    with explained(other, "reading a copy"):
+        return any(a.is_file() and b.is_file() and a.read_bytes() == b.read_bytes() for a, b in pairs)
 
 
 def _restore_headers(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
@@ -206,13 +220,13 @@ def _restore_headers(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
         ranges = gaps(held, facts.nbytes)
         if not facts.rest or sum(high - low for low, high in ranges) > REST_BYTES_MAX:
             continue
-        if _sized(base / name, facts.nbytes) and digest(_read_ranges(base / name, ranges)) == facts.rest:
+        if _sized(_local(base) / name, facts.nbytes) and digest(_read_ranges(base / name, ranges)) == facts.rest:
             continue
         for reader in copies:
             copy_root = reader.checkpoint.root if not own or base == checkpoint.root else reader.checkpoint.home
             data = _read_ranges(copy_root / name, ranges) if copy_root is not None else b""
             if data and digest(data) == facts.rest:
-                _write_ranges(base / name, ranges, data, facts.nbytes)
+                _write_ranges(_local(base) / name, ranges, data, facts.nbytes)
                 made.append(name)
                 break
     return made
@@ -228,16 +242,14 @@ def _sized(path: Path, nbytes: int) -> bool:
     return True
 
 
-def _read_ranges(path: Path, ranges: list[tuple[int, int]]) -> bytes:
+def _read_ranges(path: Place, ranges: list[tuple[int, int]]) -> bytes:
     """Read byte ranges of a file. The result is short if the file is, and empty if the file cannot be read."""
     try:
-        with open(path, "rb") as file:
-            parts = []
-            for low, high in ranges:
-                file.seek(low)
-                parts.append(file.read(high - low))
-            return b"".join(parts)
-    except OSError:
+        with explained(path, "reading a copy", part=path.name):
+            return b"".join(read_range(path, low, high) for low, high in ranges)
+    except ObjectStoreError:
+        raise
+    except CheckpointError:
         return b""
 
 

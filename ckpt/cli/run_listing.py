@@ -12,13 +12,15 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from ..formats.configs import read_json
 from ..formats.frameworks.folders import TRAINER_STATE
 from ..formats.registry import detect
+from ..remote.location import Location, Place
 from ..universal.accounting import framework_of
-from ..universal.errors import CheckpointError
+from ..universal.disk import explained
+from ..universal.errors import CheckpointError, ObjectStoreError, UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
 from ..universal.retention import POINTER, committed, read_latest
@@ -29,6 +31,7 @@ from .source import open_path
 _NUMBER: Final = r"(?<==)-?(nan|inf|\d+(\.\d+)?(e[-+]?\d+)?)|\d+(\.\d+)?"
 _NUMBERED_FOLDER: Final = r"checkpoint[-_](\d{1,15})"
 """How transformers and Accelerate name their folders."""
+_NOT_OF_THIS_RUN: Final = "it is not a complete checkpoint of this Holdfast run"
 _MARKED: Final = r"(?i)(?<![a-z])(last|best|final)(?![a-z])"
 
 
@@ -51,18 +54,24 @@ class RunListing:
     """Name of each checkpoint that is not a candidate -> the reason."""
 
 
-def list_run(folder: Path) -> RunListing:
+def list_run(folder: Place) -> RunListing:
     """Open the headers of every checkpoint in `folder`."""
     listing, opened = RunListing(), {}
-    entries = [path for path in sorted(folder.iterdir()) if not path.name.startswith(".")]
-    own_run = any(committed(path) and path.suffix != ".holdfast" and not path.is_symlink() for path in entries)
+    with explained(folder, "listing a folder"):
+        entries = [folder / name for name in sorted(one.name for one in folder.iterdir()) if not name.startswith(".")]
+        has_pointer = (folder / POINTER).is_file()
+    own_run = any(committed(path) and not path.name.endswith(".holdfast") and not _is_link(path) for path in entries)
+    if isinstance(folder, Location) and not own_run:
+        raise UsageError("at a URL, --keep-last prunes only Holdfast's checkpoints, and found none", path=str(folder))
     for path in entries:
-        if path.is_symlink():
+        if _is_link(path) and isinstance(folder, Path):
             if (target := Path(os.path.realpath(path))).is_relative_to(folder.resolve()) and target != folder.resolve():
                 listing.protected[target.relative_to(folder.resolve()).parts[0]] = f"the link {path.name}"
             continue
         try:
             found = _open_candidate(path, own_run=own_run)
+        except ObjectStoreError:
+            raise
         except CheckpointError as error:
             found = f"it cannot be opened ({error.message})"
         if isinstance(found, str):
@@ -74,25 +83,32 @@ def list_run(folder: Path) -> RunListing:
         groups.setdefault("" if own_run else re.sub(_NUMBER, "#", name), {})[name] = checkpoint
     listing.series = [_ordered(group, listing.untouched, foreign=not own_run) for group in groups.values()]
     listing.series = [series for series in listing.series if series]
-    if own_run and (folder / POINTER).is_file():
+    if own_run and has_pointer:
         listing.protected[read_latest(folder).name] = POINTER
     for newest in (series[-1] for series in listing.series):
         listing.protected |= dict.fromkeys(_best_names(newest.checkpoint), f"{newest.name}, as the best checkpoint")
     return listing
 
 
-def _open_candidate(path: Path, *, own_run: bool) -> Checkpoint | str | None:
+def _is_link(path: Place) -> TypeGuard[Path]:
+    return isinstance(path, Path) and path.is_symlink()
+
+
+def _open_candidate(path: Place, *, own_run: bool) -> Checkpoint | str | None:
     """Return the checkpoint if it may be removed, the reason if it may not, or None if `path` is not a checkpoint."""
     if committed(path):
         checkpoint = open_path(path)
         if checkpoint.home is not None:
             return None  # an adopted checkpoint's manifest is removed together with that checkpoint
         return checkpoint if own_run else None
+    if isinstance(path, Location):
+        with explained(path, "listing a folder"):
+            return _NOT_OF_THIS_RUN if path.is_dir() else None
     numbered = path.is_dir() and re.fullmatch(_NUMBERED_FOLDER, path.name)
     if not numbered and not ((path.is_dir() or path.suffix in (".ckpt", ".pt", ".pth")) and detect(path)):
         return None
     if own_run:
-        return "it is not a complete checkpoint of this Holdfast run"
+        return _NOT_OF_THIS_RUN
     if not re.search(r"\d", path.name) or re.search(_MARKED, path.name):
         return "its name is not part of a numbered series"
     if path.is_dir() and any(re.fullmatch(_NUMBERED_FOLDER, name) for name in os.listdir(path)):

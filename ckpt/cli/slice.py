@@ -20,7 +20,7 @@ from typing import Final
 from ..dtypes import ITEM_BYTES
 from ..formats.streams import box_stream
 from ..universal.accounting import is_private
-from ..universal.disk import explained
+from ..universal.disk import explained, place_of
 from ..universal.errors import UsageError
 from ..universal.geometry import lengths_of, share, volume
 from ..universal.model import Box, Checkpoint, TensorState
@@ -31,6 +31,7 @@ from ..universal.write.output import Folder
 from .arguments import Parser, add_layout
 from .console import Console, human
 from .source import open_reader
+from .url_target import writing
 
 EXAMPLES: Final = """\
   holdfast ckpt slice run --rank 0 --world 8 --out rank0.safetensors
@@ -89,13 +90,15 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         if arguments.dry_run:
             console.result({**value, "dry_run": True}, [f"would write {text}"])
             return 0
-        with console.progress("slice", total, lambda: reader.bytes_wanted):
-            if arguments.out == "-":
+        progress = console.progress("slice", total, lambda: reader.bytes_wanted)
+        if arguments.out == "-":
+            with progress:
                 for piece in stream(reader, shards):
                     sys.stdout.buffer.write(piece)
                 sys.stdout.buffer.flush()
-                return 0
-            write(Path(arguments.out), stream(reader, shards))
+            return 0
+        with writing(place_of(arguments.out), console) as path, progress:
+            write(path, stream(reader, shards))
         console.result({**value, "bytes_read": reader.bytes_read}, [text])
     return 0
 

@@ -1,4 +1,4 @@
-"""Opens the path that the user gives: a checkpoint in any format, an adopted one, or a run folder with `latest`.
+"""Opens the path or URL that the user gives: a checkpoint in any format, an adopted one, or a run folder with `latest`.
 
 Only headers are read. The readers for other frameworks' formats are imported only if the checkpoint is not in
 Holdfast's format.
@@ -7,20 +7,20 @@ Holdfast's format.
 from __future__ import annotations
 
 import argparse
-import contextlib
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
-from ..universal.errors import CheckpointError, UsageError
+from ..remote.location import Location, Place
+from ..universal.disk import explained, is_below, place_of, resolved
+from ..universal.errors import UsageError, ignoring_faults
 from ..universal.inventory import with_files, with_neighbours
-from ..universal.model import Checkpoint, safe_path
+from ..universal.model import Checkpoint
 from ..universal.model_names import under_model_names
-from ..universal.open import is_ours, open_checkpoint
-from ..universal.retention import ITERATION, POINTER, committed, read_latest, read_pointer
+from ..universal.open import is_ours, named_by_latest, open_checkpoint
+from ..universal.retention import ITERATION, POINTER, committed, read_latest
 from ..universal.tools.adopt import default_home
 from .arguments import variables
 
@@ -32,24 +32,26 @@ CACHE_BYTES_MIN: Final = 16 << 20
 """Bounds on a mapping's block cache. Permuted reads return to the same blocks repeatedly."""
 
 
-def resolve(text: str | Path, *, adopted: bool = True) -> tuple[Path, bool]:
+def resolve(text: str | Place, *, adopted: bool = True) -> tuple[Place, bool]:
     """Return the path to open, and whether it is in Holdfast's format. A run folder resolves to its `latest`.
 
     With `adopted`, the manifest next to another framework's files is preferred, because it holds their digests.
     """
-    path = Path(text)
-    if not path.exists():
-        raise UsageError("no such file or folder", path=str(path))
-    if path.is_dir() and is_ours(path):
-        return path, True
-    named = _pointed_to(path) if path.is_dir() else None
-    if named is not None and committed(named):
-        return read_latest(path), True
-    homes = [default_home(one) for one in (path, named) if one is not None]
-    return next(((home, True) for home in homes if adopted and committed(home)), (path, False))
+    path = place_of(text)
+    with explained(path, "opening a checkpoint"):
+        folder = path.is_dir()
+        if not folder and not path.exists():
+            raise UsageError("no such file or folder", path=str(path))
+        if folder and is_ours(path):
+            return path, True
+        named = _pointed_to(path) if folder else None
+        if named is not None and committed(named):
+            return read_latest(path), True
+        homes = [default_home(one) for one in (path, named) if one is not None]
+        return next(((home, True) for home in homes if adopted and committed(home)), (path, False))
 
 
-def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
+def open_path(text: str | Place, *, adopted: bool = True) -> Checkpoint:
     """Open the checkpoint at a path, in any supported format."""
     path, is_holdfast = resolve(text, adopted=adopted)
     if is_holdfast:
@@ -59,26 +61,27 @@ def open_path(text: str | Path, *, adopted: bool = True) -> Checkpoint:
     return open_any(path)
 
 
-def _with_every_file(checkpoint: Checkpoint, path: Path) -> Checkpoint:
+def _with_every_file(checkpoint: Checkpoint, path: Place) -> Checkpoint:
     """Add the files under `path` that no reader lists: those added after the manifest, or stored next to a pointer."""
-    if not path.is_dir():
-        return checkpoint
+    with explained(path, "opening a checkpoint"):
+        if not path.is_dir():
+            return checkpoint
     if checkpoint.home is not None:
         # The root of an adopted single file is its folder, but the other files there do not belong to it.
-        is_folder = checkpoint.root.resolve().is_relative_to(path.resolve())
-        if not (is_folder or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
+        is_folder = is_below(checkpoint.root, path)
+        if not (is_folder or resolved(default_home(checkpoint.root)) == resolved(checkpoint.home)):
             return checkpoint
         checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint)))
     elif not checkpoint.foreign:
         checkpoint = with_files(checkpoint)
-    if checkpoint.root.resolve().parent == path.resolve():
+    if resolved(checkpoint.root).parent == resolved(path) != resolved(checkpoint.root):
         checkpoint = with_neighbours(checkpoint, path, copy=checkpoint.foreign)
     return _described(checkpoint) if checkpoint.foreign else checkpoint
 
 
 def _parsed_by_reader(adopted: Checkpoint) -> tuple[str, ...]:
     """Return the index and config files of an adopted folder whose content is already in its manifest."""
-    with contextlib.suppress(CheckpointError):
+    with ignoring_faults():
         fresh = open_path(adopted.root, adopted=False)
         # An older release may have adopted the folder without the files that it did not understand.
         unknown = {*fresh.by_file(), *(() if "adapter_config" in adopted.metadata else ["adapter_config.json"])}
@@ -92,7 +95,7 @@ def _described(checkpoint: Checkpoint) -> Checkpoint:
     from ..formats.frameworks.progress import trainer_progress
 
     def value_of(name: str, key: str) -> dict[str, object]:
-        with contextlib.suppress(CheckpointError):  # a file with this name but other content is only copied
+        with ignoring_faults():  # a file with this name but other content is only copied
             value = read_json(checkpoint.root, checkpoint.opaque[name].file) if name in checkpoint.opaque else None
             return value if isinstance(value, dict) and key in value else {}
         return {}
@@ -108,17 +111,13 @@ def _described(checkpoint: Checkpoint) -> Checkpoint:
     return replace(checkpoint, metadata={**checkpoint.metadata, **{key: item for key, item in found.items() if item}})
 
 
-def _pointed_to(folder: Path) -> Path | None:
+def _pointed_to(folder: Place) -> Place | None:
     """Return the Holdfast checkpoint or DeepSpeed tag that `latest` names, or else Megatron's newest iteration."""
-    pointer = folder / POINTER
-    if not pointer.is_file():
-        if not (folder / ITERATION).is_file():
-            return None
-        from ..formats.dcp.megatron import pointed_to
+    if (folder / POINTER).is_file() or isinstance(folder, Location) or not (folder / ITERATION).is_file():
+        return named_by_latest(folder)
+    from ..formats.dcp.megatron import pointed_to
 
-        return pointed_to(folder)
-    name = read_pointer(pointer)
-    return folder / name if safe_path(name) and "/" not in name else None
+    return pointed_to(folder)
 
 
 def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool = False) -> Reader:
@@ -129,7 +128,7 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
     from ..universal.read import Reader
 
     verify = not getattr(arguments, "no_verify", False)
-    checkpoint = _with_every_file(open_path(path), Path(path))
+    checkpoint = _with_every_file(open_path(path), place_of(path))
     if names := getattr(arguments, "param_names", None):
         from ..formats.frameworks.optimizers import with_parameter_names
 

@@ -1,4 +1,4 @@
-"""Writes a reader's checkpoint to disk in any format: the last stage of the verbs that produce a checkpoint.
+"""Writes a reader's checkpoint to a path or URL in any format: the last stage of the verbs that produce a checkpoint.
 
 The cost and losses are estimated and checked first. The data is then streamed, using a few blocks of memory per job.
 
@@ -9,6 +9,7 @@ not cover a power loss or disk failure right after the write.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from typing import Any
 from ..dtypes import ITEM_BYTES
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.registry import kind_for, parse_target, write_as
+from ..remote.location import Location, Place
 from ..universal.accounting import (
     TARGETS,
     UNREAD,
@@ -42,13 +44,14 @@ from ..universal.tools.plan import Estimate, Wanted, check, estimate
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
+from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
-    target: Path
+    target: Place
     spec: str = HOLDFAST
     """The target format, such as "deepspeed:zero3,dp=6" or "holdfast"."""
     more: Mapping[str, Any] = field(default_factory=dict)
@@ -71,10 +74,12 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
     wanted = replace(wanted, losses=tuple(dict.fromkeys(_losses(reader))))
     for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
-        found = estimate(reader.checkpoint, job.target, wanted, jobs=jobs, bytes_read=job.bytes_read)
+        found = estimate(reader.checkpoint, scratch_of(job.target), wanted, jobs=jobs, bytes_read=job.bytes_read)
         found = _with_files(found, reader, wanted)
         if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
             break
+    streamed = _is_streamed(reader.checkpoint, job, arguments)
+    found = replace(found, free_bytes=None) if streamed else found
     files = copied(reader.checkpoint, keeps_of(layout))
     if arguments.dry_run:
         value = {"dry_run": True, "path": str(job.target), "jobs": jobs, **found.as_json(), "copied": files}
@@ -85,20 +90,39 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     if not arguments.allow_lossy:
         _refuse_damaged(reader.checkpoint)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
-    written = {}
-    disk = Unsynced() if arguments.no_sync else Disk()
-    with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read):
-        if kind == HOLDFAST:
-            agree(reader, allow_lossy=arguments.allow_lossy)
-            written["bytes_written"] = write_holdfast(reader, job, arguments, jobs, disk)
-        else:
-            write_as(job.spec, reader, job.target, allow_lossy=arguments.allow_lossy, disk=disk, **job.more)
+    with contextlib.ExitStack() as stack:
+        local = None if streamed else stack.enter_context(writing(job.target, console, jobs))
+        with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read):
+            written = _write(reader, job, local, arguments, jobs)
     value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written, "copied": files}
     lost = [f"left out: {line}" for line in (*found.losses, *found.unasked)]
     text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
     copies = [f"copied: {some(files)}"] if files else []
     console.result(value, [*lost, *copies, text])
     return 0
+
+
+def _is_streamed(source: Checkpoint, job: Transfer, arguments: argparse.Namespace) -> bool:
+    """Whether the output needs no local copy. The saver's uploader has no tiles, copied files or memory limit."""
+    plain = not (source.opaque or arguments.tile or arguments.max_memory)
+    return isinstance(job.target, Location) and job.spec == HOLDFAST and plain
+
+
+def _write(
+    reader: Reader, job: Transfer, path: Path | None, arguments: argparse.Namespace, jobs: int
+) -> dict[str, int]:
+    """Write the output to `path`, or else stream it to the job's URL. Return additional fields of the result."""
+    disk = Unsynced() if arguments.no_sync or path != job.target else Disk()
+    if job.spec != HOLDFAST:
+        assert path is not None
+        write_as(job.spec, reader, path, allow_lossy=arguments.allow_lossy, disk=disk, **job.more)
+        return {}
+    agree(reader, allow_lossy=arguments.allow_lossy)
+    details = details_of(reader.checkpoint, job.parents)
+    if path is not None:
+        return {"bytes_written": write_holdfast(reader, path, details, arguments, jobs, disk)}
+    assert isinstance(job.target, Location)
+    return {"bytes_written": stream_holdfast(reader, job.target, details, archive=arguments.archive)}
 
 
 def _refuse_damaged(checkpoint: Checkpoint) -> None:
@@ -162,6 +186,9 @@ def _losses(reader: Reader) -> list[str]:
 
 def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the options for the format's writer. Raises UsageError for an option that the format does not take."""
+    for name in ("resume", "no_sync") if isinstance(job.target, Location) else ():
+        if getattr(arguments, name):
+            raise UsageError(f"--{name.replace('_', '-')} applies only to a local target; remove it")
     if kind == HOLDFAST:
         if job.spec != HOLDFAST:
             raise UsageError("--to holdfast takes no options", to=job.spec)
@@ -173,11 +200,12 @@ def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> 
 
 
 def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
-    fits = "" if found.bytes_written <= found.free_bytes else "  NOT ENOUGH"
+    free = found.free_bytes
+    space = "" if free is None else f" ({human(free)} free){'' if found.bytes_written <= free else '  NOT ENOUGH'}"
     return [
         f"would write {job.target} as {job.spec}: {found.tensors} tensors",
         f"  read    {human(found.bytes_read)}",
-        f"  write   {human(found.bytes_written)} ({human(found.free_bytes)} free){fits}",
+        f"  write   {human(found.bytes_written)}{space}",
         f"  memory  about {human(found.memory_bytes)} with {jobs} jobs",
         f"  time    about {duration(found.seconds)} on an ordinary disk",
         *(f"  note    {note}" for note in (*found.notes, *found.unasked)),
@@ -188,18 +216,20 @@ def _plan_lines(found: Estimate, job: Transfer, jobs: int) -> list[str]:
 # ---- Holdfast's format --------------------------------------------------------------------------------------
 
 
-def write_holdfast(reader: Reader, job: Transfer, arguments: argparse.Namespace, jobs: int, disk: Disk) -> int:
+def write_holdfast(
+    reader: Reader, path: Path, details: Details, arguments: argparse.Namespace, jobs: int, disk: Disk
+) -> int:
     """Stream all tensors into a Holdfast checkpoint. Return the bytes written, excluding those of a resumed write."""
     how = {name: getattr(arguments, name) for name in ("archive", "tile", "resume")}
     options = WriteOptions(direct=True, jobs=jobs, **how)
     source = reader.checkpoint
-    with Writer(job.target, options, disk) as writer:
+    with Writer(path, options, disk) as writer:
         writer.begin(source.states.values())
         _copy_all(reader, writer, source.states.values(), jobs)
         written = writer.bytes_written
         for name in source.opaque:
             writer.put_opaque(name, reader.opaque_blocks(name))
-        writer.commit(details_of(source, job.parents))
+        writer.commit(details)
     return written
 
 

@@ -17,10 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ..remote.location import Place
 from ..universal.accounting import notes_of
 from ..universal.chunks import digest, stored_offsets
 from ..universal.error_causes import ordinary_cause
-from ..universal.errors import CheckpointError
+from ..universal.errors import CheckpointError, ObjectStoreError, ignoring_faults
 from ..universal.file_kinds import NO_LOSS
 from ..universal.files import AnyFiles, open_files
 from ..universal.model import Checkpoint, Slab, TensorState
@@ -61,11 +62,11 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     path, is_holdfast = resolve(arguments.path)
     mode = "quick" if arguments.quick else "sample" if arguments.sample else "full"
-    target: Checkpoint | Path = path if is_holdfast else _with_all_files(arguments)
+    target: Checkpoint | Place = path if is_holdfast else _with_all_files(arguments)
     found, read, proven = _verify(target, mode, arguments, console)
     root = target.root if isinstance(target, Checkpoint) else target
     for file in dict.fromkeys(fault.file for fault in found if fault.kind != "unexpected"):
-        if cause := ordinary_cause(root / file):
+        if isinstance(root, Path) and (cause := ordinary_cause(root / file)):
             console.note(f"{file} is {cause}")
     if mode != "quick" and not proven and not found:
         console.note("no digests: only the structure was verified; `holdfast ckpt adopt --digest` adds them")
@@ -93,19 +94,20 @@ def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
         return reader.checkpoint
 
 
-def _unchecked(target: Checkpoint | Path, arguments: argparse.Namespace) -> dict[str, str]:
-    try:
+def _unchecked(target: Checkpoint | Place, arguments: argparse.Namespace) -> dict[str, str]:
+    with ignoring_faults():  # the reason why it does not open is already among the faults
         return unchecked_files(target if isinstance(target, Checkpoint) else _with_all_files(arguments))
-    except CheckpointError:  # the reason why it does not open is already among the faults
-        return {}
+    return {}
 
 
 def _verify(
-    target: Checkpoint | Path, mode: str, arguments: argparse.Namespace, console: Console
+    target: Checkpoint | Place, mode: str, arguments: argparse.Namespace, console: Console
 ) -> tuple[list[FileFault], int, bool]:
     """Return the faults, the number of tensor bytes checked, and whether all tensors have digests."""
     try:
-        checkpoint = open_checkpoint(target) if isinstance(target, Path) else target
+        checkpoint = target if isinstance(target, Checkpoint) else open_checkpoint(target)
+    except ObjectStoreError:
+        raise
     except CheckpointError:  # verify() reports the error as a fault
         return verify_checkpoint(target, "quick" if mode != "full" else "full", jobs=arguments.jobs), 0, False
     total = stored_bytes(checkpoint)
@@ -155,6 +157,8 @@ class DigestedChunk:
         data = bytearray(self.high - self.low)
         try:
             files.read_into(self.slab.span.file, self.slab.span.offset + self.low, data)
+        except ObjectStoreError:
+            raise
         except CheckpointError as error:
             return "missing", str(error)
         return None if digest(data) == self.digest else ("digest", "a digest differs")
@@ -194,7 +198,7 @@ def describe(finding: FileFault) -> str:
     return f"{finding.kind}: {finding.file or 'checkpoint'}{where}{whose}: {finding.message}"
 
 
-def _lines(path: Path, mode: str, found: list[FileFault], read: int, *, proven: bool) -> list[str]:
+def _lines(path: Place, mode: str, found: list[FileFault], read: int, *, proven: bool) -> list[str]:
     if found:
         count = f"{len(found)} fault{'s' if len(found) > 1 else ''}"
         broken = any(finding.kind != "copies" for finding in found)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import TORCH_NAMES
+from ..remote.location import Place
 from ..universal.accounting import CONFIGS, FRAMEWORK, framework_of
-from ..universal.disk import explained
+from ..universal.disk import explained, size_of
 from ..universal.errors import CorruptError
 from ..universal.jsonio import parse_saved
 from ..universal.model import Checkpoint
@@ -20,10 +20,10 @@ JSON_BYTES_MAX: Final = 256 << 20
 _DTYPE_KEYS: Final = ("dtype", "torch_dtype")
 
 
-def read_json(root: Path, name: str) -> Any:
+def read_json(root: Place, name: str) -> Any:
     """Parse a JSON file that a framework or a user wrote."""
     with explained(root / name, "reading a JSON file"):
-        if (root / name).stat().st_size > JSON_BYTES_MAX:
+        if size_of(root / name) > JSON_BYTES_MAX:
             raise CorruptError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
         return parse_saved((root / name).read_bytes(), name)
 

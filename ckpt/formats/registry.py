@@ -19,13 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from ..remote.location import Location, Place
 from ..universal.accounting import framework_of, keeps_of, unevenness
-from ..universal.disk import local_path
+from ..universal.disk import local_path, place_of
 from ..universal.error_causes import naming_causes
 from ..universal.errors import CorruptError, LossyError, UsageError
 from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import BoxFilter, Checkpoint
-from ..universal.open import is_ours, open_checkpoint
+from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.retention import POINTER, read_latest
 from ..util.gc_pause import uncollected
 
@@ -70,13 +71,13 @@ def detect(path: Path | str) -> str | None:
 
 
 @uncollected()
-def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
+def open_any(path: Place | str, wanted: BoxFilter | None = None) -> Checkpoint:
     """Open a checkpoint in any supported format by reading its headers.
 
     Files in a framework's folder that its reader does not use are listed in the result's `opaque` or `skipped`.
 
     Args:
-        path: A checkpoint file or folder. For a Holdfast run folder, its latest checkpoint is opened.
+        path: A checkpoint file, folder or URL. For a Holdfast run folder, its latest checkpoint is opened.
         wanted: Selects the parts of tensors that will be read. Where it saves time (in DCP, each chunk is a separate
             archive), other parts are omitted, and reading one raises IncompleteError.
 
@@ -89,10 +90,23 @@ def open_any(path: Path | str, wanted: BoxFilter | None = None) -> Checkpoint:
         CorruptError: A file is malformed, or the files contradict each other.
         UnsafeError: A pickle refers to code.
         MappingError: The checkpoint's layout is not supported.
+        ObjectStoreError: A request to an object store failed.
     """
-    path = local_path(path)
-    with naming_causes([path]):
-        return _open_any(path, wanted)
+    place = place_of(path)
+    if isinstance(place, Location):
+        return _open_url(place, wanted)
+    with naming_causes([place]):
+        return _open_any(place, wanted)
+
+
+def _open_url(url: Location, wanted: BoxFilter | None) -> Checkpoint:
+    if is_ours(url):
+        return open_checkpoint(url)
+    if (named := named_by_latest(url)) is not None and is_ours(named):
+        return open_checkpoint(read_latest(url))
+    from .from_url import open_url
+
+    return open_url(url, detect, lambda copy: _open_any(copy, wanted))
 
 
 def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:

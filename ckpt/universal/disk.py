@@ -66,6 +66,11 @@ def place_of(given: Place | str) -> Place:
         raise UsageError(error.message) from None
 
 
+def size_of(file: Place) -> int:
+    """Return the size of a file or an object. Raises OSError."""
+    return file.size() if isinstance(file, Location) else file.stat().st_size
+
+
 def resolved(place: Place) -> Place:
     """Return the one spelling of a place: a local path is made absolute, and its links are followed."""
     return place if isinstance(place, Location) else place.resolve()
@@ -84,11 +89,13 @@ def free_bytes(path: Path) -> int:
     return 0
 
 
-def refuse_existing(target: Path, *, parent: bool = False) -> None:
-    """Raise UsageError if `target` exists or, with `parent`, if its parent folder does not."""
-    if os.path.lexists(target):
+def refuse_existing(target: Place, *, parent: bool = False) -> None:
+    """Raise UsageError if `target` exists or, with `parent`, if the parent folder of a local target does not."""
+    with explained(target, "checking the target"):
+        exists = target.exists() if isinstance(target, Location) else os.path.lexists(target)
+    if exists:
         raise UsageError("the target already exists: choose another name or remove it", target=str(target))
-    if parent and not target.absolute().parent.is_dir():
+    if parent and isinstance(target, Path) and not target.absolute().parent.is_dir():
         raise UsageError(
             "the target's parent folder does not exist: create it first", folder=str(target.absolute().parent)
         )

@@ -16,7 +16,16 @@ from typing import Final
 
 from holdfast.proto.inputs.causes import cause_of
 
-from .errors import CheckpointError, CorruptError, IncompleteError, StorageError, UnsafeError, UsageError
+from ..remote.location import Place
+from .errors import (
+    CheckpointError,
+    CorruptError,
+    IncompleteError,
+    ObjectStoreError,
+    StorageError,
+    UnsafeError,
+    UsageError,
+)
 from .manifest import COMMIT, MANIFEST
 
 _PAYLOAD: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp", ".metadata", ".index.json")
@@ -26,12 +35,14 @@ _FILES_MAX: Final = 2000
 
 
 @contextlib.contextmanager
-def naming_causes(paths: Sequence[Path]) -> Iterator[None]:
+def naming_causes(paths: Sequence[Place]) -> Iterator[None]:
     """Rewrite an error from the block if a file at or below `paths` explains it. The error keeps its class."""
     try:
         yield
+    except ObjectStoreError:
+        raise
     except (CorruptError, IncompleteError, StorageError, UnsafeError, UsageError) as error:
-        for file in () if "symptom" in error.fields else _suspects(error, paths):
+        for file in () if "symptom" in error.fields else _suspects(error, [p for p in paths if isinstance(p, Path)]):
             if cause := ordinary_cause(file):
                 what, _, advice = cause.partition("; ")
                 error.message, error.fields = f"{file} is {what}", {**error.fields, "symptom": error.message}

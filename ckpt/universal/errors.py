@@ -74,3 +74,15 @@ class LossyError(CheckpointError):
     """An operation would lose state, and the caller did not allow that."""
 
     exit_code: ClassVar[int] = 7
+
+
+class _IgnoringFaults:
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, CheckpointError) and not isinstance(error, ObjectStoreError)
+
+
+ignoring_faults: Final = _IgnoringFaults
+"""Like `contextlib.suppress(CheckpointError)`, but a failed request to an object store is still raised."""

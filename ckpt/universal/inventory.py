@@ -11,10 +11,13 @@ import re
 import stat
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 from typing import Final, Literal
 
+from ..remote.location import Location, Place
 from .accounting import FRAMEWORK, framework_of, optimizer_keys, tensors_in, values_of
+from .disk import explained
 from .errors import UsageError
 from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
 from .model import Checkpoint, Slab, Span, safe_path
@@ -23,7 +26,7 @@ Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
 """The limit on files that no reader understands. A folder with more is probably a data set or a home folder."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
-_POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt"
+POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt"
 _DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
 """DeepSpeed copies this script next to every checkpoint."""
 _INDEXES: Final[Mapping[str, str]] = {
@@ -59,7 +62,9 @@ def with_files(checkpoint: Checkpoint, *, ignore: Collection[str] = ()) -> Check
     known = {*fates(checkpoint), *ignore}
     own = _INDEXES.get(checkpoint.format.partition(":")[0], "")
     parsed, opaque, skipped = list(checkpoint.parsed), dict(checkpoint.opaque), dict(checkpoint.skipped)
-    for name, found in _walk(checkpoint.root, known, links=checkpoint.foreign):
+    root = checkpoint.root
+    others = _objects(root, known) if isinstance(root, Location) else _walk(root, known, links=checkpoint.foreign)
+    for name, found in others:
         if isinstance(found, str):
             skipped[name] = found
         elif re.fullmatch(own, name):
@@ -77,7 +82,7 @@ def with_files(checkpoint: Checkpoint, *, ignore: Collection[str] = ()) -> Check
     return replace(checkpoint, parsed=tuple(parsed), opaque=opaque, skipped=skipped)
 
 
-def with_neighbours(checkpoint: Checkpoint, folder: Path, *, copy: bool) -> Checkpoint:
+def with_neighbours(checkpoint: Checkpoint, folder: Place, *, copy: bool) -> Checkpoint:
     """Account for the other entries of `folder`, whose pointer file names the checkpoint in a subfolder.
 
     Other checkpoints of the run are left out. With `copy`, the remaining files are copied, such as the tokenizer that
@@ -85,14 +90,15 @@ def with_neighbours(checkpoint: Checkpoint, folder: Path, *, copy: bool) -> Chec
     """
     own = checkpoint.root.name
     series = re.sub(r"\d+", r"\\d+", re.escape(own.removesuffix("_universal"))) + r"(_universal)?(\.holdfast)?"
-    entries = sorted(entry.name for entry in folder.iterdir() if entry.name != own)
-    entries = [name for name in entries if not re.fullmatch(_POINTERS, name)]
+    with explained(folder, "listing a folder"):
+        listed = sorted(entry.name for entry in folder.iterdir())
+    entries = [name for name in listed if name != own and not re.fullmatch(POINTERS, name)]
     loose = [name for name in entries if copy and not re.fullmatch(series, name)]
     skipped = {name: why for name, why in checkpoint.skipped.items() if not name.startswith("../")}
     if loose in ([], [_DEEPSPEED_SCRIPT]):
         return replace(checkpoint, skipped=skipped | {f"../{name}": OTHER_CHECKPOINT for name in entries})
     others = {name: OTHER_CHECKPOINT for name in entries if name not in loose}
-    pointers = tuple(entry.name for entry in folder.iterdir() if re.fullmatch(_POINTERS, entry.name))
+    pointers = tuple(name for name in listed if re.fullmatch(POINTERS, name))
     moved = _from_parent(replace(checkpoint, skipped=skipped))
     return with_files(replace(moved, parsed=moved.parsed + pointers, skipped={**moved.skipped, **others}), ignore=[own])
 
@@ -117,6 +123,21 @@ def _from_parent(checkpoint: Checkpoint) -> Checkpoint:
         parsed=tuple(prefix + name for name in checkpoint.parsed),
         skipped={prefix + name: why for name, why in checkpoint.skipped.items()},
     )
+
+
+def _objects(root: Location, known: Collection[str]) -> Iterator[tuple[str, int | str]]:
+    """Like _walk(), for the objects under a prefix."""
+    with explained(root, "listing a folder"):
+        listed = root.files()
+    above = {name: list(accumulate(name.split("/")[:-1], "{}/{}".format)) for name in listed}
+    markers = {folder for folders in above.values() for folder in folders}  # empty objects that stand for a folder
+    for name, entry in sorted(listed.items()):
+        if any(one in known or f"{one}/" in known for one in (name, *above[name])):
+            continue
+        if tool := next((one for one in above[name] if re.fullmatch(_TOOLS, one.rpartition("/")[2])), ""):
+            yield f"{tool}/", TOOL_FOLDER
+        elif entry.nbytes or name not in markers:
+            yield name, entry.nbytes if safe_path(name) else "its name cannot be stored"
 
 
 def _walk(root: Path, known: Collection[str], *, links: bool) -> Iterator[tuple[str, int | str]]:

@@ -8,11 +8,12 @@ Nothing is read ahead, so a rank requests only its own ranges and the small gaps
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from pathlib import Path
+from typing import Any, Final
 
-from ..remote.location import Location
+from ..remote.location import Location, Place
 from .disk import explained
 from .errors import IncompleteError
 
@@ -25,7 +26,8 @@ STRIDE_GAP_BYTES: Final = 1 << 20
 """The gaps between the rows of one region are read through up to this size, which costs less than a request a row."""
 
 
-class RangeRead(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class RangeRead:
     """A function that reads bytes [start, stop) of a file and nothing else."""
 
     file: str
@@ -60,10 +62,23 @@ def requests_for(reads: Iterable[RangeRead]) -> list[Request]:
     return found
 
 
-class Objects:
-    """The objects below a prefix, with the interface of `Files`. Thread-safe."""
+def read_range(file: Place, start: int, stop: int) -> bytes:
+    """Return those of a file's bytes [start, stop) that exist. Raises OSError."""
+    if isinstance(file, Location):
+        return file.read_range(start, stop)
+    with file.open("rb") as stream:
+        stream.seek(start)
+        return stream.read(stop - start)
 
-    def __init__(self, root: Location) -> None:
+
+class Objects:
+    """The objects below a prefix, with the interface of `Files`. Thread-safe.
+
+    `downloaded` maps objects to complete local copies, which are read instead.
+    """
+
+    def __init__(self, root: Location, downloaded: Mapping[Location, Path] | None = None) -> None:
+        self._downloaded = downloaded or {}
         self.root: Final = root
         self.bytes_read = 0
         self._lock = threading.Lock()
@@ -75,7 +90,7 @@ class Objects:
 
     def serve(self, request: Request) -> None:
         """Fetch a request's bytes, and run its reads on them."""
-        self._local.held = request.start, memoryview(self._fetch(request.file, request.start, request.stop))
+        self._local.held = request.start, memoryview(self.fetch(request.file, request.start, request.stop))
         try:
             for read in request.reads:
                 read()
@@ -85,12 +100,14 @@ class Objects:
     def read_into(self, path: str, offset: int, out: Any) -> None:
         """Fill `out`, a writable byte buffer, from byte `offset` of the object."""
         view = memoryview(out)
-        start, data = getattr(self._local, "held", None) or (offset, self._fetch(path, offset, offset + view.nbytes))
+        start, data = getattr(self._local, "held", None) or (offset, self.fetch(path, offset, offset + view.nbytes))
         view[:] = data[offset - start : offset - start + view.nbytes]
 
-    def _fetch(self, path: str, start: int, stop: int) -> bytes:
-        with explained(self.root / path, "reading a checkpoint", part=path):
-            data = (self.root / path).read_range(start, stop)
+    def fetch(self, path: str, start: int, stop: int) -> bytes:
+        """Return bytes [start, stop) of an object, with at most one request."""
+        source = self._downloaded.get(self.root / path, self.root / path)
+        with explained(source, "reading a checkpoint", part=path):
+            data = read_range(source, start, stop)
             if len(data) > stop - start:
                 raise OSError("the server ignored the requested byte range")
         if len(data) < stop - start:

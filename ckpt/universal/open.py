@@ -30,8 +30,9 @@ from .errors import CheckpointError, CorruptError, IncompleteError, ObjectStoreE
 from .geometry import validate
 from .jsonio import parse_canonical
 from .manifest import COMMIT, COMMIT_BYTES_MAX, MANIFEST, MANIFEST_BYTES_MAX, check_commit, decode, topics
-from .model import Checkpoint, FileFacts
+from .model import Checkpoint, FileFacts, safe_path
 from .objects import REQUESTS_IN_FLIGHT
+from .retention import POINTER, read_pointer
 
 METADATA_BYTES_MAX: Final = 256 << 20
 
@@ -42,6 +43,13 @@ def is_ours(path: Place | str) -> bool:
         with explained(path, "opening a checkpoint"):
             return (path / COMMIT).is_file() or (path / MANIFEST).is_file()
     return os.path.isfile(os.path.join(path, MANIFEST)) or os.path.isfile(os.path.join(path, COMMIT))
+
+
+def named_by_latest(folder: Place) -> Place | None:
+    """Return the entry of a folder that its `latest` file names, whatever its format and whether or not it exists."""
+    with explained(folder / POINTER, "reading which checkpoint is the latest"):
+        name = read_pointer(folder / POINTER) if (folder / POINTER).is_file() else ""
+    return folder / name if safe_path(name) and "/" not in name else None
 
 
 def open_checkpoint(path: Place | str) -> Checkpoint:

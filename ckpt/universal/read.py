@@ -95,7 +95,7 @@ class Reader:
         """The number of bytes that callers have requested."""
         self._count = threading.Lock()
         self._verify = verify
-        self._files = open_files(checkpoint.root, links=checkpoint.foreign)
+        self._files = open_files(checkpoint.root, links=checkpoint.foreign, copy=checkpoint.local_copy)
         self._local = threading.local()
         self._gap = GAP_BYTES
         if isinstance(self._files, Objects):
@@ -204,9 +204,10 @@ class Reader:
             full_chunks = (bool(slab.digests) and self._verify) or slab.codec != "raw"
             for low, high in self._blocks(slab, found, item, full_chunks=full_chunks):
                 inside = [c for c in found if c.source * item < high and (c.source + c.extent) * item > low]
-                task = partial(self._block, tensor, slab, inside, low, high, out)
-                remote = isinstance(self._files, Objects)
-                tasks.append(RangeRead(slab.span.file, *_stored_range(slab, low, high), task) if remote else task)
+                task: Callable[[], None] = partial(self._block, tensor, slab, inside, low, high, out)
+                if isinstance(self._files, Objects):
+                    task = RangeRead(slab.span.file, *_stored_range(slab, low, high), task)
+                tasks.append(task)
         if held != size:
             problem = "elements are missing" if held < size else "elements are stored twice"
             raise IncompleteError(problem, name=tensor.name, state=tensor.state, region=region, held=held, wanted=size)

@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import json
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
-from .disk import explained
+from ..remote.location import Place
+from .disk import explained, size_of
 from .errors import CUT_SHORT, CorruptError
 from .jsonio import parse
 from .model import ELEMENTS_MAX, RANK_MAX
+from .objects import read_range
 
 HEADER_BYTES_MAX: Final = 100_000_000
 """The reference reader's own limit."""
@@ -49,11 +49,11 @@ class Header:
     metadata: Mapping[str, str]
 
 
-def read_header(path: Path) -> Header:
+def read_header(path: Place) -> Header:
     """The header of a file, checked against the size of the file."""
-    with explained(path, "reading a safetensors header"), open(path, "rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        length = int.from_bytes(file.read(8), "little")
+    with explained(path, "reading a safetensors header"):
+        size = size_of(path)
+        length = int.from_bytes(read_range(path, 0, 8), "little")
         if size < 8 or length > min(size - 8, HEADER_BYTES_MAX):
             advice = {"next": CUT_SHORT} if length <= HEADER_BYTES_MAX else {}
             raise CorruptError(
@@ -62,7 +62,7 @@ def read_header(path: Path) -> Header:
                 header_bytes=length,
                 **advice,
             )
-        return parse_header(file.read(length), size, str(path))
+        return parse_header(read_range(path, 8, 8 + length), size, str(path))
 
 
 def parse_header(data: bytes, file_bytes: int, label: str) -> Header:

@@ -18,6 +18,8 @@ _NUMBER: Final = r"(?:\d[\d_]*\.?[\d_]*|\.\d[\d_]*)(?:e[+-]?\d+)?"
 _URL: Final = re.compile(r"[a-z][a-z0-9+.:_-]*://", re.IGNORECASE)
 _COLLAPSED_URL: Final = re.compile(r"(s3a?|gc?s|az|abfss?|wasbs?|hdfs|hf|oss|https?|s?ftp|ssh|file):/", re.IGNORECASE)
 """pathlib turns s3://bucket into s3:/bucket."""
+_URL_SECRETS: Final = re.compile(r"(?<=/)[^/:@]*:[^@]*@|(?<=://)[^/@]*@|\?.*", re.DOTALL)
+"""A user name and password, and a query, which holds the signature of a presigned URL."""
 _SIZE_UNITS: Final = ("", "k", "m", "g", "t", "p")
 _SECONDS: Final = {
     name: seconds
@@ -57,8 +59,9 @@ def parse_path(given: str | _PathLike, what: str = "") -> Path:
         raise InputError(f"{prefix}{excerpt(text)} is not a path: at most {limits.PATH_BYTES} bytes, and no NUL")
     path = Path(text)
     if _URL.match(text.lstrip()) or (_COLLAPSED_URL.match(text) and not _exists(path)):
+        shown = _URL_SECRETS.sub("", text)
         advice = "remove file://" if text.lower().startswith("file:") else "mount the storage, or copy the files"
-        raise InputError(f"{prefix}{excerpt(text, 200)} is a URL, and only local paths are supported; {advice}")
+        raise InputError(f"{prefix}{excerpt(shown, 200)} is a URL, but a local path is needed; {advice}")
     if not text.startswith("~"):
         return path.absolute() if str(path).startswith("~") else path  # pathlib drops the "./" of "./~"
     try:

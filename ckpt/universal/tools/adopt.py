@@ -19,6 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ...remote.location import Place
 from ...util.threads import threads
 from ..chunks import chunk_bytes_for, digest
 from ..disk import explained, local_path, refuse_existing
@@ -36,10 +37,10 @@ if TYPE_CHECKING:
     from .scan import Progress
 
 
-def default_home(path: Path) -> Path:
+def default_home(path: Place) -> Place:
     """Return the default manifest folder, which is next to the adopted file or folder."""
     path = path.absolute()
-    return path.with_name(f"{path.name}.holdfast")
+    return path.parent / f"{path.name}.holdfast"
 
 
 def adopt(
@@ -51,8 +52,8 @@ def adopt(
     progress: Progress | None = None,
 ) -> Checkpoint:
     """Write a manifest for the files of an opened checkpoint, and return the adopted checkpoint."""
-    root = Path(os.path.abspath(checkpoint.root))
-    target = Path(os.path.abspath(local_path(home))) if home is not None else default_home(root)
+    root = Path(os.path.abspath(local_path(str(checkpoint.root))))
+    target = Path(os.path.abspath(local_path(str(default_home(root)) if home is None else home)))
     refuse_existing(target)
     validate(checkpoint)
     for file, reason in damaged_files(checkpoint).items():

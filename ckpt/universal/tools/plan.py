@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
+from ...remote.location import Location, Place
 from ..accounting import keeps_of, kept, left_out, strange, widened
 from ..disk import free_bytes, refuse_existing
 from ..dtype_conversion import FLOATS, lossless
@@ -41,8 +42,8 @@ class Estimate:
     bytes_written: int
     memory_bytes: int
     seconds: float
-    free_bytes: int
-    """Free space on the target's file system."""
+    free_bytes: int | None
+    """Free space on the file system that receives the output, or None if it is streamed to an object store."""
     losses: tuple[str, ...] = ()
     unasked: tuple[str, ...] = ()
     """Changes that are reported but need no consent: state omitted by a weights-only request, and widened dtypes."""
@@ -101,7 +102,7 @@ def _rounded(kept: list[TensorState], wanted: Wanted) -> list[str]:
     return [f"{len(found)} tensors are rounded to {wanted.dtype}, such as {found[0].name}"] if found else []
 
 
-def check(found: Estimate, target: Path, *, allow_lossy: bool, max_memory: int) -> None:
+def check(found: Estimate, target: Place, *, allow_lossy: bool, max_memory: int) -> None:
     """Raise before anything is written if the conversion cannot succeed or would lose state without consent."""
     refuse_existing(target, parent=True)
     if found.losses and not allow_lossy:
@@ -114,5 +115,9 @@ def check(found: Estimate, target: Path, *, allow_lossy: bool, max_memory: int) 
             max_memory=max_memory,
             try_="--jobs 1",
         )
-    if needed > free:
-        raise StorageError("no space for the output", folder=str(target.absolute().parent), free=free, needed=needed)
+    if free is None or needed <= free:
+        return
+    if isinstance(target, Location):
+        message = "no space for the temporary copy of the output"
+        raise StorageError(message, free=free, needed=needed, next="set TMPDIR to a larger folder")
+    raise StorageError("no space for the output", folder=str(target.absolute().parent), free=free, needed=needed)

@@ -15,18 +15,19 @@ import os
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
+from ...remote.location import Location, Place
 from ...util.threads import threads
-from ..disk import local_path
+from ..disk import explained, place_of
 from ..duplicate_check import differing
-from ..errors import CheckpointError, CorruptError
+from ..errors import CheckpointError, CorruptError, ObjectStoreError
 from ..files import AnyFiles, open_files, probe
 from ..geometry import validate
 from ..inventory import fates
 from ..manifest import COMMIT, MANIFEST
 from ..model import Checkpoint, FileFacts, Slab, TensorState
+from ..objects import REQUESTS_IN_FLIGHT
 from ..open import check_file, load
 from ..read import Reader
 from ..safetensors_header import read_header
@@ -83,7 +84,7 @@ def stored_bytes(checkpoint: Checkpoint) -> int:
 
 
 def verify(
-    checkpoint: Checkpoint | Path | str,
+    checkpoint: Checkpoint | Place | str,
     mode: Literal["quick", "full"] = "full",
     progress: Progress | None = None,
     *,
@@ -92,7 +93,7 @@ def verify(
     """Return the sorted faults of a checkpoint, or [] if there are none."""
     findings: list[FileFault] = []
     if not isinstance(checkpoint, Checkpoint) or checkpoint.format == "holdfast" or checkpoint.home is not None:
-        home = checkpoint.home or checkpoint.root if isinstance(checkpoint, Checkpoint) else local_path(checkpoint)
+        home = checkpoint.home or checkpoint.root if isinstance(checkpoint, Checkpoint) else place_of(checkpoint)
         try:
             checkpoint = load(home, lambda error: findings.append(_from_error(error, "")))
         except CheckpointError as error:
@@ -122,6 +123,9 @@ def _copies(checkpoint: Checkpoint) -> list[FileFault]:
 
 
 def _from_error(error: CheckpointError, file: str) -> FileFault:
+    """Return the fault that an error shows. A failed request to an object store shows none, and is raised again."""
+    if isinstance(error, ObjectStoreError):
+        raise error
     # The fault's kind depends on the words "digest" and "size" in the message; keep that in mind when rewording errors.
     fields = error.fields
     found = fields.get("range")
@@ -137,13 +141,13 @@ def _unexpected(checkpoint: Checkpoint) -> list[FileFault]:
     home = checkpoint.home or checkpoint.root
     listed = checkpoint.own_files if checkpoint.home is not None else checkpoint.files
     known = {MANIFEST, COMMIT, JOURNAL, *listed}
-    found = []
-    for folder, _, names in os.walk(home):
-        for name in names:
-            path = os.path.relpath(os.path.join(folder, name), home)
-            if path not in known:
-                found.append(FileFault(path, 0, 0, "", "", "unexpected", "the manifest does not list this file"))
-    return found
+    if isinstance(home, Location):
+        with explained(home, "listing a folder"):
+            paths = list(home.files())
+    else:
+        paths = [os.path.relpath(f"{folder}/{name}", home) for folder, _, names in os.walk(home) for name in names]
+    message = "the manifest does not list this file"
+    return [FileFault(path, 0, 0, "", "", "unexpected", message) for path in paths if path not in known]
 
 
 class _Pass:
@@ -152,7 +156,7 @@ class _Pass:
     def __init__(self, checkpoint: Checkpoint, mode: str, progress: Progress | None, jobs: int) -> None:
         self._checkpoint = checkpoint
         self._full = mode == "full"
-        self._jobs = jobs
+        self._jobs = max(jobs, REQUESTS_IN_FLIGHT) if isinstance(checkpoint.root, Location) else jobs
         self._findings: list[FileFault] = []
         self._lock = threading.Lock()
         self._slabs = checkpoint.by_file()
@@ -167,7 +171,7 @@ class _Pass:
                 self._folder(checkpoint.home, checkpoint.own_files, pool)
         return self._findings
 
-    def _folder(self, root: Path, listed: Mapping[str, FileFacts], pool: ThreadPoolExecutor) -> None:
+    def _folder(self, root: Place, listed: Mapping[str, FileFacts], pool: ThreadPoolExecutor) -> None:
         payload = root == self._checkpoint.root
         names = dict(listed)
         if payload:

@@ -23,8 +23,10 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.pipeline.executor import _tensors
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 
+from support import object_store
 from support.synthetic_run import SyntheticRun
 
+s3 = object_store.s3
 ADVISE = "advise --hosts 8 --state 1G --step 10s"
 JOB = "-- holdfast run train.py"
 HOSTILE = "é\x1b]0;title\x07\x9b2J"
@@ -72,13 +74,17 @@ def test_a_tilde_is_the_home_folder(words, home):
 @pytest.mark.parametrize(
     "words",
     [
-        *("ckpt inspect {}", "ckpt convert ~/model {}", "ckpt diff ~/model {}", "ckpt inspect ~/model --layout {}"),
+        *("ckpt adopt {}", "ckpt adopt ~/model --out {}", "ckpt repair {}", "ckpt inspect ~/model --layout {}"),
         *("report {}", "report ~/run -o {}", "export ~/run --tensorboard {}", "top {}", "plan --costs {}"),
         *(f"chaos --json {{}} {JOB}", f"{ADVISE} --host-failures 1 --measured {{}}"),
     ],
 )
-def test_a_url_is_refused(words, capsys):
-    assert "is a URL" in refusal(words.format("gs://bucket/a"), capsys)
+def test_a_url_is_refused_where_a_local_path_is_needed(words, capsys, s3):
+    line = refusal(words.format(f"{s3.root}/a"), capsys)
+    assert "is a URL" in line
+    assert f"{s3.root}/a" in line
+    assert "hidden" not in refusal(words.format(f"s3://key:hidden/x@{s3.root.bucket}/a?signature=hidden"), capsys)
+    assert not s3.requests
     assert not os.listdir()
 
 
@@ -91,9 +97,10 @@ def test_paths_of_run(option, home):
         run_arguments(f"--{option}=az://a")
 
 
+@pytest.mark.usefixtures("s3")
 def test_paths_of_the_python_api():
     assert load("~/model", names=["a"])["a"].tolist() == [1, 1]
-    with pytest.raises(UsageError, match="is a URL"):
+    with pytest.raises(UsageError, match="hf:// URLs are not supported"):
         load("hf://someone/model")
     identity = type("Identity", (), {"checkpoints": "", "snapshots": True})()
     with pytest.raises(ConfigError, match=r"checkpoint_dir: .* is a URL"):
