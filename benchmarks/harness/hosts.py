@@ -45,8 +45,13 @@ def start_on(
 
 
 def start_job(
-    hosts: EmulatedHosts, folder: Path, module: str, *arguments: object, options: Sequence[str]
+    hosts: EmulatedHosts,
+    folder: Path,
+    module: str,
+    *arguments: object,
+    options: Sequence[str],
+    env: Mapping[str, str] | None = None,
 ) -> list[subprocess.Popen[bytes]]:
     """Start `holdfast run` on every host, and return the agents."""
     shared = [*rendezvous(hosts), *LONG_LEASES, "--events", "events.jsonl", *options]
-    return [start_on(host, job_command(module, *arguments, ranks=1, options=shared), folder) for host in hosts]
+    return [start_on(host, job_command(module, *arguments, ranks=1, options=shared), folder, env) for host in hosts]
