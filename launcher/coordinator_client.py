@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -12,6 +13,8 @@ from holdfast.proto.errors import PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
+
+from .job_registry import JobEntry
 
 
 class ControlClient:
@@ -54,6 +57,12 @@ class ControlClient:
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+
+def client_of(job: JobEntry) -> ControlClient:
+    """Connect to a job on this machine. This process uses the job's certificates from then on."""
+    os.environ.update(job.tls)
+    return ControlClient(job.coordinator, job.token)
 
 
 def state_of(reply: pb.StatusReply) -> dict[str, Any]:

@@ -18,6 +18,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 from .processes import start_ticks
@@ -34,6 +35,8 @@ class JobEntry:
     agent_start: int
     started: float
     events: str
+    tls: dict[str, str] = dataclasses.field(default_factory=dict)
+    """The variables that select the site's certificates, so that `holdfast status` needs no options."""
 
 
 def directory() -> Path:
@@ -58,7 +61,8 @@ def path_of(job: str) -> Path:
 def publish(name: str, coordinator: str, token: str, events: Path | None) -> None:
     """Atomically write or update the entry of a job whose agent is this process."""
     path, pid = path_of(name), os.getpid()
-    job = JobEntry(name, coordinator, token, pid, start_ticks(pid), time.time(), str(events or ""))
+    tls = {one: os.environ.get(one, "") for one in (env.TLS_CERT, env.TLS_KEY, env.TLS_CA, env.TLS_NAME)}
+    job = JobEntry(name, coordinator, token, pid, start_ticks(pid), time.time(), str(events or ""), tls)
     handle, temporary = tempfile.mkstemp(prefix=".", dir=path.parent)  # mkstemp makes it 0600
     try:
         with os.fdopen(handle, "w") as file:

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import hmac
 from collections.abc import Iterable, Iterator
 from queue import Empty, SimpleQueue
 from typing import Any, Final
@@ -23,6 +24,17 @@ LEADER_HEADER: Final = "holdfast-leader"
 """Metadata of a rank's session with its host's coordinator: the leader's address, if that is another coordinator."""
 VIA: Final = ">"
 """Separator in HOST:PORT>HOST:PORT. The second address is the leader, which is reached through the first."""
+
+
+def signed(token: str, text: str) -> str:
+    """Append a proof that the sender of `text` has the job's token. For the liveness ports, which do not use TLS."""
+    return f"{text} {hmac.new(token.encode(), f'liveness {text}'.encode(), 'sha256').hexdigest()}"
+
+
+def verified(token: str, message: str) -> str:
+    """The text of a message from signed(), or "" if it was not signed with this token."""
+    text = message.rpartition(" ")[0]
+    return text if hmac.compare_digest(message.encode(), signed(token, text).encode()) else ""
 
 
 class Outbox:

@@ -18,7 +18,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from holdfast.proto.channel import verified
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
+from holdfast.proto.tls.credentials import check_tls, tls_options
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
@@ -65,6 +67,7 @@ class HostServices:
         self.job = job = bootstrap.job if bootstrap is not None else run.options.job
         run.use_folder_of(job)
         self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
+        check_tls(site.address, bootstrap.tls_options if bootstrap is not None else None)
         run.admission.warn()
         saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
@@ -141,6 +144,7 @@ class HostServices:
             resume=saving.told(),
             checkpoints=saving.by_option,
             max_ranks=self._environment.max_ranks,
+            tls_options=tls_options(),
         )
 
     def environment(self, incarnation: int) -> dict[str, str]:
@@ -297,7 +301,7 @@ class HostServices:
         for ending in ("finished", "failed"):
             if message == farewell(self.token, ending):
                 self.endings.add(ending)
-        self.session.probed(message)
+        self.session.probed(verified(self.token, message))
 
     def _on_own_coordinator_restarted(self, address: str) -> None:
         self.session.moved(address)

@@ -74,7 +74,8 @@ def _ask(coordinator: str, admission: Admission) -> Bootstrap:
         raise ConfigError(
             f"--join: the coordinator at {coordinator} is not the leader; holdfast status shows the leader"
         )
-    return Bootstrap(state["job"], token, coordinator, coordinator, state["world_size"], max_ranks=state["max_ranks"])
+    known = {name: state[name] for name in ("world_size", "max_ranks", "tls_options")}
+    return Bootstrap(state["job"], token, coordinator, coordinator, **known)
 
 
 def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) -> None:

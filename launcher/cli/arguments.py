@@ -229,6 +229,7 @@ def _add_security(add: Callable[..., object]) -> None:
     )
     add("--tls-key", default="", metavar="FILE", help="private key of --tls-cert (PEM)")
     add("--tls-ca", default="", metavar="FILE", help="certificate authorities that sign the hosts' certificates (PEM)")
+    add("--tls-name", default="", metavar="NAME", help="name in every host's certificate (default: the host's address)")
 
 
 def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
@@ -316,6 +317,9 @@ def tls_variables(arguments: argparse.Namespace, environment: Mapping[str, str])
     missing = [option for option, name in _TLS_FILES.items() if name not in variables]
     if variables and missing:
         raise ConfigError(f"--tls-cert, --tls-key and --tls-ca must be given together; add {' and '.join(missing)}")
+    if arguments.tls_name and not variables:
+        raise ConfigError("--tls-name needs --tls-cert, --tls-key and --tls-ca")
+    variables |= {env.TLS_NAME: arguments.tls_name} if arguments.tls_name else {}
     return variables | ({env.ENCRYPT_TRANSFERS: "1"} if arguments.encrypt_transfers else {})
 
 

@@ -9,7 +9,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
 
 from .. import job_registry as registry
-from ..coordinator_client import ControlClient
+from ..coordinator_client import client_of
 from .values import OneLineParser
 
 ANSWER_S: Final = 5.0
@@ -32,7 +32,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--job", help="job name; required if several jobs are running")
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
-    with ControlClient(job.coordinator, job.token) as client:
+    with client_of(job) as client:
         try:
             refused, message = client.drain(arguments.target, ANSWER_S, undo=arguments.undo)
         except PeerLost as error:

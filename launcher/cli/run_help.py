@@ -54,7 +54,9 @@ GROUPS: Final = {
     "several hosts": (
         "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"
     ),
-    "security (SECURITY.md)": "--token-file --require-auth --encrypt-transfers --tls-cert --tls-key --tls-ca",
+    "security (SECURITY.md)": (
+        "--token-file --require-auth --encrypt-transfers --tls-cert --tls-key --tls-ca --tls-name"
+    ),
     "preemption": "--preemption-file --preemption-command",
     "hang detection (docs/design/fault-model.md)": "--lease-min --lease-user --lease-start --lease-device --stop-grace",
     "monitoring and testing": "--job-id --events --metrics --faults",

@@ -12,7 +12,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.inputs.terminal import printable
 
 from .. import job_registry as registry
-from ..coordinator_client import ControlClient
+from ..coordinator_client import client_of
 from .values import OneLineParser
 
 ANSWER_S: Final = 5.0
@@ -27,7 +27,7 @@ def main(argv: Sequence[str]) -> int:
     )
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
-    with ControlClient(job.coordinator, job.token) as client:
+    with client_of(job) as client:
         try:
             state = client.status(ANSWER_S)
         except PeerLost as error:

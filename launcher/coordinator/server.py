@@ -18,11 +18,12 @@ import grpc
 import grpc.aio
 
 from holdfast.proto.address import split
-from holdfast.proto.channel import LEADER_HEADER
+from holdfast.proto.channel import LEADER_HEADER, signed
 from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, RankMessage, RankOrder
+from holdfast.proto.tls.credentials import tls_options
 
 from ..event_log import EventLog
 from ..messages import AgentMessage
@@ -111,7 +112,9 @@ class Control(control_pb2_grpc.ControlServicer):
     async def Status(self, request: Any, context: Any) -> Any:
         """Answer `holdfast status`."""
         job = self.protocol.job
-        return pb.StatusReply(job=self._name, **({"standby": True} if job is None else job.status()))
+        if job is None:
+            return pb.StatusReply(job=self._name, standby=True)
+        return pb.StatusReply(job=self._name, tls_options=tls_options(), **job.status())
 
     async def Inject(self, request: Any, context: Any) -> Any:
         """Forward a fault order to the agent of the rank's host."""
@@ -173,7 +176,7 @@ class Control(control_pb2_grpc.ControlServicer):
             async with asyncio.timeout(PROBE_S):
                 _, writer = await asyncio.open_connection(*split(liveness_port))
             if self.protocol.job is not None:  # points an agent that is waiting at a follower to this leader
-                writer.write(self.protocol.address.encode())
+                writer.write(signed(self._token, self.protocol.address).encode())
             writer.close()
         except ConnectionRefusedError:
             refused = True

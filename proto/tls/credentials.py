@@ -108,12 +108,27 @@ def _context(credentials: Credentials, server: bool) -> ssl.SSLContext:
     return context
 
 
-def check_site_files(address: str) -> None:
-    """Check, with a handshake in memory, that other hosts will accept the site's certificate of this host.
+def tls_options() -> str:
+    """The options of this host that all hosts of a job must agree on, as text."""
+    options = {"--tls-cert": os.environ.get(env.TLS_CERT), "--encrypt-transfers": encrypts_transfers()}
+    return " and ".join(option for option, given in options.items() if given)
+
+
+def check_tls(address: str, options_of_job: str | None = None) -> None:
+    """Check that the other hosts will accept this host's connections. A site's files are tried in a local handshake.
+
+    Args:
+        address: The address at which other hosts reach this one.
+        options_of_job: The result of tls_options() on the first host, or None if this is the first host.
 
     Raises:
-        ConfigError: A file is unusable, or the certificate is not valid for both ends of a connection to `address`.
+        ConfigError: The options differ, a file is unusable, or the certificate is not valid for `address`.
     """
+    if options_of_job not in (None, own := tls_options()):
+        raise ConfigError(
+            f"the job runs with {options_of_job or 'no TLS options'}, but this host with {own or 'none'}; pass the "
+            "same TLS options on every host"
+        )
     if not os.environ.get(env.TLS_CERT):
         return
     try:

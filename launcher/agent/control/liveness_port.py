@@ -1,7 +1,7 @@
 """The agent's liveness port: a socket that accepts connections for as long as the agent is alive.
 
 A refused connection proves to other hosts that the agent is dead. A leader that probes the port also sends its own
-address. Anyone can connect, so that address is only a hint (AgentProtocol.on_probed).
+address, as a hint (AgentProtocol.on_probed). The port never answers, and ignores what is not signed with the token.
 
 Until a rank protects its state, an agent that exits because its script has ended sends a farewell to the other ports,
 so that the other hosts do not treat it as lost.
@@ -10,17 +10,17 @@ so that the other hosts do not treat it as lost.
 from __future__ import annotations
 
 import contextlib
-import hmac
 import socket
 from collections.abc import Callable
 from typing import Final, Literal
 
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto.address import split
+from holdfast.proto.channel import signed
 
 from ..event_loop import Loop
 
-ADDRESS_BYTES: Final = 300
+MESSAGE_BYTES: Final = 400
 READ_S: Final = 1.0
 PENDING_MAX: Final = 16
 
@@ -29,7 +29,7 @@ Ending = Literal["finished", "failed"]
 
 def farewell(token: str, ending: Ending) -> str:
     """The farewell message for this ending. Only a host with the job's token can produce it."""
-    return hmac.new(token.encode(), f"farewell {ending}".encode(), "sha256").hexdigest()
+    return signed(token, f"farewell {ending}")
 
 
 def refuses(address: str, timeout_s: float, message: str = "") -> bool:
@@ -73,7 +73,7 @@ class LivenessPort:
         self._pending.remove(caller)
         self._loop.unwatch(caller.fileno())
         with caller, contextlib.suppress(OSError):
-            self._on_probed(caller.recv(ADDRESS_BYTES).decode(errors="replace"))
+            self._on_probed(caller.recv(MESSAGE_BYTES).decode(errors="replace"))
 
     def close(self) -> None:
         """Refuse connections from now on (any thread, once the loop has stopped)."""

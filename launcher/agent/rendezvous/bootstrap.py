@@ -57,6 +57,8 @@ class Bootstrap:
     """Whether the job's hosts have --checkpoint-dir, or None if unknown."""
     max_ranks: int = 0
     """The number of ranks that the job may grow to."""
+    tls_options: str = ""
+    """The TLS options that every host must pass."""
 
     def encoded(self, admission: Admission) -> str:
         """Encode everything except the token, so that other hosts can verify it."""

@@ -38,7 +38,7 @@ class RebuildableGroup(dist.ProcessGroup):
     """
 
     def __init__(self, rank: int, size: int, name: str, backends: dict[str, str], dispatch: Dispatch) -> None:
-        super().__init__(rank, size)  # type: ignore[call-overload]
+        super().__init__(rank, size)  # type: ignore[call-arg]
         self.inner: Any = None
         """torch's group, or None while this one is not connected."""
         self.backends = backends

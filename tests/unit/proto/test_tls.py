@@ -25,7 +25,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.gen import control_pb2, control_pb2_grpc
 from holdfast.proto.tls.certificates import MEMBER, derive
 from holdfast.proto.tls.channels import add_port, call_metadata
-from holdfast.proto.tls.credentials import check_site_files, credentials_of
+from holdfast.proto.tls.credentials import check_tls, credentials_of
 from holdfast.runtime.comm.endpoint import SECRET_BYTES, Endpoint
 from holdfast.runtime.comm.group import Group
 
@@ -128,7 +128,7 @@ def test_the_coordinator_refuses_clients_without_the_secret_even_if_they_have_th
 @pytest.mark.parametrize("name", ["127.0.0.1", "trainers.example.org"])
 def test_a_site_certificate_admits_only_with_the_token_and_can_be_replaced(tmp_path, monkeypatch, name):
     use(monkeypatch, Authority(tmp_path).issue(name) | ({} if name[0].isdigit() else {"HOLDFAST_TLS_NAME": name}))
-    check_site_files("127.0.0.1")
+    check_tls("127.0.0.1")
     with coordinator(tmp_path) as address:
         assert status(address) == JOB
         with pytest.raises(PeerLost, match=r"^wrong job token$"):
@@ -156,7 +156,7 @@ def test_unusable_site_certificates_are_explained_before_the_job_starts(tmp_path
     for number, (reason, variables) in enumerate(cases.items()):
         use(monkeypatch, variables)
         with pytest.raises(ConfigError, match=reason):
-            check_site_files(f"10.0.0.{number}")
+            check_tls(f"10.0.0.{number}")
 
 
 @pytest.mark.parametrize("encrypted", ["", "1"])
