@@ -61,6 +61,8 @@ nav:
       - guides/multi-host.md
       - guides/elastic.md
       - guides/clusters.md
+      - guides/admission.md
+      - guides/encryption.md
       - guides/checkpoints.md
       - guides/framework-checkpoints.md
       - guides/monitoring.md
