@@ -83,7 +83,8 @@ class HoldfastAgent(LocalElasticAgent):
             super()._rendezvous(worker_group)
         if self._opens_rank_store:  # a new one for each start, so that ranks do not read the addresses of dead ranks
             self._rank_store = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
-            worker_group.master_addr, worker_group.master_port = LOOPBACK, self._rank_store.port
+            group: Any = worker_group
+            group.master_addr, group.master_port = LOOPBACK, self._rank_store.port
 
     def _awaited(self) -> bool:
         site = self._host.site if self._host is not None else None

@@ -49,7 +49,7 @@ GROUPS: Final = {
         "--nproc-per-node --nnodes --node-rank --rdzv-endpoint --rdzv-file --checkpoint-dir --checkpoint-every "
         "--resume --redundancy --max-restarts --help"
     ),
-    "checkpoints": "--checkpoint-keep --checkpoint-keep-best --checkpoint-grace",
+    "checkpoints": "--checkpoint-keep --checkpoint-keep-best --checkpoint-grace --checkpoint-compression",
     "snapshots and recovery": "--snapshots --recovery --stale-every --zero --transport --standbys --preload",
     "several hosts": (
         "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"

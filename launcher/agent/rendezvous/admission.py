@@ -27,7 +27,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 from ...processes import tell
-from .identity import Identity, difference
+from .identity import JobIdentity, difference
 from .secret import Secret
 
 _GIVE: Final = f"give every host the same {env.TOKEN} or --token-file"
@@ -65,7 +65,7 @@ class Terms:
 
     nonce: str
     is_open: bool
-    founders: tuple[Identity, ...]
+    founders: tuple[JobIdentity, ...]
 
 
 class Admission:
@@ -81,7 +81,7 @@ class Admission:
         ConfigError: Authentication is required, and other users have access to the secret.
     """
 
-    def __init__(self, secret: Secret | None, identity: Identity, place: str, *, required: bool = False) -> None:
+    def __init__(self, secret: Secret | None, identity: JobIdentity, place: str, *, required: bool = False) -> None:
         self.secret = secret or Secret(secrets.token_hex(16), "home", "this process")
         self._identity, self._place = identity, place
         self._strict = required or self.secret.origin != "home"
@@ -125,7 +125,7 @@ class Admission:
         """
         found, genuine = unseal(self.secret.key, "notice", text)
         try:
-            first, origin = Identity(**found["identity"]), found["origin"]
+            first, origin = JobIdentity(**found["identity"]), found["origin"]
         except (TypeError, KeyError):
             raise _foreign() from None
         self._check_identity([first], same_arguments=same_arguments)
@@ -145,7 +145,7 @@ class Admission:
         hosts = [unseal(key, "founder", text) for text in gather(seal(key, "founder", own))]
         try:
             strict = self._strict or any(host["strict"] for host, _ in hosts)
-            founders = tuple(dict.fromkeys(Identity(**host["identity"]) for host, _ in hosts))
+            founders = tuple(dict.fromkeys(JobIdentity(**host["identity"]) for host, _ in hosts))
         except (TypeError, KeyError):
             raise _foreign() from None
         shared = all(genuine for _, genuine in hosts)
@@ -169,7 +169,7 @@ class Admission:
         found, genuine = unseal(self.secret.key, "job", text)
         try:
             job, given = found["job"], found["terms"]
-            founders = tuple(Identity(**one) for one in given["founders"])
+            founders = tuple(JobIdentity(**one) for one in given["founders"])
             terms = Terms(str(given["nonce"]), bool(given["is_open"]), founders)
         except (TypeError, KeyError):
             raise _foreign() from None
@@ -196,7 +196,7 @@ class Admission:
     def _key(self, terms: Terms) -> str:
         return "" if terms.is_open else self.secret.key
 
-    def _check_identity(self, others: Sequence[Identity], *, same_arguments: bool = True) -> None:
+    def _check_identity(self, others: Sequence[JobIdentity], *, same_arguments: bool = True) -> None:
         reasons = [difference(self._identity, other, same_arguments=same_arguments) for other in others]
         if all(reasons):
             raise OtherJob(

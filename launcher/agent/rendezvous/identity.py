@@ -19,7 +19,7 @@ _NAME_IT: Final = "if this host belongs to that job, pass the same --rdzv-id on 
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class JobIdentity:
     """What a host's command says about the job that it is meant for.
 
     Attributes:
@@ -38,10 +38,10 @@ class Identity:
     arguments: str = ""
 
 
-def identity_of(arguments: argparse.Namespace, environment: Mapping[str, str]) -> Identity:
+def identity_of(arguments: argparse.Namespace, environment: Mapping[str, str]) -> JobIdentity:
     """The identity of a parsed `holdfast run` command."""
     chosen = "--rdzv-id" in arguments.given or "PET_RDZV_ID" in environment
-    return Identity(
+    return JobIdentity(
         run_id=arguments.rdzv_id or UNNAMED,
         binding=chosen or not arguments.rdzv_file,
         job_id=arguments.job_id,
@@ -50,7 +50,7 @@ def identity_of(arguments: argparse.Namespace, environment: Mapping[str, str]) -
     )
 
 
-def difference(own: Identity, other: Identity, *, same_arguments: bool = True) -> str:
+def difference(own: JobIdentity, other: JobIdentity, *, same_arguments: bool = True) -> str:
     """Why `other` is a host of another job, as the end of a sentence about that job. "" if it is of the same job."""
     if own.run_id != other.run_id and own.binding and other.binding:
         return f"has --rdzv-id {other.run_id}, not {own.run_id}"

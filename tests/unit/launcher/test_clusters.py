@@ -23,7 +23,7 @@ from holdfast.launcher.agent.preemption import TimeLimit
 from holdfast.launcher.agent.rendezvous.admission import Admission
 from holdfast.launcher.agent.rendezvous.file import FileRendezvous, Lobby
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile, Round
-from holdfast.launcher.agent.rendezvous.identity import Identity
+from holdfast.launcher.agent.rendezvous.identity import JobIdentity
 from holdfast.launcher.agent.rendezvous.secret import folder_secret
 from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, serving
 from holdfast.launcher.cli import usage
@@ -107,7 +107,7 @@ def comer(tmp_path: Path) -> Iterator[Any]:
 
         def make(run_id: str = "a", **options: float) -> FileRendezvous:
             asked = JobOptions(local_address="127.0.0.1", **{"host_wait_s": 60.0, **options})
-            admission = Admission(folder_secret(tmp_path / "file"), Identity(run_id), "file")
+            admission = Admission(folder_secret(tmp_path / "file"), JobIdentity(run_id), "file")
             made = FileRendezvous(tmp_path / "file", run_id, asked, admission, lambda: None)
             stack.callback(made.close, None)
             return made

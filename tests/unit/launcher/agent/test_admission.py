@@ -15,7 +15,7 @@ import pytest
 
 from holdfast.launcher.agent.rendezvous.admission import Admission
 from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap
-from holdfast.launcher.agent.rendezvous.identity import Identity, difference
+from holdfast.launcher.agent.rendezvous.identity import JobIdentity, difference
 from holdfast.launcher.agent.rendezvous.secret import Secret, folder_secret, given_secret, home_secret, stretch
 from holdfast.launcher.cli.run import parse
 from holdfast.proto.errors import ConfigError
@@ -23,10 +23,10 @@ from holdfast.proto.errors import ConfigError
 KEY = "0123456789abcdef" * 2
 HOME, OTHER_HOME = Secret(KEY, "home", "a"), Secret(KEY[::-1], "home", "b")
 GIVEN = Secret("f" * 32, "given", "HOLDFAST_TOKEN")
-TRAIN = Identity(script="train.py", arguments="1")
+TRAIN = JobIdentity(script="train.py", arguments="1")
 
 
-def host(secret: Secret, identity: Identity = TRAIN, *, required: bool = False) -> Admission:
+def host(secret: Secret, identity: JobIdentity = TRAIN, *, required: bool = False) -> Admission:
     return Admission(secret, identity, "h:1", required=required)
 
 
@@ -190,17 +190,17 @@ def test_a_later_host_of_an_unnamed_job_needs_the_command_of_one_that_started_it
 @pytest.mark.parametrize(
     ("own", "other", "why"),
     [
-        (Identity("a"), Identity("b"), "has --rdzv-id b, not a"),
-        (Identity(), Identity("b"), "has --rdzv-id b, not none"),
-        (Identity("a", script="x"), Identity("a", script="y"), ""),
-        (Identity("slurm-1", binding=False), Identity("slurm-2", binding=False), ""),
-        (Identity("slurm-1", binding=False, script="x"), Identity("slurm-2", script="y"), "runs y, not x"),
-        (Identity(job_id="a"), Identity(job_id="b"), "has --job-id b, not a"),
-        (Identity(job_id="a", arguments="1"), Identity(job_id="a", arguments="2"), ""),
-        (Identity(), Identity(job_id="a"), ""),
+        (JobIdentity("a"), JobIdentity("b"), "has --rdzv-id b, not a"),
+        (JobIdentity(), JobIdentity("b"), "has --rdzv-id b, not none"),
+        (JobIdentity("a", script="x"), JobIdentity("a", script="y"), ""),
+        (JobIdentity("slurm-1", binding=False), JobIdentity("slurm-2", binding=False), ""),
+        (JobIdentity("slurm-1", binding=False, script="x"), JobIdentity("slurm-2", script="y"), "runs y, not x"),
+        (JobIdentity(job_id="a"), JobIdentity(job_id="b"), "has --job-id b, not a"),
+        (JobIdentity(job_id="a", arguments="1"), JobIdentity(job_id="a", arguments="2"), ""),
+        (JobIdentity(), JobIdentity(job_id="a"), ""),
     ],
 )
-def test_names_decide_between_jobs_and_otherwise_commands_do(own: Identity, other: Identity, why: str) -> None:
+def test_names_decide_between_jobs_and_otherwise_commands_do(own: JobIdentity, other: JobIdentity, why: str) -> None:
     assert difference(own, other).partition(" (")[0] == why
 
 

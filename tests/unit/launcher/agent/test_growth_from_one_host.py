@@ -23,7 +23,7 @@ from holdfast.launcher.agent.rendezvous.bootstrap import (
     publish,
     running,
 )
-from holdfast.launcher.agent.rendezvous.identity import Identity
+from holdfast.launcher.agent.rendezvous.identity import JobIdentity
 from holdfast.launcher.agent.rendezvous.secret import Secret
 from holdfast.launcher.cli.run import parse
 from holdfast.proto.errors import ConfigError
@@ -31,7 +31,7 @@ from holdfast.proto.errors import ConfigError
 from support.hosts import wait_for
 
 SECRET = Secret("token", "given", "a test")
-HOST = Admission(SECRET, Identity(), "the store")
+HOST = Admission(SECRET, JobIdentity(), "the store")
 JOB = Bootstrap("job", "token", "10.0.0.1:7", "another host", world_size=1)
 
 
@@ -81,5 +81,5 @@ def test_a_job_that_listens_on_loopback_of_another_host_is_refused_with_advice(s
 def test_a_host_that_is_not_admitted_does_not_make_the_job_restart(store: Any) -> None:
     publish(store, JOB, ALONE, HOST)
     with pytest.raises(ConfigError, match="not admitted"):
-        running(f"127.0.0.1:{store.port}", Admission(replace(SECRET, key="another"), Identity(), "the store"))
+        running(f"127.0.0.1:{store.port}", Admission(replace(SECRET, key="another"), JobIdentity(), "the store"))
     assert not is_awaited(store)
