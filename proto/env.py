@@ -26,6 +26,7 @@ SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; un
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "off": a script's recoveries are not verified by recomputing
+CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS
 TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secret that admits a host to a job

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from .bad_steps import StepRedone
 from .ids import NO_STEP
+from .nonfinite import NonFinite
 from .plan import INITIAL_PARTITION, Partition, Stage
 
 Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
@@ -282,7 +283,7 @@ class Holds:
     """The fingerprint of the step after `step`, which has just been committed."""
 
 
-_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone
+_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone | NonFinite
 RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Progress
 
 
@@ -366,6 +367,10 @@ class Form:
     """Rank -> the ranks whose addresses it is sent, if any."""
     by_hand: tuple[str, ...] = ()
     """`Join.by_hand` of the ranks that have just left."""
+    suspect_step: int = 0
+    """The step that made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
+    skipped_steps: tuple[int, ...] = ()
+    """The steps whose update that script must skip."""
 
     @property
     def ranks(self) -> tuple[int, ...]:

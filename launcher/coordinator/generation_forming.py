@@ -183,6 +183,8 @@ class GenerationFormer:
             addresses=addresses,
             links=links(joins) if len(addresses) == len(members) else None,
             by_hand=self._recoveries.by_hand,
+            suspect_step=self._recoveries.redo.suspect_step,
+            skipped_steps=self._recoveries.redo.skipped,
         )
         return [*actions, *self._publisher.propose(form)]
 

@@ -47,6 +47,7 @@ from holdfast.proto.messages import (
     Term,
     WhereAre,
 )
+from holdfast.proto.nonfinite import NonFinite
 
 from ..messages import FIRST, LEASE_NS, ClusterState, Host
 from .actions import Action, Record, WelcomeAgent
@@ -385,7 +386,20 @@ class Job:
     def on_holds(self, rank: int, holds: Holds) -> list[Action]:
         """A rank of a `protect()` script reports its snapshots. The protected step is derived from these reports."""
         keep = self.recoveries.on_holds(rank, holds, self.parity.number)
-        return [] if keep is None else [keep, *self.parity.on_protected(keep.placement, keep.protected)]
+        if keep is None:
+            return []
+        passed = self.recoveries.redo.on_sealed(keep.sealed)
+        return [*passed, keep, *self.parity.on_protected(keep.placement, keep.protected)]
+
+    def on_nonfinite(self, now_ns: int, rank: int, report: NonFinite) -> list[Action]:
+        """A rank of a `protect()` script has found NaNs or infinities in its state."""
+        self.recoveries.on_nonfinite(now_ns, rank, report)
+        return self._redo_if_due(now_ns)
+
+    def _redo_if_due(self, now_ns: int) -> list[Action]:
+        actions, reason = self.recoveries.decide_redo(now_ns)
+        cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns}
+        return [*actions, *self._starter.begin(now_ns, reason, cause)] if reason else actions
 
     def on_pace(self, now_ns: int, rank: int, pace: Pace) -> list[Action]:
         """A rank reports how long its layers take."""
@@ -419,7 +433,7 @@ class Job:
 
     def on_tick(self, now_ns: int) -> list[Action]:
         """Act on every deadline that has passed."""
-        actions: list[Action] = []
+        actions = self._redo_if_due(now_ns)
         if reason := self.membership.take_expired_suspicion(now_ns):
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if late := sorted(rank for rank, until in self.assignment.deadlines() if now_ns > until):
@@ -429,7 +443,7 @@ class Job:
 
     def next_tick_ns(self) -> int | None:
         """When `on_tick` is next due, if ever."""
-        dues = [self.membership.suspicion_deadline_ns(), self._hosts.next_tick_ns()]
+        dues = [self.membership.suspicion_deadline_ns(), self._hosts.next_tick_ns(), self.recoveries.redo.due_ns]
         dues += [until for _, until in self.assignment.deadlines()]
         return min((due for due in dues if due is not None), default=None)
 

@@ -57,6 +57,7 @@ from holdfast.proto.messages import (
     Term,
     WhereAre,
 )
+from holdfast.proto.nonfinite import NonFinite
 
 from ..messages import BEAT_NS, FIRST, AgentHello, AgentMessage, AgentOrder, ClusterChange, ClusterState, Host, Topology
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
@@ -449,6 +450,8 @@ def dispatch_rank(
             return job.on_pace(now_ns, rank, message)
         case StepRedone():
             return job.on_step_redone(message)
+        case NonFinite():
+            return job.on_nonfinite(now_ns, rank, message)
         case Ready():
             return job.on_ready(now_ns, rank)
         case Goodbye(_, step, ledger):

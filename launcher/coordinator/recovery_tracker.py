@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from holdfast.proto.messages import Announce, Fingerprint, Holds, Join, Keep, Restored
+from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 
@@ -18,6 +19,7 @@ from .membership import Membership
 from .recovery_record import Recovery, Resumed, span_ms
 from .repartition import Division
 from .retention import Retention
+from .script_redo import ScriptRedo
 from .verification import Difference, Verifier
 
 
@@ -31,6 +33,7 @@ class RecoveryTracker:
         self.exactness = Exactness()
         self.by_hand: tuple[str, ...] = ()
         """`Join.by_hand` of the ranks that have left, until the next commit."""
+        self.redo = ScriptRedo()
         self._recovery: Recovery | None = None
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
@@ -50,7 +53,7 @@ class RecoveryTracker:
 
     def on_fence(self, now_ns: int, cause: dict[str, object] | None) -> list[Action]:
         """Report the previous recovery if it is still being verified, and begin the next. Call before the fence."""
-        reported = self._report(now_ns)
+        reported = [*self._decide_redo()[0], *self._report(now_ns)]
         self.on_loss(now_ns, cause)
         self._retention = None
         return reported
@@ -140,6 +143,24 @@ class RecoveryTracker:
             replicas_differ=self._verifier.replicas_differ,
             ranks=tuple(sorted(membership.members)),
         )
+
+    def on_nonfinite(self, now_ns: int, rank: int, report: NonFinite) -> None:
+        """Record that the state of a rank of a `protect()` script is not finite."""
+        if self._membership.is_running(report.generation):
+            self.redo.heard(now_ns, rank, report, len(self._membership.members))
+            self._verifier.invalid_from(report.since)
+
+    def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
+        """Act on those reports if that is due. Also returns why all ranks must restart; empty if they need not."""
+        return self._decide_redo() if now_ns >= (self.redo.due_ns or 0) else ([], "")
+
+    def _decide_redo(self) -> tuple[list[Action], str]:
+        if self.redo.due_ns is None:
+            return [], ""
+        membership = self._membership
+        decision = self.redo.decide(len(membership.members))
+        membership.step = min(membership.step, decision.finding.report.since - 1)  # later steps are not progress
+        return list(decision.actions), str(decision.finding) if decision.restarts else ""
 
     def _report(self, now_ns: int) -> list[Action]:
         """Report the resumed recovery, if there is one, with the comparisons made so far."""

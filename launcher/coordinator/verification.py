@@ -58,6 +58,7 @@ class Verifier:
         self._ranks = 0
         self._awaited: dict[int, int] = {}  # step -> ranks that have not recomputed it yet
         self._redone = NO_STEP  # the newest step that was recomputed only to verify it
+        self._invalid = 0  # this generation's first step whose state may not be finite; 0 for none
 
     @property
     def pending(self) -> bool:
@@ -74,6 +75,7 @@ class Verifier:
 
     def formed(self, ranks: Collection[int], step: int, newest: int) -> None:
         """Begin a generation of these ranks that resumes from `step`, and could have resumed from `newest`."""
+        self._invalid = 0
         if len(ranks) != self._ranks or not step:
             self._record, self._mixed = {}, self._mixed & {step}
         self._ranks, self.verified, self.difference = len(ranks), [], None
@@ -83,8 +85,19 @@ class Verifier:
             cause = "the replicas differed when this step was snapshotted, and each had stored only its own shard"
             self.difference = Difference(step, 0, (WEIGHTS,), cause)
 
+    def invalid_from(self, step: int) -> None:
+        """Ignore `step` and all later ones in this generation. Their state is not finite, so a redo should differ."""
+        self._invalid = first = min(self._invalid or step, step)
+        self._record = {one: recorded for one, recorded in self._record.items() if one < first}
+        self._awaited = {one: ranks for one, ranks in self._awaited.items() if one < first}
+        if any(one >= first for one in self._mixed):
+            self._mixed = {one for one in self._mixed if one < first}
+            self.replicas_differ = bool(self._mixed)
+
     def heard(self, rank: int, new: Fingerprint) -> Difference | None:
         """Record a fingerprint of the current generation. Returns the difference, if this is the first to show one."""
+        if new.step >= self._invalid > 0:
+            return None
         recorded = self._record.setdefault(new.step, {})
         old, recorded[rank] = recorded.get(rank), new
         if len(self._record) > RECORDED_STEPS:

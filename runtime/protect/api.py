@@ -151,6 +151,7 @@ def protect(
     every: int = 1,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | None = None,
+    skip_nonfinite: bool = False,
     **named: Any,
 ) -> Protected:
     """Protect a script's training state, so that after a failure all ranks resume from the last committed step.
@@ -180,6 +181,8 @@ def protect(
             written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
             from the newest one. `holdfast run --checkpoint-dir` overrides this argument and `checkpoint_every`.
         checkpoint_every: Steps between checkpoints. The default is 1000.
+        skip_nonfinite: Skip the update of a step that makes the state non-finite, instead of stopping the job. Under
+            `holdfast run` such a step is first redone from the last snapshot, in case the fault was transient.
         **named: More objects to protect, each with the name that it has in checkpoints.
 
     Returns:
@@ -191,6 +194,7 @@ def protect(
             error is printed as one line and the job exits with code 2.
     """
     protected = {**labelled(objects), **named}
-    loop = ProtectedLoop(protected, every=every, disk=CheckpointRequest(checkpoint_dir, checkpoint_every))
+    disk = CheckpointRequest(checkpoint_dir, checkpoint_every)
+    loop = ProtectedLoop(protected, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected(protected.values())
     return handle_for(loop)

@@ -115,7 +115,7 @@ class SharedSaver:
         if not readable(self._released):
             return
         if not readable(self._process, END_S + allowance_s(host_bytes)) or self._mapped.failed:
-            _fail_at_exit()
+            fail_at_exit()
             print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
 
     def _let_go(self) -> None:
@@ -123,7 +123,7 @@ class SharedSaver:
             os.close(self._holding.pop())
 
 
-def _fail_at_exit() -> None:
+def fail_at_exit() -> None:
     """Exit with 1 from a C exit handler. Python's cannot set the code, and os._exit() would skip the script's."""
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exit_codes.FAILED), None)

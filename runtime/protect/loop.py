@@ -45,6 +45,7 @@ from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect
+from .guard import Guard
 from .snapshots import ScriptSnapshots
 from .state import ScriptState, tensors_in
 from .state_adapters import layers_of
@@ -68,7 +69,9 @@ AnyBatches = TypeVar("AnyBatches", bound=Batches)
 class ProtectedLoop:
     """The protected state of one rank, and the loop over its steps. Main thread only."""
 
-    def __init__(self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None) -> None:
+    def __init__(
+        self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None, skip: bool = False
+    ) -> None:
         """Join the job and restore `objects`. See holdfast.protect() for the arguments and errors."""
         self.memory: dict[str, Any] = {}
         """Values that the user's loop carries from step to step."""
@@ -78,6 +81,7 @@ class ProtectedLoop:
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         self._session = session = Session.from_environment(together=True)
+        self._guard = Guard(session, skip=skip)
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
@@ -131,6 +135,7 @@ class ProtectedLoop:
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session)
         self._register_hooks(list(objects.values()))
+        self._guard.attach(state, self._snapshots, self._modules)
         session.on_keep(self._on_keep)
         if others is not None:
             others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
@@ -223,6 +228,7 @@ class ProtectedLoop:
         if epoch + 1 < self._epoch_count:
             self._snapshots.fence()  # The code after the epoch may change the state.
         else:
+            self._guard.ends()
             self._snapshots.complete()
 
     def track_position(self, make: Callable[[], AnyBatches]) -> AnyBatches:
@@ -276,6 +282,8 @@ class ProtectedLoop:
     def restore_rng(self) -> None:
         """Undo the setup code's changes, and restore the RNG state to discard the random numbers that it drew."""
         self.undo_setup()
+        if self._first:
+            self._guard.starts()
         if self._generators is not None:
             rng.restore(self._generators, self._device.devices)
         if self._tracer is not None:
@@ -285,6 +293,7 @@ class ProtectedLoop:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated, self._unhooked = True, 0
         self._snapshots.fence()
+        self._guard.updating(self._batches)
         if self._first and not self._announces_start:
             self._uncommitted += 1
             if self._uncommitted == UNCOMMITTED:
@@ -333,6 +342,7 @@ class ProtectedLoop:
     def end(self) -> None:
         """See Protected.end()."""
         self._overlooked = iter(())  # Dropping the generator removes its hooks.
+        self._guard.ends()
         self._snapshots.complete()
         self._session.done()
 
@@ -361,6 +371,8 @@ class ProtectedLoop:
         self._count_unhooked()
         if keep:
             snapshots.fence()  # Normally already copied, unless no optimizer has stepped since.
+        self._guard.committing(loss, self._batches, updated=keep)
+        if keep:
             session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
         state.step, state.born = state.step + 1, session.generation
         now = time.monotonic()
@@ -418,7 +430,7 @@ class ProtectedLoop:
         """`memory`, the position in the data, and the loop's bookkeeping."""
         data = self._batches.state_dict() if self._batches is not None else self._position
         loop = {"told": self._announces_start, "turn": self._epoch_generators, "inexact_since": self._inexact_since}
-        loop["worker_seeds"] = self.other_loaders.state_dict()
+        loop["worker_seeds"], loop["nonfinite"] = self.other_loaders.state_dict(), self._guard.by_design
         loop["replaced"] = [name for name, first in self._initial_memory.items() if self.memory.get(name) is not first]
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
@@ -430,6 +442,7 @@ class ProtectedLoop:
         self._announces_start, self._epoch_generators = state.get("told", False), state.get("turn")
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
+        self._guard.by_design = state.get("nonfinite") if before == now else None  # Other shards, other tensors.
         if before != now and self._position is not None:  # Each rank had a shard of the data.
             self._position["taken"] = self._position["taken"] * before // now
 
@@ -451,6 +464,7 @@ class ProtectedLoop:
                 model.initialize(self._state.replicated)
         for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
             fix_buckets(wrapper)
+        self._guard.starts()
         if not identity.incarnation and not is_repeatable(self._device.device):
             self.notify(NOT_DETERMINISTIC)
         if self.source == "disk" and self._own_resume:
@@ -522,6 +536,7 @@ class ProtectedLoop:
             self._formed = formed
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._snapshots.resume_from_step(formed.resume_step, formed.kept.number)
+        self._guard.entered(formed)
         rungs = {source.rung for source in sources}
         self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")
         note, ranks = "", self._session.identity.world_size

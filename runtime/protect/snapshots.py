@@ -85,6 +85,7 @@ class ScriptSnapshots(Snapshots):
         watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
         self._watched = job = replace(job, changed=watch.changed, mark=self._device.mark())
         with self._gate:
+            self._queue(job)  # The state is checked now, even if it never gets a buffer.
             self._put_off(job)
             self._start_if_free()
 
@@ -146,6 +147,8 @@ class ScriptSnapshots(Snapshots):
 
     def fence(self) -> None:
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
+        if self._superseded:
+            self.whole()
         until = time.monotonic() + SOON_S
         with self._gate:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.

@@ -288,6 +288,11 @@ class ScriptState:
         return self._entries
 
     @property
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """The optimizers, without their wrappers."""
+        return list(self._trainers.values())
+
+    @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The parameter groups of all optimizers."""
         return [group for optimizer in self._trainers.values() for group in optimizer.param_groups]

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
-def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: Any) -> Protected:
+def protect(
+    accelerator: Accelerator, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any
+) -> Protected:
     """Protect an Accelerate training loop, so that it resumes at the last committed step after a failure.
 
     Call this once, after `accelerator.prepare()`. It protects everything that was passed to `prepare()` and
@@ -49,6 +51,7 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
         accelerator: The Accelerator that prepared the model, optimizer and loader.
         *objects: Additional objects to protect, as for holdfast.protect().
         every: Steps between snapshots. A failure repeats the steps since the last one.
+        skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **named: Additional objects by name, and `checkpoint_dir` and `checkpoint_every` as for holdfast.protect().
 
     Returns:
@@ -68,7 +71,7 @@ def protect(accelerator: Accelerator, *objects: Any, every: int = 1, **named: An
     ]
     disk = CheckpointRequest(named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None))
     kept = {**labelled([*prepared, *objects]), **named}
-    loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk)
+    loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])
     return handle_for(loop)
 

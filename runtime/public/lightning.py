@@ -37,6 +37,7 @@ def fit(
     every: int = 1,
     extra: Extra = (),
     checkpoint_hooks: bool = True,
+    skip_nonfinite: bool = False,
     **options: Any,
 ) -> None:
     """Run `trainer.fit(module, *loaders, **options)` so that it resumes at the last committed step after a failure.
@@ -59,23 +60,24 @@ def fit(
         every: Steps between snapshots. A failure repeats the steps since the last one.
         extra: Additional objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
         checkpoint_hooks: Whether to call on_save_checkpoint() for snapshots. Turn it off for hooks that write files.
+        skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **options: Passed to `trainer.fit()`.
 
     Raises:
         ConfigError: As for holdfast.protect(). Also if there are several training loaders, or if the name of an extra
             object is already in use.
     """
-    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra), checkpoint_hooks))
+    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra), checkpoint_hooks, skip_nonfinite))
     trainer.fit(module, *loaders, **options)
 
 
 class _Keeper(Callback):  # type: ignore[misc]
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
-    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], calls_hooks: bool) -> None:
+    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], calls_hooks: bool, skip: bool) -> None:
         self._trainer, self._every, self._extra, self._calls_hooks = trainer, every, extra, calls_hooks
         self._counts: dict[str, Any] | None = None
-        self._waits, self._loss = True, 0.0
+        self._waits, self._loss, self._skip = True, 0.0, skip
         self._early: Epochs | None = None
         loop = trainer.fit_loop
         self._load_states, loop._load_combined_loader_states = loop._load_combined_loader_states, self._before_iter
@@ -88,7 +90,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
         self._hooks = _CheckpointHooks(trainer, enabled=self._calls_hooks)
         kept |= {"trainer": self, "checkpoint hooks": self._hooks}
-        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners, self._averages()), every=self._every)
+        kept = with_held(kept, self._extra, self._owners, self._averages())
+        self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
         self._epochs = run.track_position(lambda: self._early or self._follow())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None
         if self._starts_twice:

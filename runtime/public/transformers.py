@@ -27,7 +27,9 @@ _COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
 
 
-def train(trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), **options: Any) -> Any:
+def train(
+    trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), skip_nonfinite: bool = False, **options: Any
+) -> Any:
     """Run `trainer.train(**options)` so that it resumes at the last committed step after a failure.
 
     Start the script with `holdfast run` instead of torchrun. The modules, optimizers, schedulers and random generators
@@ -45,6 +47,7 @@ def train(trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), **
         *objects: Additional objects to protect, as for holdfast.protect().
         every: Steps between snapshots. A failure repeats the steps since the last one.
         extra: Additional objects as a list, or as a dictionary by name.
+        skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **options: Passed to `trainer.train()`.
 
     Returns:
@@ -54,15 +57,15 @@ def train(trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), **
         ConfigError: As for holdfast.protect(). Also if the training loader is not supported, or if the name of an extra
             object is already in use.
     """
-    trainer.add_callback(_Keeper(trainer, every, named_extra(objects, extra)))
+    trainer.add_callback(_Keeper(trainer, every, named_extra(objects, extra), skip_nonfinite))
     return trainer.train(**options)
 
 
 class _Keeper(TrainerCallback):  # type: ignore[misc]
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
-    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any]) -> None:
-        self._trainer, self._every, self._extra = trainer, every, extra
+    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], skip: bool) -> None:
+        self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._log, self._logged = "", 0
         self._original_run_epoch = trainer._run_epoch
         trainer._run_epoch = self._run_epoch
@@ -77,7 +80,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept["scheduler"] = trainer.lr_scheduler
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
-        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners), every=self._every)
+        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners), every=self._every, skip=self._skip)
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
         self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device))

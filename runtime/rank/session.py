@@ -45,6 +45,7 @@ from holdfast.proto.messages import (
     Suspect,
     WhereAre,
 )
+from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 
@@ -298,6 +299,11 @@ class Session:
             log.warning("%s", redone.line())
         else:
             self._member.say(redone)
+
+    def nonfinite(self, report: NonFinite) -> None:
+        """Report that the state of a `protect()` script is not finite (any thread). Never blocks."""
+        if self._member is not None:
+            self._member.say(report)
 
     def imported(self, modules: list[str]) -> None:
         """Report the script's imports, so that later processes can preload them."""

@@ -24,7 +24,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
@@ -92,6 +92,8 @@ class Snapshots:
         self.enabled = identity.snapshots and bool(identity.smp)
         self.durability = Durability()
         """The result of the last barrier."""
+        self.admits: Callable[[CopyJob], bool] = lambda job: True
+        """Whether a state may become a snapshot. The copy thread asks before it touches a buffer."""
         self._client: SmpClient | None = None
         self._buffers: dict[int, SnapshotBuffer] = {}  # halves and spares
         self._tracker = WriteTracker()
@@ -210,9 +212,13 @@ class Snapshots:
         with self._gate:
             self._record(half, NO_STEP)
             self._under[half] = self._owner.partition
-            self._copies += 1
-            self._idle.clear()
-            self._jobs.put(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
+            self._queue(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
+
+    def _queue(self, job: CopyJob) -> None:
+        """Pass a job to the copy thread, which only calls `admits` if it has no buffer. The caller holds `_gate`."""
+        self._copies += 1
+        self._idle.clear()
+        self._jobs.put(job)
 
     def _reusable_steps(self) -> dict[int, int]:
         """Return the step in each main buffer, except the one retained from the former partition."""
@@ -270,7 +276,7 @@ class Snapshots:
         while (job := self._jobs.get()) is not None:
             work = None
             try:
-                work = self._copy(job)
+                work = self._copy(job) if self.admits(job) and job.half >= 0 else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 log.warning("snapshot skipped: %s", error)

@@ -57,6 +57,9 @@ def main() -> None:
     parser.add_argument("--bucket-mb", type=float, help="DDP's bucket_cap_mb")
     parser.add_argument("--build", action="store_true", help="construct the model with holdfast.build()")
     parser.add_argument("--own-state", choices=("PowerSGD", "tensor"), help="state that each rank has for itself")
+    parser.add_argument("--bad", type=int, help="in this step, the batch of the last rank always contains a NaN")
+    parser.add_argument("--skip", action="store_true", help="skip_nonfinite")
+    parser.add_argument("--every", type=int, default=1, help="steps between snapshots")
     arguments = parser.parse_args()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
@@ -91,7 +94,9 @@ def main() -> None:
     if arguments.own_state == "PowerSGD":
         wrapped.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
     large = [torch.ones(5 << 20, dtype=torch.uint8)] if arguments.own_state == "tensor" else []
-    run = holdfast.protect(wrapped, optimizer, scheduler, *large, **disk)
+    run = holdfast.protect(
+        wrapped, optimizer, scheduler, *large, every=arguments.every, skip_nonfinite=arguments.skip, **disk
+    )
     arguments.out.mkdir(parents=True, exist_ok=True)
     told = (arguments.out / f"told{rank}").open("w")
 
@@ -108,6 +113,8 @@ def main() -> None:
         if arguments.until is not None and not arguments.until.exists():
             time.sleep(0.3)
         comes_to("forward", step)
+        if step + 1 == arguments.bad and rank == dist.get_world_size() - 1:
+            x[0, 0] = torch.nan
         loss = nn.functional.mse_loss(wrapped(x), y)
         comes_to("backward", step)
         loss.backward()

@@ -1,0 +1,123 @@
+"""A protect() job whose state becomes non-finite: the step is redone, and then passed, skipped or refused."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.tensors import load
+
+from support import warm
+from support.protect_jobs import DEADLINE_S, LONG, SCRIPTS, Ended, different, run
+
+long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+
+
+def job(folder: Path, *options: str, arguments: tuple[str, ...]) -> Ended:
+    folder.mkdir()
+    return run(folder, *options, ranks=2, arguments=("--end", "12", *arguments))
+
+
+@pytest.mark.slow("two jobs with eight restarts")
+@pytest.mark.parametrize(
+    "variant",
+    [(), *(pytest.param(one, marks=long) for one in [("--sharded",), ("--every", "3"), ("--accumulate", "2")])],
+    ids=lambda variant: "".join(variant),
+)
+def test_transient_faults_leave_no_trace_and_a_bad_batch_is_skipped(tmp_path: Path, variant: tuple[str, ...]) -> None:
+    arguments = ("--bad", "8", "--skip", *variant)
+    faults = "rank=0,step=2,kind=nan;rank=1,step=6,at=exchange,kind=flip;rank=0,step=9,at=commit,kind=kill"
+    unbroken = job(tmp_path / "unbroken", arguments=arguments)
+    broken = job(tmp_path / "broken", "--max-restarts", "1", "--faults", faults, arguments=arguments)
+
+    assert different(unbroken.states, broken.states) == []
+    assert all(weight.isfinite().all() for weight in broken.states[0]["model"].values())
+    assert sum(map(math.isnan, broken.seen[1]["losses"])) == 1
+    assert all(recovery["exact"] for recovery in broken.of("recovery"))
+    assert "NOT exact" not in broken.output
+    nan, flip, bad = broken.of("step_redone")
+    assert [one["action"] for one in (nan, flip, bad)] == ["continued", "continued", "skipped"]
+    assert (nan["cause"], nan["tensor"], nan.get("since", 2) <= 2 <= nan["step"]) == ("transient", "0.weight", True)
+    assert (flip["step"], flip["tensor"]) == (6, "exp_avg_sq of 0.weight")
+    assert (bad["step"], bad["cause"], bad["epoch"], bad["batch"]) == (8, "data", 0, 7)
+    assert (flip.get("rank"), bad.get("rank")) == ((None, None) if "--sharded" in variant else (1, 1))
+
+
+@pytest.mark.parametrize("bad", [6, pytest.param(8, marks=long)])
+def test_a_bad_batch_stops_the_job_with_the_last_finite_state_on_disk(tmp_path: Path, bad: int) -> None:
+    events, saves = tmp_path / "events.jsonl", tmp_path / "saves"
+    command = [
+        sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "2", "--events", str(events),
+        "--checkpoint-dir", str(saves), "--checkpoint-every", "1", "--checkpoint-keep", "1",
+        str(SCRIPTS / "ddpjob.py"), "--steps", "8", "--bad", str(bad), "--out", str(tmp_path / "out"),
+    ]  # fmt: skip
+    process = warm.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=tmp_path)
+    try:
+        output, _ = process.communicate(timeout=DEADLINE_S)
+    finally:
+        process.terminate()
+
+    assert process.returncode == 1, output
+    assert f"step {bad} (epoch 0, batch {bad - 1}, rank 1) made 0.weight non-finite; a redo did the same" in output
+    assert "Traceback" not in output
+    (redone,) = (one for one in map(json.loads, events.read_text().splitlines()) if one["event"] == "step_redone")
+    assert (redone["step"], redone["cause"], redone["action"]) == (bad, "data", "stopped")
+    assert list(committed_steps(saves)) == [bad - 1]
+    assert all(weight.isfinite().all() for weight in load(saves).values())
+
+
+ALONE = """
+import math, sys, torch, holdfast
+from torch import nn
+folder, mode = sys.argv[1:]
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+model.register_buffer("mask", torch.full((2,), -math.inf))
+model.forbidden = nn.Parameter(torch.tensor([0.0, -math.inf]))
+optimizer, scaler = torch.optim.Adam(model.parameters()), torch.amp.GradScaler("cpu", init_scale=2.0**127)
+disk = {"checkpoint_dir": folder, "checkpoint_every": 1} if folder else {}
+run = holdfast.protect(model, optimizer, scaler, skip_nonfinite=mode == "skip", **disk)
+run.memory["best"] = math.inf
+for step, x in run.batches(list(torch.randn(6, 8, 4)), until=6):
+    before = [one.clone() for one in (*model.parameters(), model[1].running_var)]
+    if step < 2:
+        scaler.scale(1e9 * model(x).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    else:
+        optimizer.step(lambda: model(x * math.nan if step == 3 else x).sum().backward())
+    optimizer.zero_grad()
+    if mode == "break" and step == 4:
+        break
+    if mode == "skip":
+        assert all(map(torch.equal, before, model.parameters())) == (step in (0, 1, 3))
+print("finished", bool(model[1].running_var.isfinite().all()))
+"""
+
+
+def alone(folder: Path | str, mode: str) -> tuple[int, str]:
+    command = [sys.executable, "-c", ALONE, str(folder), mode]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S)
+    return done.returncode, done.stdout
+
+
+def test_a_plain_process_fails_with_a_finite_checkpoint_and_can_skip_the_step_from_there(tmp_path: Path) -> None:
+    code, output = alone(tmp_path, "stop")
+    assert (code, "finished" in output) == (1, False), output
+    assert "step 4 (epoch 0, batch 3) made 0.weight non-finite" in output
+    assert load(tmp_path)["0.weight"].isfinite().all()
+    code, output = alone(tmp_path, "skip")
+    assert (code, "finished True" in output) == (0, True), output
+
+
+@pytest.mark.parametrize("mode", ["break", pytest.param("stop", marks=long)])
+def test_a_process_without_snapshots_does_not_exit_with_0(mode: str) -> None:
+    code, output = alone("", mode)
+    assert code == 1, output
+    assert output.count("made 0.weight non-finite") == 1
