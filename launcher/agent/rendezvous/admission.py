@@ -118,17 +118,18 @@ class Admission:
         fields = {"identity": asdict(self._identity), "origin": self.secret.origin, "salt": secrets.token_hex(16)}
         return seal(self.secret.key, "notice", fields)
 
-    def check_notice(self, text: str | bytes, *, same_arguments: bool = True) -> None:
+    def check_notice(self, text: str | bytes) -> None:
         """Raise ConfigError unless this host may meet the host that posted `text`.
 
-        Hosts with different home folders pass, because `agree` decides about those for all hosts at once.
+        Hosts with different home folders pass, because `agree` decides about those for all hosts at once. As
+        under torchrun, the hosts that start a job may pass different arguments to its script.
         """
         found, genuine = unseal(self.secret.key, "notice", text)
         try:
             first, origin = JobIdentity(**found["identity"]), found["origin"]
         except (TypeError, KeyError):
             raise _foreign() from None
-        self._check_identity([first], same_arguments=same_arguments)
+        self._check_identity([first], same_arguments=False)
         if not genuine and not origin == self.secret.origin == "home":
             raise self._other_secret()
 

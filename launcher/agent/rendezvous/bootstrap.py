@@ -213,10 +213,9 @@ def place(arguments: argparse.Namespace, admission: Admission) -> None:
     Also set a deadline for its first connection, which the c10d backend makes before there is an agent to guard it,
     and make a host of another job leave at that point, before torch counts it.
     """
-    same_arguments = arguments.rdzv_backend != "static"  # with --node-rank, each host has a command of its own
 
     def enter(store: Any) -> None:
-        admission.check_notice(store.compare_set(NOTICE, "", admission.notice()), same_arguments=same_arguments)
+        admission.check_notice(store.compare_set(NOTICE, "", admission.notice()))
 
     bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf), enter)
     endpoint = endpoint_of(arguments)

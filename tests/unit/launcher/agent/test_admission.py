@@ -43,7 +43,7 @@ def start(*hosts: Admission) -> str:
         return gather
 
     for one in hosts:
-        one.check_notice(hosts[0].notice(), same_arguments=False)
+        one.check_notice(hosts[0].notice())
     with ThreadPoolExecutor(len(hosts)) as pool:
         list(pool.map(lambda index: hosts[index].agree(gather_of(index)), range(len(hosts))))
     published = Bootstrap("job", hosts[0].token, "10.0.0.1:7", "first", 2).encoded(hosts[0])
