@@ -20,6 +20,7 @@ from .accounting import FRAMEWORK, framework_of, optimizer_keys, tensors_in, val
 from .disk import explained
 from .errors import UsageError
 from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
+from .manifest import MANIFEST
 from .model import Checkpoint, Slab, Span, safe_path
 
 Fate = Literal["converted", "copied", "left out"]
@@ -125,19 +126,30 @@ def _from_parent(checkpoint: Checkpoint) -> Checkpoint:
     )
 
 
-def _objects(root: Location, known: Collection[str]) -> Iterator[tuple[str, int | str]]:
-    """Like _walk(), for the objects under a prefix."""
+def object_sizes(root: Location) -> dict[str, int]:
+    """List the objects under a prefix, except those named after a saver's attempt.
+
+    Such an object is either in the manifest, or was left by a failed attempt and waits for retention to remove it.
+    """
+    from .write.object_commit import attempt_of
+
     with explained(root, "listing a folder"):
         listed = root.files()
+    return {name: entry.nbytes for name, entry in listed.items() if not (MANIFEST in listed and attempt_of(name))}
+
+
+def _objects(root: Location, known: Collection[str]) -> Iterator[tuple[str, int | str]]:
+    """Like _walk(), for the objects under a prefix."""
+    listed = object_sizes(root)
     above = {name: list(accumulate(name.split("/")[:-1], "{}/{}".format)) for name in listed}
     markers = {folder for folders in above.values() for folder in folders}  # empty objects that stand for a folder
-    for name, entry in sorted(listed.items()):
+    for name, nbytes in sorted(listed.items()):
         if any(one in known or f"{one}/" in known for one in (name, *above[name])):
             continue
         if tool := next((one for one in above[name] if re.fullmatch(_TOOLS, one.rpartition("/")[2])), ""):
             yield f"{tool}/", TOOL_FOLDER
-        elif entry.nbytes or name not in markers:
-            yield name, entry.nbytes if safe_path(name) else "its name cannot be stored"
+        elif nbytes or name not in markers:
+            yield name, nbytes if safe_path(name) else "its name cannot be stored"
 
 
 def _walk(root: Path, known: Collection[str], *, links: bool) -> Iterator[tuple[str, int | str]]:

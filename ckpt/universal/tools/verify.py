@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from ...remote.location import Location, Place
 from ...util.threads import threads
-from ..disk import explained, place_of
+from ..disk import place_of
 from ..duplicate_check import differing
 from ..errors import CheckpointError, CorruptError, ObjectStoreError
 from ..files import AnyFiles, open_files, probe
 from ..geometry import validate
-from ..inventory import fates
+from ..inventory import fates, object_sizes
 from ..manifest import COMMIT, MANIFEST
 from ..model import Checkpoint, FileFacts, Slab, TensorState
 from ..objects import REQUESTS_IN_FLIGHT
@@ -142,8 +142,7 @@ def _unexpected(checkpoint: Checkpoint) -> list[FileFault]:
     listed = checkpoint.own_files if checkpoint.home is not None else checkpoint.files
     known = {MANIFEST, COMMIT, JOURNAL, *listed}
     if isinstance(home, Location):
-        with explained(home, "listing a folder"):
-            paths = list(home.files())
+        paths = list(object_sizes(home))
     else:
         paths = [os.path.relpath(f"{folder}/{name}", home) for folder, _, names in os.walk(home) for name in names]
     message = "the manifest does not list this file"

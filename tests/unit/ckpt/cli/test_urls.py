@@ -66,6 +66,7 @@ def writes(s3):
 
 def test_verbs_give_the_same_results_for_a_url_as_for_a_folder(s3, run, ckpt, tmp_path):
     url = copy_folder(run, s3.root / "run")
+    (url / "step-00000002/weights/model-00001-of-00001.0123456789abcdef-0.safetensors").write_bytes(b"abandoned")
     assert ckpt("inspect", f"{url}/") == {**ckpt("inspect", run), "path": str(url)}
     assert ckpt("verify", url) == {**ckpt("verify", run), "path": f"{url}/step-00000002"}
     ckpt("diff", url / "step-00000001", run, code=1)
