@@ -55,7 +55,7 @@ def open_url(
             _rename(error, str(copy.folder), str(copy.url))
         raise
     assert isinstance(found.root, Path)
-    return replace(found, root=copy.url / "/".join(found.root.relative_to(copy.folder).parts), local_copy=copy)
+    return replace(found, root=copy.url / "/".join(found.root.relative_to(copy.folder).parts), downloaded=copy.complete)
 
 
 def _listed(url: Location) -> dict[str, int]:

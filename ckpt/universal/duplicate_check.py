@@ -48,7 +48,7 @@ def agree(reader: Reader, *, allow_lossy: bool = False) -> None:
 def _differing(checkpoint: Checkpoint) -> Iterator[tuple[TensorState, Slab]]:
     """Each block of a tensor is read once for all of its copies."""
     with (
-        contextlib.closing(open_files(checkpoint.root, links=True, copy=checkpoint.local_copy)) as files,
+        contextlib.closing(open_files(checkpoint.root, links=True, downloaded=checkpoint.downloaded)) as files,
         Reader(checkpoint, verify=False) as reference,
     ):
         for (name, state), slabs in sorted(checkpoint.copies.items()):
@@ -90,7 +90,7 @@ def _differing_in_box(reference: Reader, tensor: TensorState, box: Box, slabs: l
     checkpoint = reference.checkpoint
     found: dict[int, Slab] = {}
     with Reader(
-        Checkpoint(checkpoint.root, checkpoint.format, as_tensors, local_copy=checkpoint.local_copy), verify=False
+        Checkpoint(checkpoint.root, checkpoint.format, as_tensors, downloaded=checkpoint.downloaded), verify=False
     ) as replicas:
         for part in pieces_of(full_box(shape), BLOCK_BYTES // ITEM_BYTES[tensor.dtype]):
             source_box = tuple((a + low, a + high) for (a, _), (low, high) in zip(box, part, strict=True))

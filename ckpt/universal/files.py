@@ -14,18 +14,15 @@ import mmap
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ..remote.location import Location, Place
 from .chunks import digest
 from .disk import explained
 from .errors import CorruptError, IncompleteError
 from .objects import Objects
-
-if TYPE_CHECKING:
-    from .local_copy import LocalCopy
 
 BLOCK_BYTES: Final = 4 << 20
 """The unit of reading, digesting and writing: large enough for the disk, small enough to stay in the CPU cache."""
@@ -119,11 +116,9 @@ class Files:
 AnyFiles = Files | Objects
 
 
-def open_files(root: Place, *, links: bool, copy: LocalCopy | None = None) -> AnyFiles:
+def open_files(root: Place, *, links: bool, downloaded: Mapping[Location, Path] | None = None) -> AnyFiles:
     """Return the files below a folder or a URL. With `links`, symbolic links may lead out of the folder."""
-    if isinstance(root, Location):
-        return Objects(root, copy.complete if copy else None)
-    return Files(root, links=links)
+    return Objects(root, downloaded) if isinstance(root, Location) else Files(root, links=links)
 
 
 def probe(files: AnyFiles, path: str, size: int) -> str:

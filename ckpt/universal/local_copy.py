@@ -1,7 +1,7 @@
 """A temporary local copy of objects, for the readers of other frameworks' formats, which need real files.
 
 Every listed object gets a sparse file of its size, and only the requested parts are downloaded into it. The copy is
-removed when the last checkpoint that refers to it is garbage collected, or at exit. Invariant: tensor data is served
+removed when `complete`, which the checkpoint holds, is garbage collected, or at exit. Invariant: tensor data is served
 only from files that were downloaded completely.
 """
 
@@ -32,17 +32,21 @@ def _remove(folder: Path, owner: int) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+class _Downloaded(dict[Location, Path]):
+    """Unlike a plain dict, this can have a finalizer."""
+
+
 class LocalCopy:
     """Objects below `url`, as files below `folder`. `sizes` lists them by relative path."""
 
     def __init__(self, url: Location, sizes: Mapping[str, int]) -> None:
         self.url: Final = url
         self.sizes: Final = sizes
-        self.complete: Final[dict[Location, Path]] = {}
+        self.complete: Final = _Downloaded()
         self._objects = Objects(url)
         with explained(tempfile.gettempdir(), _COPYING):
             self.folder: Final = Path(tempfile.mkdtemp(prefix="holdfast-copy-"))
-            self.remove: Final = weakref.finalize(self, _remove, self.folder, os.getpid())
+            self.remove: Final = weakref.finalize(self.complete, _remove, self.folder, os.getpid())
             for name, nbytes in sizes.items():
                 (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
                 with (self.folder / name).open("wb") as file:

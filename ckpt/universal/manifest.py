@@ -15,13 +15,15 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from ..remote.location import Place
 from .chunks import digest
 from .errors import CorruptError, IncompleteError, UsageError
 from .jsonio import canonical, parse_canonical
 from .model import ELEMENTS_MAX, Checkpoint, FileFacts, ParamGroup, Slab, Span, TensorState, safe_path
+
+if TYPE_CHECKING:
+    from ..remote.location import Place
 
 MANIFEST: Final = "MANIFEST.json"
 COMMIT: Final = "COMMIT"

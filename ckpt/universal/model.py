@@ -23,11 +23,12 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ..dtypes import ITEM_BYTES
-from ..remote.location import Place
 from .errors import CorruptError, IncompleteError
 
 if TYPE_CHECKING:
-    from .local_copy import LocalCopy
+    from pathlib import Path
+
+    from ..remote.location import Location, Place
 
 RANK_MAX: Final = 16
 """The maximum number of dimensions. It exceeds what any framework stores and guards against malicious shapes."""
@@ -279,8 +280,8 @@ class Checkpoint:
     """Files below `root` that the reader used although they hold no tensor, such as an index. Not in a manifest."""
     skipped: Mapping[str, str] = field(default_factory=dict)
     """Files of the source that are neither read nor copied, each with the reason. Not in a manifest."""
-    local_copy: LocalCopy | None = field(default=None, compare=False, repr=False)
-    """For another framework's checkpoint at a URL, the temporary files that were downloaded to open it."""
+    downloaded: Mapping[Location, Path] = field(default_factory=dict, compare=False, repr=False)
+    """The objects that had to be downloaded to open the checkpoint. Their temporary files exist while this does."""
 
     def __post_init__(self) -> None:
         for key, tensor in self.states.items():

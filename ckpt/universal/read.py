@@ -95,7 +95,7 @@ class Reader:
         """The number of bytes that callers have requested."""
         self._count = threading.Lock()
         self._verify = verify
-        self._files = open_files(checkpoint.root, links=checkpoint.foreign, copy=checkpoint.local_copy)
+        self._files = open_files(checkpoint.root, links=checkpoint.foreign, downloaded=checkpoint.downloaded)
         self._local = threading.local()
         self._gap = GAP_BYTES
         if isinstance(self._files, Objects):
